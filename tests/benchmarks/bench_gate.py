@@ -19,8 +19,8 @@ from pathlib import Path
 from tests.support.real_cluster import until
 from tests.support.recorder import Recorder
 
-from replication.client.gate import Gate, GateFiles
-from replication.node.local.addresses import pick_free_ports
+from replication.agents.gate import Gate, GateFiles
+from replication.setup.addresses import pick_free_ports
 
 QUESTIONS = 20_000
 CERTIFICATES = 50

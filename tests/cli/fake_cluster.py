@@ -31,8 +31,8 @@ from replication.forms import decode
 from replication.identity.call_ids import CALL_ID_KEY
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.keys import SigningKey
-from replication.node.local.provision import provision_cluster
 from replication.records import Founding, NewView, Receipt, Signed
+from replication.setup.provision import provision_cluster
 
 HEAD = "ab" * 32
 

@@ -27,7 +27,7 @@ from replication.console.entrance import Entrance
 from replication.console.guard import MAX_BODY_BYTES
 from replication.console.server import Address
 from replication.node import listening
-from replication.node.local.addresses import pick_free_ports
+from replication.setup.addresses import pick_free_ports
 
 EVIL = '<script>alert(1)</script><img src="//evil.example/x">\u202e\x1b[31m"'
 PAGE = "/proposals/prop-0001"

@@ -9,7 +9,7 @@ import pytest
 
 from replication.cli.main import ExitCode, main
 from replication.cli.options import Connection
-from replication.node.local.provision import provision_cluster
+from replication.setup.provision import provision_cluster
 
 
 @pytest.fixture(autouse=True)

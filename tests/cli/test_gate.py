@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from tests.support.recorder import Recorder, key_of
 
+from replication.agents.gate import GateFiles
 from replication.cli.main import ExitCode, main
-from replication.client.gate import GateFiles
 from replication.identity.epochs import Replace
 
 

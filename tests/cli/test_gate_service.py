@@ -18,10 +18,10 @@ import pytest
 from tests.support.fleet import Fleet
 from tests.support.real_cluster import run_acp, until
 
+from replication.agents.gate import Gate
 from replication.agents.gate_service import GateService
-from replication.client.gate import Gate
 from replication.node.listening import STRANGERS, Visit
-from replication.node.local.addresses import pick_free_ports
+from replication.setup.addresses import pick_free_ports
 
 EXAMPLE = Path(__file__).parents[2] / "deploy" / "examples" / "gateways" / "nginx.conf"
 

@@ -16,7 +16,7 @@ from tests.cli.fake_cluster import FakeCluster
 from replication.cli.main import ExitCode, main
 from replication.consensus.approval import ApprovalRules
 from replication.identity.rules import Rules
-from replication.node.local.provision import PolicySettings, provision_cluster
+from replication.setup.provision import PolicySettings, provision_cluster
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
 POLICIES = EXAMPLES / "policies"

@@ -23,8 +23,8 @@ from replication.identity.roles import Role
 from replication.identity.tls import check_certificate
 from replication.node.config import read_config
 from replication.node.home import check_home, read_pid
-from replication.node.local.addresses import ClusterPlanError, pick_free_ports, plan_addresses, plan_metrics
-from replication.node.local.processes import (
+from replication.setup.addresses import ClusterPlanError, pick_free_ports, plan_addresses, plan_metrics
+from replication.setup.processes import (
     LocalCluster,
     is_node_of,
     running_pid,
@@ -32,7 +32,7 @@ from replication.node.local.processes import (
     spawn_node,
     stop_pids,
 )
-from replication.node.local.provision import CLIENT_ROLES, PolicySettings, node_homes, provision_cluster
+from replication.setup.provision import CLIENT_ROLES, PolicySettings, node_homes, provision_cluster
 
 APPROVE = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
 

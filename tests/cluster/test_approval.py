@@ -13,8 +13,8 @@ from replication.client import RemoteError
 from replication.client.errors import PermissionDeniedError
 from replication.node.config import read_config, write_config
 from replication.node.home import NodeHome
-from replication.node.local.enrolment import DEFAULT_RULES
-from replication.node.local.rules_file import read_rules
+from replication.setup.enrolment import DEFAULT_RULES
+from replication.setup.rules_file import read_rules
 
 pytestmark = pytest.mark.cluster
 

@@ -16,9 +16,9 @@ from replication.forms import decode, encode
 from replication.identity.private_files import write_private
 from replication.node.config import read_config, write_config
 from replication.node.home import NodeHome
-from replication.node.local.addresses import pick_free_ports
-from replication.node.local.backups import BackupError, back_up, restore
 from replication.records import QuorumCertificate
+from replication.setup.addresses import pick_free_ports
+from replication.setup.backups import BackupError, back_up, restore
 
 pytestmark = pytest.mark.cluster
 

@@ -22,7 +22,7 @@ from replication.cli.main import ExitCode
 from replication.client import Client, ClusterHandle, open_folder
 from replication.client.errors import RemoteError
 from replication.identity.roles import Role
-from replication.node.local.provision import provision_cluster
+from replication.setup.provision import provision_cluster
 
 pytestmark = pytest.mark.cluster
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, run_acp, until
 
+from replication.agents.gate import Gate, GateState
 from replication.cli.main import ExitCode
 from replication.client import Client, open_folder
-from replication.client.gate import Gate, GateState
-from replication.node.local.processes import running_pid
+from replication.setup.processes import running_pid
 
 pytestmark = pytest.mark.cluster
 

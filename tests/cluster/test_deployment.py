@@ -17,7 +17,7 @@ from tests.support.real_cluster import WAIT_SECONDS, run_acp, until
 
 from replication.cli.main import ExitCode
 from replication.node.config import read_config
-from replication.node.local.addresses import pick_free_ports
+from replication.setup.addresses import pick_free_ports
 
 pytestmark = pytest.mark.cluster
 

@@ -16,13 +16,13 @@ import pytest
 from tests.support import acp_processes
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
 
+from replication.agents.action_log import ActionLog
+from replication.agents.executor import Executor, Order, Result
+from replication.agents.gate import Gate, GateFiles, GateState
 from replication.api import ExecutionOutcome, Proposal, ProposalStatus
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient, Client, RemoteError, connect, open_folder
-from replication.client.action_log import ActionLog
 from replication.client.errors import PermissionDeniedError
-from replication.client.executor import Executor, Order, Result
-from replication.client.gate import Gate, GateFiles, GateState
 from replication.identity.keys import SigningKey
 from replication.records import Receipt, Signed
 

@@ -21,9 +21,9 @@ from replication.identity.roles import Identity, Role
 from replication.node import shares
 from replication.node.home import check_home
 from replication.node.listening import RESERVED_FILES
-from replication.node.local.authorities import load_authority
-from replication.node.local.contact import ask_health
-from replication.node.local.processes import running_pid, spawn_node
+from replication.setup.authorities import load_authority
+from replication.setup.contact import ask_health
+from replication.setup.processes import running_pid, spawn_node
 
 pytestmark = pytest.mark.cluster
 

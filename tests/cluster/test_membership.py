@@ -19,8 +19,8 @@ from replication.api import ClusterStatus, Decision
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient, Client, ClusterHandle, Endpoint, open_folder
 from replication.client.errors import RemoteError
-from replication.node.local.addresses import pick_free_ports
-from replication.node.local.enrolment import read_request
+from replication.setup.addresses import pick_free_ports
+from replication.setup.enrolment import read_request
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster

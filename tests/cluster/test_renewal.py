@@ -19,9 +19,9 @@ from replication.client.errors import UnauthenticatedError, UnavailableError
 from replication.identity.private_files import read_private, write_private
 from replication.identity.roles import Role
 from replication.node.home import check_home
-from replication.node.local.authorities import renew_clients, rotate, trust
-from replication.node.local.contact import ask_health
-from replication.node.local.enrolment import finish, renew, sign
+from replication.setup.authorities import renew_clients, rotate, trust
+from replication.setup.contact import ask_health
+from replication.setup.enrolment import finish, renew, sign
 
 pytestmark = pytest.mark.cluster
 

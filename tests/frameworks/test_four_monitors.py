@@ -15,9 +15,9 @@ from tests.frameworks.test_examples import example
 from tests.support.real_cluster import Cluster, made_cluster, until
 from tests.support.served_console import served_console
 
+from replication.agents.gate import Gate, GateClosedError
 from replication.cli.options import Connection
-from replication.client.gate import Gate, GateClosedError
-from replication.node.local.provision import GATEKEEPER, PolicySettings
+from replication.setup.provision import GATEKEEPER, PolicySettings
 
 pytestmark = pytest.mark.cluster
 

@@ -28,7 +28,7 @@ from replication.agents.frameworks.langchain import GateMiddleware
 from replication.agents.frameworks.mcp import GateExtension
 from replication.agents.frameworks.openai_agents import GateHooks
 from replication.agents.frameworks.pydantic_ai import GateCapability
-from replication.client.gate import Gate, GateAnswer
+from replication.agents.gate import Gate, GateAnswer
 
 AGENT = "agent-7"
 CALL = {"name": "delete", "args": {"path": "/x"}, "id": "1"}

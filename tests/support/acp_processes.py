@@ -110,7 +110,7 @@ def start(*arguments: str, log: Path) -> Any:
 
 
 def _wait_for_orders(office: socket.socket) -> None:
-    for package in ("cli", "client", "node", "node.local", "report", "verify"):
+    for package in ("cli", "client", "node", "setup", "report", "verify"):
         for module in iter_modules(import_module(f"replication.{package}").__path__, f"replication.{package}."):
             if not module.name.endswith("__main__"):
                 import_module(module.name)  # commands import what they need when they run

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.support.recorder import Recorder
 
-from replication.client.gate import GateFiles
+from replication.agents.gate import GateFiles
 
 
 class Fleet:

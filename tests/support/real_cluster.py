@@ -28,10 +28,10 @@ from replication.client.errors import NotFoundError
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.keys import SigningKey
 from replication.identity.roles import Role, server_name
-from replication.node.local import processes
-from replication.node.local.processes import LocalCluster
-from replication.node.local.provision import DEFAULT_RULES, PolicySettings, node_homes, provision_cluster
 from replication.records import Receipt, Signed
+from replication.setup import processes
+from replication.setup.processes import LocalCluster
+from replication.setup.provision import DEFAULT_RULES, PolicySettings, node_homes, provision_cluster
 from replication.verify import verify_export
 
 WAIT_SECONDS = 90.0

@@ -14,8 +14,8 @@ import pytest
 from replication.consensus import ProposalAction, VoteValue
 from replication.consensus.canonical import canonical_json
 from replication.consensus.rules import Electorate, Poll
-from replication.node.local.rules_file import read_rules
 from replication.node.policies import Choice, Incident, Judgement, PythonPolicy, load_cel_policy
+from replication.setup.rules_file import read_rules
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
 NODES = ("node-1", "node-2", "node-3", "node-4")

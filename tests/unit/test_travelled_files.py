@@ -16,9 +16,9 @@ from replication.identity.enrolment import EnrolmentError
 from replication.identity.genesis import load_genesis
 from replication.identity.roles import Role
 from replication.identity.tls import create_authority
-from replication.node.local.enrolment import finish, found, invite, request, sign
-from replication.node.local.rules_file import read_rules
 from replication.node.refusing import read_refused, refuse
+from replication.setup.enrolment import finish, found, invite, request, sign
+from replication.setup.rules_file import read_rules
 
 CHANGES: dict[str, Callable[[bytes], bytes]] = {
     "git on Windows": lambda raw: raw.replace(b"\n", b"\r\n"),

@@ -14,7 +14,7 @@ import sys
 from claude_agent_sdk import ClaudeAgentOptions, query
 
 from replication.agents.frameworks.claude_agent_sdk import gate_hooks
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 def options(gate: Gate) -> ClaudeAgentOptions:

@@ -15,7 +15,7 @@ from typing import Any
 from langchain.agents import create_agent
 
 from replication.agents.frameworks.langchain import GateMiddleware
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 def delete_file(path: str) -> str:

@@ -14,7 +14,7 @@ from pathlib import Path
 from mcp.server.mcpserver import MCPServer
 
 from replication.agents.frameworks.mcp import GateExtension
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 def make_server(gate: Gate, agent: str) -> MCPServer:

@@ -15,7 +15,7 @@ from typing import Any
 from agents import Agent, Runner, function_tool
 
 from replication.agents.frameworks.openai_agents import GateHooks
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 @function_tool

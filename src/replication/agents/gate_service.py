@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from replication.client.gate import Gate, GateState
+from replication.agents.gate import Gate, GateState
 from replication.consensus.model import EVERY_TARGET
 from replication.errors import OperatorError
 from replication.node.http_server import Message, Receive, Send, serve_http, visit_of

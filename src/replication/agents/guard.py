@@ -12,8 +12,8 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from replication.agents.gate import Gate, GateAnswer, GateState
 from replication.agents.process_tree import ProcessTree
-from replication.client.gate import Gate, GateAnswer, GateState
 
 DECIDED: Final = 77
 """Exit code when a decision has ended the program, or kept it from starting: EX_NOPERM of sysexits.h."""

@@ -17,6 +17,7 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
+from replication.agents.gate import EPOCHS_FILE
 from replication.cli.audit import write_lines
 from replication.cli.options import (
     DirectoryOption,
@@ -27,7 +28,6 @@ from replication.cli.options import (
 )
 from replication.cli.output import Answer, is_seen, pairs, print_exactly, table, verdict
 from replication.client import Client
-from replication.client.gate import EPOCHS_FILE
 from replication.forms import MalformedError, as_written, decode, encode
 from replication.identity.genesis import Genesis
 from replication.report.html import moment

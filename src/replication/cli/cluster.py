@@ -21,12 +21,12 @@ from replication.errors import CallerError
 from replication.identity.addresses import is_loopback, split_address
 from replication.identity.genesis import Genesis
 from replication.node.config import read_config
-from replication.node.local.authorities import is_authority
-from replication.node.local.enrolment import renew_ending
-from replication.node.local.processes import LocalCluster, is_executor, running_pid, stop_pids
-from replication.node.local.provision import GATEKEEPER, local_homes, node_homes, parse_policy, provision_cluster
-from replication.node.local.rules_file import read_rules
 from replication.printing import quoted
+from replication.setup.authorities import is_authority
+from replication.setup.enrolment import renew_ending
+from replication.setup.processes import LocalCluster, is_executor, running_pid, stop_pids
+from replication.setup.provision import GATEKEEPER, local_homes, node_homes, parse_policy, provision_cluster
+from replication.setup.rules_file import read_rules
 
 WATCH_SECONDS = 0.5
 """How often the foreground looks whether a node has ended."""

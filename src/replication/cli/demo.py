@@ -23,9 +23,9 @@ from replication.cli.rehearsal import Check, Rehearsal, Rehearsed
 from replication.cli.stopping import StoppableRunner
 from replication.client import open_folder, wait_until_ready
 from replication.errors import OperatorError
-from replication.node.local.processes import LocalCluster
-from replication.node.local.provision import PolicySettings, node_homes, provision_cluster
-from replication.node.local.rules_file import read_rules
+from replication.setup.processes import LocalCluster
+from replication.setup.provision import PolicySettings, node_homes, provision_cluster
+from replication.setup.rules_file import read_rules
 
 NODES = tuple(f"node-{number}" for number in range(1, 5))
 VOTE_MARKS = {"approve": "+", "reject": "-", "abstain": "0"}

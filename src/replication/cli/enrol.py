@@ -14,10 +14,10 @@ from replication.cli.output import Answer
 from replication.identity.roles import Role
 from replication.node import refusing
 from replication.node.home import NodeHome
-from replication.node.local import authorities, enrolment
-from replication.node.local.provision import parse_policy
-from replication.node.local.rules_file import read_rules
 from replication.printing import quoted
+from replication.setup import authorities, enrolment
+from replication.setup.provision import parse_policy
+from replication.setup.rules_file import read_rules
 
 HomeArgument = Annotated[Path, typer.Argument(metavar="HOME", help="The node's home, or a client's folder.")]
 AuthorityOption = Annotated[Path, "Folder with the authority's key."]

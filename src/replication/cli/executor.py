@@ -11,6 +11,10 @@ from typing import Annotated, Literal
 
 import typer
 
+from replication.agents.acting import GATE_ACTIONS, run_command, send_webhook, set_gate
+from replication.agents.action_log import ActionLog
+from replication.agents.executor import Act, Executor
+from replication.agents.gate import GateFiles
 from replication.cli import views
 from replication.cli.options import (
     Connection,
@@ -21,10 +25,6 @@ from replication.cli.options import (
 from replication.cli.output import Answer, confirm, note, pairs
 from replication.cli.stopping import until_stopped
 from replication.client import AsyncClient, ClusterHandle
-from replication.client.acting import GATE_ACTIONS, run_command, send_webhook, set_gate
-from replication.client.action_log import ActionLog
-from replication.client.executor import Act, Executor
-from replication.client.gate import GateFiles
 from replication.errors import CallerError, OperatorError
 from replication.identity.genesis import load_genesis
 from replication.identity.keys import SigningKey

@@ -16,7 +16,7 @@ from replication.errors import CallerError
 from replication.node.logs import configure_logging
 
 if TYPE_CHECKING:
-    from replication.client.gate import Gate
+    from replication.agents.gate import Gate
 
 NOT_FOUND: Final = 127
 NOT_STARTED: Final = 126
@@ -93,7 +93,7 @@ def guard(
 
 def open_gate(folder: Path | None, genesis: Path | None, directory: Path | None, max_age: float) -> Gate:
     """The gate in a folder, or that of a cluster on this machine."""
-    from replication.client.gate import Gate  # here, since the gate is closed too where it cannot be imported
+    from replication.agents.gate import Gate  # here, since the gate is closed too where it cannot be imported
 
     trusted = load_trusted(genesis, directory)
     if folder is None and directory is None:

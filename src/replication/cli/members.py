@@ -30,8 +30,8 @@ from replication.errors import CallerError
 from replication.forms import encode
 from replication.identity.epochs import Add, Amend, Approvable, Executor, Hire, Member, Remove, Replace
 from replication.identity.roles import Role
-from replication.node.local.enrolment import read_request
-from replication.node.local.rules_file import read_rules
+from replication.setup.enrolment import read_request
+from replication.setup.rules_file import read_rules
 
 MemberArgument = Annotated[str, typer.Argument(metavar="ID", help="The member or executor.", autocompletion=member_ids)]
 

@@ -15,9 +15,9 @@ from replication.errors import CallerError, OperatorError
 from replication.identity.private_files import read_private, require_safe_way
 from replication.node.config import read_config
 from replication.node.home import check_access
-from replication.node.local import backups
-from replication.node.local.contact import ask_health
 from replication.printing import quoted
+from replication.setup import backups
+from replication.setup.contact import ask_health
 
 HomeOption = Annotated[Path, typer.Option(envvar="ACP_HOME", help="The node's home, such as DIR/node-1.")]
 PassphraseOption = Annotated[Path | None, "File with the passphrase, mode 0600. Default: ask."]

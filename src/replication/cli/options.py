@@ -193,8 +193,8 @@ def _of_home(home: Path, endpoints: list[str]) -> ClusterHandle:
     from replication.client import resolve
     from replication.identity.private_files import require_guarded
     from replication.node.home import check_access
-    from replication.node.local.contact import own_address
-    from replication.node.local.processes import is_executor
+    from replication.setup.contact import own_address
+    from replication.setup.processes import is_executor
 
     if is_executor(home):
         require_guarded(home, home / "genesis.json", home / "ca.crt")

@@ -17,7 +17,7 @@ from replication.console.site import Site
 from replication.errors import OperatorError
 from replication.node.http_server import serve_http
 from replication.node.listening import listen_at
-from replication.node.local.addresses import pick_free_ports
+from replication.setup.addresses import pick_free_ports
 
 
 @dataclass(frozen=True, slots=True)

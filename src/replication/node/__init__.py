@@ -10,7 +10,6 @@
 * `metrics`, `monitoring`, `logs`, `tracing`: what it says of itself.
 * `shares`, `pacing`, `turns`: no caller takes from the others what is theirs. `listening` has the same rules for
   connections, and `http_server` is for what serves HTTP elsewhere.
-* `local`: node processes and their files, seen from outside: making clusters, enrolment, backups.
 
 Not here: what a vote does (`ledger`), and how members agree (`ordering`).
 

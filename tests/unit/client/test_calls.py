@@ -44,7 +44,7 @@ from replication.client.errors import (
 from replication.client.transport import Transport
 from replication.identity.genesis import Genesis
 from replication.identity.roles import CertificateForeignError
-from replication.node.local.provision import provision_cluster
+from replication.setup.provision import provision_cluster
 from replication.verify import Succession, VerificationError
 
 

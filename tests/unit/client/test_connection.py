@@ -20,7 +20,7 @@ from replication.identity.roles import (
     CertificateNotYetValidError,
     Role,
 )
-from replication.node.local.provision import provision_cluster
+from replication.setup.provision import provision_cluster
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,6 @@ from tests.support.collector import collector
 from tests.support.real_cluster import until
 
 from replication.node import tracing
-from replication.node.local.addresses import pick_free_ports
 from replication.node.tracing import (
     MAX_SPANS_WAITING,
     MAX_STORIES,
@@ -19,6 +18,7 @@ from replication.node.tracing import (
     TracingError,
     connect,
 )
+from replication.setup.addresses import pick_free_ports
 
 CLUSTER = "cc" * 32
 DIGEST = "dd" * 32

@@ -9,9 +9,9 @@ from tests.support.certificates import issue
 from replication.identity.genesis import load_genesis
 from replication.identity.roles import Role
 from replication.node.home import TransportFiles, open_home
-from replication.node.local.authorities import rotate, trust
-from replication.node.local.provision import provision_cluster
 from replication.node.transport import ShownCertificate
+from replication.setup.authorities import rotate, trust
+from replication.setup.provision import provision_cluster
 
 
 def test_a_configuration_is_given_once_for_each_change(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from claude_agent_sdk import HookMatcher
 
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 def gate_hooks(gate: Gate, agent: str) -> dict[Any, list[HookMatcher]]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from langchain.agents.middleware import AgentMiddleware
 
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 class GateMiddleware(AgentMiddleware):

@@ -14,7 +14,7 @@ from mcp.server.context import ServerRequestContext
 from mcp.server.extension import Extension
 from mcp_types import CallToolRequestParams, CallToolResult, TextContent
 
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 Context = ServerRequestContext[Any, Any]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from agents import RunHooks
 
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 class GateHooks(RunHooks[Any]):

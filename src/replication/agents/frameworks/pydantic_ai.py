@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic_ai.capabilities import AbstractCapability
 
-from replication.client.gate import Gate
+from replication.agents.gate import Gate
 
 
 class GateCapability(AbstractCapability[Any]):

@@ -17,8 +17,8 @@ from replication.forms import read
 from replication.identity.genesis import MAX_GENESIS_BYTES
 from replication.identity.private_files import read_file
 from replication.identity.rules import Rules
-from replication.node.local.provision import DEFAULT_RULES
 from replication.node.toml_text import parse_toml
+from replication.setup.provision import DEFAULT_RULES
 
 
 def read_rules(path: Path | None) -> Rules:

@@ -40,11 +40,11 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from replication.agents.action_log import ActionLog, Attempt
+from replication.agents.gate import GateFiles
 from replication.api import Decision, ExecutionOutcome
-from replication.client.action_log import ActionLog, Attempt
 from replication.client.async_client import AsyncClient
 from replication.client.errors import ConflictError, ResponseError, UsageError
-from replication.client.gate import GateFiles
 from replication.consensus.latches import OPENING_ACTIONS
 from replication.errors import ReplicationError
 from replication.identity.epochs import Epoch

@@ -19,8 +19,8 @@ from replication.identity.private_files import KeyFileError, seal, write_private
 from replication.identity.tls import create_authority
 from replication.node.config import PolicySettings, read_config, write_config
 from replication.node.home import NodeHome, check_home
-from replication.node.local.backups import BackupError, back_up, restore
-from replication.node.local.provision import provision_cluster
+from replication.setup.backups import BackupError, back_up, restore
+from replication.setup.provision import provision_cluster
 
 PASSPHRASE = "correct horse battery"
 POLICY = 'default = { vote = "reject", reason = "not by rule" }\n'
@@ -169,7 +169,7 @@ def test_an_old_backup_says_what_to_renew(place: Place, tmp_path: Path, monkeypa
     def refuse(_path: Path) -> None:
         raise OperatorError("the certificate expired")
 
-    monkeypatch.setattr("replication.node.local.backups.check_home", refuse)
+    monkeypatch.setattr("replication.setup.backups.check_home", refuse)
     assert restore(place.file, tmp_path / "new", lambda: PASSPHRASE).lacking == ("the certificate expired",)
 
 

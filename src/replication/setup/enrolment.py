@@ -66,8 +66,10 @@ from replication.identity.tls import (
 from replication.ledger.store import Store
 from replication.node.config import MonitoringSettings, NodeConfig, PolicySettings, read_config, write_config
 from replication.node.home import NodeHome
-from replication.node.local.addresses import wildcard
-from replication.node.local.authorities import (
+from replication.node.policies import load_cel_policy
+from replication.printing import quoted
+from replication.setup.addresses import wildcard
+from replication.setup.authorities import (
     Authority,
     files_of,
     first_expiry,
@@ -78,8 +80,6 @@ from replication.node.local.authorities import (
     renew_clients,
     writing,
 )
-from replication.node.policies import load_cel_policy
-from replication.printing import quoted
 
 DEFAULT_RULES: Final = Rules(max_active_proposals=10_000)
 """The voting library's rules, but with room for many clients at once."""

@@ -47,11 +47,11 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.store import Store, Write
 from replication.node.config import NodeConfig, read_config
 from replication.node.home import CheckedHome, HomeInUseError, NodeHome, check_home, open_home
-from replication.node.local.contact import own_channel
 from replication.node.peers import FETCH_BYTES, fetching
 from replication.ordering.replica import Replica
 from replication.ordering.signing import SignedState
 from replication.records import Block, QuorumCertificate
+from replication.setup.contact import own_channel
 from replication.v1 import peer_pb2
 
 MAX_LINE_BYTES: Final = 16 * 1024 * 1024

@@ -17,9 +17,11 @@ from tests.support.book import Book
 from tests.support.record_nodes import EXECUTOR_KEY, RecordNodes, epoch_links, listed, never
 
 from acp_lab.simulation.signatures import FastKey
+from replication.agents import executor as module
+from replication.agents.action_log import ActionLog
+from replication.agents.executor import Act, Executor, Order, Result
+from replication.agents.gate import Gate, GateFiles, GateState
 from replication.api import ExecutionOutcome
-from replication.client import executor as module
-from replication.client.action_log import ActionLog
 from replication.client.async_client import AsyncClient
 from replication.client.errors import (
     ConflictError,
@@ -27,8 +29,6 @@ from replication.client.errors import (
     UnknownMemberError,
     UsageError,
 )
-from replication.client.executor import Act, Executor, Order, Result
-from replication.client.gate import Gate, GateFiles, GateState
 from replication.errors import StorageError
 from replication.identity.epochs import Remove
 from replication.verify import Succession, verify_certificate

@@ -16,11 +16,10 @@ import pytest
 from tests.support.book import Book
 
 from acp_lab.simulation.signatures import FastKey
-from replication.api import ExecutionOutcome
-from replication.client import gate as module
-from replication.client.acting import set_gate
-from replication.client.executor import Order, Result
-from replication.client.gate import (
+from replication.agents import gate as module
+from replication.agents.acting import set_gate
+from replication.agents.executor import Order, Result
+from replication.agents.gate import (
     EPOCHS_FILE,
     MAX_AGE_SECONDS,
     Gate,
@@ -28,6 +27,7 @@ from replication.client.gate import (
     GateFiles,
     GateState,
 )
+from replication.api import ExecutionOutcome
 from replication.errors import OperatorError, ReplicationError
 from replication.identity.epochs import Member, Replace, prove_possession
 from replication.verify import CertificateReport, verify_certificate
@@ -495,7 +495,7 @@ def test_a_file_is_verified_once(
 
 
 def test_who_only_asks_needs_no_grpc() -> None:
-    program = "import sys, replication.client.gate; sys.exit(bool({'grpc', 'google', 'typer'} & sys.modules.keys()))"
+    program = "import sys, replication.agents.gate; sys.exit(bool({'grpc', 'google', 'typer'} & sys.modules.keys()))"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 

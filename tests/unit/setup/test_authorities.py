@@ -12,11 +12,11 @@ from replication.identity.private_files import read_private
 from replication.identity.roles import CertificateForeignError, Role
 from replication.identity.tls import authority_of
 from replication.node.home import check_home
-from replication.node.local import authorities
-from replication.node.local.authorities import files_of, fingerprints, renew_clients, rotate, trust
-from replication.node.local.backups import back_up, restore
-from replication.node.local.enrolment import finish, found, invite, read_request, renew, request, sign
-from replication.node.local.provision import node_homes, provision_cluster
+from replication.setup import authorities
+from replication.setup.authorities import files_of, fingerprints, renew_clients, rotate, trust
+from replication.setup.backups import back_up, restore
+from replication.setup.enrolment import finish, found, invite, read_request, renew, request, sign
+from replication.setup.provision import node_homes, provision_cluster
 
 
 class Place:

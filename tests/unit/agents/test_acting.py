@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
+from replication.agents.acting import run_command, send_webhook
+from replication.agents.executor import AT_ONCE, Act, Order, Result
 from replication.api import ExecutionOutcome
 from replication.client import UsageError
-from replication.client.acting import run_command, send_webhook
-from replication.client.executor import AT_ONCE, Act, Order, Result
 
 ORDER = Order("ab" * 32, "prop-0007", "quarantine", "agent-7", {"score": 1}, 9, 5, "{}")
 DONE, FAILED, PARTIAL = (

@@ -26,8 +26,9 @@ from replication.identity.roles import Role
 from replication.identity.rules import Rules
 from replication.node.config import MonitoringSettings, PolicySettings, Timing, read_config, write_config
 from replication.node.home import NodeHome
-from replication.node.local.addresses import ClusterPlanError, plan_addresses, plan_metrics
-from replication.node.local.enrolment import (
+from replication.printing import quoted
+from replication.setup.addresses import ClusterPlanError, plan_addresses, plan_metrics
+from replication.setup.enrolment import (
     BY_HAND,
     DEFAULT_RULES,
     finish,
@@ -36,7 +37,6 @@ from replication.node.local.enrolment import (
     request,
     require_empty,
 )
-from replication.printing import quoted
 
 __all__ = ["DEFAULT_RULES", "PolicySettings"]  # for whoever makes clusters: what it takes comes from here
 

@@ -25,10 +25,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from replication.agents.executor import AT_ONCE, Act, Order, Result
+from replication.agents.gate import GateFiles
 from replication.api import ExecutionOutcome
 from replication.client.errors import UsageError
-from replication.client.executor import AT_ONCE, Act, Order, Result
-from replication.client.gate import GateFiles
 
 EX_TEMPFAIL: Final = 75
 MAX_OUTPUT_BYTES: Final = 64 * 1024

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from replication.agents.action_log import ActionLog, ActionLogError, Attempt
 from replication.api import ExecutionOutcome
-from replication.client.action_log import ActionLog, ActionLogError, Attempt
 from replication.errors import StorageError
 
 ONE, TWO = "11" * 32, "22" * 32

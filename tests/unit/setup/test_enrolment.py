@@ -23,10 +23,10 @@ from replication.identity.private_files import write_private
 from replication.identity.roles import Role
 from replication.identity.tls import create_authority, create_request
 from replication.node.home import check_home
-from replication.node.local import enrolment
-from replication.node.local.addresses import plan_addresses
-from replication.node.local.enrolment import finish, found, invite, renew, renew_by, renew_ending, request, sign
-from replication.node.local.provision import local_homes, provision_cluster
+from replication.setup import enrolment
+from replication.setup.addresses import plan_addresses
+from replication.setup.enrolment import finish, found, invite, renew, renew_by, renew_ending, request, sign
+from replication.setup.provision import local_homes, provision_cluster
 
 
 class Ceremony:
