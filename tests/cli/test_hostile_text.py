@@ -236,6 +236,7 @@ def test_no_target_speaks_for_the_verifier(
 ) -> None:
     """A rejected release whose target says that it is authorised."""
     monkeypatch.setattr("replication.ledger.commands.is_target", bool)  # as if a quorum were of those who lie
+    monkeypatch.setattr("replication.ledger.commands.is_family", bool)
     record = Recorder()
     (tmp_path / "genesis.json").write_bytes(record.genesis.raw)
     (tmp_path / "decision.json").write_bytes(record.certificate(record.decide("release", target, "reject")))

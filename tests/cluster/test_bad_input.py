@@ -89,6 +89,7 @@ def test_requests_that_are_wrong(channel: grpc.Channel) -> None:
     cases: tuple[tuple[str, dict[str, Any], str, str, list[str]], ...] = (
         ("Propose", {"action": "Terminate"}, "INVALID_ARGUMENT", "INVALID_ACTION", ["action"]),
         ("Propose", {"target": ""}, "INVALID_ARGUMENT", "INVALID_TARGET", ["target"]),
+        ("Propose", {"target": "crew-7/*"}, "INVALID_ARGUMENT", "INVALID_TARGET", ["target"]),
         ("Propose", {"evidence_json": "[1]"}, "INVALID_ARGUMENT", "INVALID_EVIDENCE", ["evidence_json"]),
         ("Propose", {"evidence_json": deep}, "INVALID_ARGUMENT", "INVALID_EVIDENCE", ["evidence_json"]),
         ("Propose", {"evidence_json": long}, "INVALID_ARGUMENT", "EVIDENCE_TOO_LARGE", ["evidence_json"]),

@@ -20,7 +20,7 @@ EVIL = "<script>console.error('it ran')</script><img src='http://127.0.0.1:9/x'>
 def test_the_report_tells_the_truth_when_the_coordinator_died(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(approving=True)
     with cluster.client() as client:
-        confirmed = client.propose("quarantine", EVIL, {"score": 1.0}, wait_for_decision=True)
+        confirmed = client.propose("escalate", EVIL, {"score": 1.0}, wait_for_decision=True)
         client.record_execution(confirmed.id, "succeeded", "by hand")
         client.propose("terminate", "agent-8", wait_for_decision=True)
     cluster.settle()

@@ -15,3 +15,6 @@ BAD_TARGETS = (
     "agent\N{EN DASH}7",
     "agent-7\N{RIGHT-TO-LEFT OVERRIDE}",
 )
+
+BAD_FAMILIES = ("", "/", "/a", "a/", "a//b", ".", "..", "a/./b", "a/../b", "a/*", "*/a", "a /b", "a/ b", "a/" * 8 + "a")
+"""Legal targets of other actions, which name no agent."""

@@ -38,8 +38,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
+from replication.consensus.families import is_agent, lineage
 from replication.consensus.latches import CLOSING_ACTIONS, LAST_WORDS, LATCH_ACTIONS, OPENING_ACTIONS, forbids
-from replication.consensus.model import EVERY_TARGET, is_target
+from replication.consensus.model import EVERY_TARGET
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.private_files import write_file
@@ -173,7 +174,7 @@ class GateFiles:
         A file that cannot be verified may hold anything: so it speaks against what lets a target run.
         """
         opens = decision.action in OPENING_ACTIONS
-        for name in dict.fromkeys((decision.target, EVERY_TARGET)):
+        for name in lineage(decision.target):
             try:
                 kept = self._kept(name).values()
             except (ReplicationError, OSError) as error:
@@ -248,9 +249,9 @@ class Gate:
 
     def check(self, target: str) -> GateAnswer:
         """What is decided about a target. Never raises: what cannot be verified is an answer, and a closed one."""
-        if not is_target(target) or target == EVERY_TARGET:
+        if not is_agent(target):
             return GateAnswer(target, GateState.UNVERIFIABLE, "no decision can be about one agent of such a name")
-        return self._judge(target, EVERY_TARGET)
+        return self._judge(*lineage(target))
 
     def check_all(self) -> GateAnswer:
         """What is decided about every agent at once, as `check` says it."""

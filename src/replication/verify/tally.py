@@ -8,6 +8,7 @@ for. All else with a quorum is a rejection.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from fractions import Fraction
@@ -15,12 +16,15 @@ from typing import Any
 
 from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
+from replication.consensus.model import is_target
 from replication.identity.epochs import Epoch
 from replication.records import Proposal, Tally
 
 from .errors import VerificationError, require
 
 _CRITICAL = ("terminate", "escalate", "release", "membership")
+_ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict")
+_BAD_PART = re.compile(r"/(\.{0,2}|\*)/| /|/ ")
 _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 
 
@@ -38,6 +42,15 @@ def evidence_of(proposal: Proposal) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise VerificationError("its evidence is no JSON object")
     return found
+
+
+def check_target(proposal: Proposal) -> None:
+    """Raise VerificationError unless the target is legal for the action (records.md, on targets)."""
+    target = proposal.target
+    is_legal = not target or is_target(target)
+    if proposal.action in _ABOUT_AGENTS and target != "*":
+        is_legal = is_legal and target.count("/") < 8 and not _BAD_PART.search(f"/{target}/")
+    require(is_legal, "its target has no legal name")
 
 
 def deadline(proposal: Proposal, proposed_ms: int) -> tuple[int, str]:

@@ -129,7 +129,7 @@ def test_a_browser_shows_it_and_runs_and_loads_nothing(tmp_path: Path, not_run: 
         not_run(f"none of {', '.join(BROWSERS)} is installed")
     record = Recorder()
     for target in ("<script>console.error('it ran')</script>", "<img src='http://127.0.0.1:9/x'>"):
-        record.propose("quarantine", target)
+        record.propose("escalate", target)
     made = render(replace(subject_of(record), source=EVIL))
     file = tmp_path / "page.html"
 
