@@ -349,7 +349,7 @@ class Service:
             pending_commands=0,
             counters=api.Counters(),
             version="",
-            muted="waiting to hear from others" if self._is_muted() else "",
+            why_silent="waiting to hear from others" if self._is_muted() else "",
             clock_ms=time.time_ns() // 1_000_000 + self.state.clock_offsets_ms.get(self.node, 0),
         )
 

@@ -103,6 +103,6 @@ def test_a_lost_host_comes_back_elsewhere_without_its_record(approving_cluster: 
     cluster.start_one("node-3")
     answer = cluster.acp("members", "replace", "node-3", "--address", f"127.0.0.1:{port}")
     assert answer.code == 0, answer.err
-    until(lambda: not cluster.settle().muted, "it signs again")
+    until(lambda: not cluster.settle().why_silent, "it signs again")
     cluster.decide("agent-5")
     assert len(cluster.settle().answered) == 4

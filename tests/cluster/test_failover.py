@@ -264,7 +264,7 @@ def test_a_node_with_an_old_backup_is_muted_and_let_back_in(cluster: Cluster) ->
     assert cluster.stop(victim) == ExitCode.OK
     shutil.copytree(data, backup)
     cluster.start_one(victim)
-    until(lambda: not cluster.settle().muted)
+    until(lambda: not cluster.settle().why_silent)
     other = next(node for node in cluster.ids if node not in (victim, cluster.coordinator()))
     cluster.kill(other)  # so that the victim must sign, which it would have forgotten
     decided = cluster.decide("agent-forgotten", node=victim)

@@ -178,7 +178,7 @@ def test_four_become_seven_and_four_again_under_load(growing: Growing) -> None:
     def complete() -> bool:
         status = growing.acp("status", "--json")
         assert (status["n"], status["f"], status["commit_quorum"], status["epoch"]) == (7, 2, 5, 6)
-        return all(member["answered"] and not member["muted"] for member in status["members"])
+        return all(member["answered"] and not member["why_silent"] for member in status["members"])
 
     until(complete, "all seven answer and sign")
     growing.verify(*everybody)
@@ -194,7 +194,7 @@ def test_four_become_seven_and_four_again_under_load(growing: Growing) -> None:
 
     def has_left(member: str) -> bool:
         state = growing.state(member)
-        return state is not None and state.epoch == 9 and "not a member" in state.muted
+        return state is not None and state.epoch == 9 and "not a member" in state.why_silent
 
     for member in later:
         until(partial(has_left, member), f"{member} learns how its epoch ended")
@@ -252,14 +252,14 @@ def test_weights_and_keys_change(growing: Growing) -> None:
         for number in (before, after):
             assert verify_certificate(client.certificate(number).text.encode(), cluster.genesis).authorises
     growing.cluster.start_one("node-4")  # the old home: its key is nobody's any more
-    until(lambda: "has another key in epoch 2" in cluster.acp("status").out or _old_is_muted(growing), "muted")
+    until(lambda: "has another key in epoch 2" in cluster.acp("status").out or _old_is_muted(growing), "why_silent")
 
 
 def _old_is_muted(growing: Growing) -> bool:
     old = next(m.address for m in growing.cluster.genesis.epoch.members if m.id == "node-4")
     growing.endpoints["node-4"] = old
     state = growing.state("node-4")
-    return state is not None and "has another key" in state.muted
+    return state is not None and "has another key" in state.why_silent
 
 
 def test_what_cannot_be_changed_is_refused_before_anybody_votes(growing: Growing) -> None:
@@ -280,7 +280,7 @@ def test_who_was_approved_and_does_not_come_costs_nothing(growing: Growing) -> N
     growing.cluster.start_one("node-5")
     growing.decide("agent-2", "node-1")
     state = until(lambda: (found := growing.state("node-5")) and found.epoch == 2 and found)
-    assert "not a member" in state.muted
+    assert "not a member" in state.why_silent
     listed = growing.acp("members", "list", "--json")
     assert ([item["id"] for item in listed["members"]], listed["newcomers"]) == (
         ["node-1", "node-2", "node-3", "node-4"],

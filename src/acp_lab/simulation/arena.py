@@ -478,7 +478,7 @@ class Fight(Arena):
     def _works(self, when: str) -> str:
         """Why no decision is made for each client soon; empty when it is."""
         began = self.engine.now_us
-        self.until(lambda: not any(host.core and host.core.replica.muted for host in self.honest), RECOVERY_MS)
+        self.until(lambda: not any(host.core and host.core.replica.why_silent for host in self.honest), RECOVERY_MS)
         self.work_on()
         number, goal = self._round, self.decided + len(self.honest) - len(self.unserved)
         left_ms = RECOVERY_MS - (self.engine.now_us - began) // 1000

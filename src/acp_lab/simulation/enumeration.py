@@ -221,7 +221,7 @@ class Insider(Attacker, Node):
     def boot(self) -> None:
         super().boot()
         replica: Any = self.core.replica  # type: ignore[union-attr]  # it is up
-        replica._signer.mute = lambda _reason: None  # it has no shame
+        replica._signer.silence = lambda _reason: None  # it has no shame
         replica._check_content = lambda *_: None  # nor judgement
 
 

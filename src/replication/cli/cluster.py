@@ -32,7 +32,7 @@ WATCH_SECONDS = 0.5
 """How often the foreground looks whether a node has ended."""
 
 OF_ONE_NODE = {
-    *("counters", "muted", "suspected", "can_progress", "version"),
+    *("counters", "why_silent", "suspected", "can_progress", "version"),
     *("clock_ms", "clock_skew_ms", "certificate_expires_ms"),
 }
 """What is left out of the status of the cluster."""
@@ -224,7 +224,7 @@ def _document(picture: ClusterPicture, versions: Mapping[str, str], summary: Sum
             **asdict(member),
             "version": versions.get(member.id, ""),
             "answered": member.id in picture.answered,
-            "muted": picture.muted.get(member.id, ""),
+            "why_silent": picture.why_silent.get(member.id, ""),
             "suspected": picture.suspected.get(member.id, ""),
         }
         for member in picture.members
@@ -251,8 +251,8 @@ def _figures(picture: ClusterPicture, summary: Summary | None) -> Iterator[str]:
 
 
 def _state(picture: ClusterPicture, member: MemberState) -> str:
-    if member.id in picture.muted:
-        return f"signs nothing: {picture.muted[member.id]}"
+    if member.id in picture.why_silent:
+        return f"signs nothing: {picture.why_silent[member.id]}"
     if member.id in picture.suspected:
         return f"suspects the coordinator: {picture.suspected[member.id]}"
     if member.id in picture.answered:

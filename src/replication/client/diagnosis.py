@@ -128,10 +128,10 @@ def _nodes(found: Observations, picture: ClusterPicture) -> Iterator[Finding]:
                 f"it is behind ({own.height} of {newest} blocks) and hears no quorum",
                 "Look at the network between it and the other members.",
             )
-        if node in picture.muted:
+        if node in picture.why_silent:
             yield _warning(
                 node,
-                f"it follows, but signs nothing: {status.muted}",
+                f"it follows, but signs nothing: {status.why_silent}",
                 "A node that lost its disk is let back in by itself, at most once a minute; a proven liar needs a new "
                 "key.",
             )

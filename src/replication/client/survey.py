@@ -31,21 +31,22 @@ _POLL_SECONDS: Final = 0.05
 
 @dataclass(frozen=True, slots=True)
 class ClusterPicture:
-    """The cluster as seen by all who answered. `answered` are the members that spoke for themselves; `muted` says of
-    some why they sign nothing, `suspected` why they suspect the coordinator, `unheard` of some whom they do not hear.
+    """The cluster as seen by all who answered. `answered` are the members that spoke for themselves; `why_silent` says
+    of some why they sign nothing, `suspected` why they suspect the coordinator, `unheard` of some whom they do not
+    hear.
     """
 
     status: ClusterStatus
     members: tuple[MemberState, ...]
     answered: frozenset[str]
-    muted: Mapping[str, str] = field(default_factory=dict)
+    why_silent: Mapping[str, str] = field(default_factory=dict)
     suspected: Mapping[str, str] = field(default_factory=dict)
     unheard: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
     @property
     def signing(self) -> int:
         """How many members are reachable and sign, as far as those who answered know."""
-        return sum(member.reachable and member.id not in self.muted for member in self.members)
+        return sum(member.reachable and member.id not in self.why_silent for member in self.members)
 
     @property
     def can_decide(self) -> bool:
@@ -90,7 +91,7 @@ def merge(answers: Mapping[str, ClusterStatus], *, preferred: str | None = None)
         status,
         members,
         frozenset(answered),
-        {member: answer.muted for member, answer in answered.items() if answer.muted},
+        {member: answer.why_silent for member, answer in answered.items() if answer.why_silent},
         {member: answer.suspected for member, answer in answered.items() if answer.suspected},
         {member: peers for member, peers in unheard.items() if peers},
     )
@@ -120,7 +121,7 @@ async def wait_until_ready(
                 require_alive()
             if picture is not None and picture.all_connected:
                 signing_by = min(signing_by, time.monotonic() + SIGNING_SECONDS)
-                if not picture.muted or time.monotonic() >= signing_by:
+                if not picture.why_silent or time.monotonic() >= signing_by:
                     return picture
     answered = frozenset[str]() if picture is None else picture.answered
     silent = [str(endpoint) for endpoint in handle.endpoints if endpoint.member_id not in answered]

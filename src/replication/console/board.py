@@ -200,7 +200,7 @@ class Board:
 def _shown(picture: ClusterPicture | None) -> object:
     if picture is None:
         return None
-    return picture.can_decide, picture.muted, [(member.id, member.reachable) for member in picture.members]
+    return picture.can_decide, picture.why_silent, [(member.id, member.reachable) for member in picture.members]
 
 
 def _problem(error: ReplicationError) -> str:

@@ -166,8 +166,8 @@ class Site:
 
     def _why_not(self, proposal: Proposal) -> str:
         board, handed = self._board, self._board.handed(proposal.id)
-        muted = "" if board.picture is None else board.picture.muted.get(board.member, "")
-        cause = words.why_not(proposal, board.member, handed, muted, may_change=board.rules.allow_vote_change)
+        why_silent = "" if board.picture is None else board.picture.why_silent.get(board.member, "")
+        cause = words.why_not(proposal, board.member, handed, why_silent, may_change=board.rules.allow_vote_change)
         return cause or self._board.bar
 
     def _render(self, page: str, **facts: Any) -> str:

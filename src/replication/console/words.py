@@ -57,8 +57,8 @@ def rows(proposal: Proposal, membership: Membership | None, picture: ClusterPict
 
 def _silent(voter: str, picture: ClusterPicture | None) -> VoterRow:
     if picture is not None:
-        if voter in picture.muted:
-            return VoterRow(voter, "signs nothing now", "odd", picture.muted[voter])
+        if voter in picture.why_silent:
+            return VoterRow(voter, "signs nothing now", "odd", picture.why_silent[voter])
         if any(member.id == voter and not member.reachable for member in picture.members):
             return VoterRow(voter, "node down", "odd")
     return VoterRow(voter, "waiting", "open")
@@ -93,8 +93,8 @@ def state(proposal: Proposal) -> str:
     return "expired" if proposal.status == "expired" else proposal.decision.value
 
 
-def why_not(proposal: Proposal, member: str, handed: Handed | None, muted: str, *, may_change: bool) -> str:
-    """Why this member cannot vote on a proposal now; empty if it can. `muted` is why it signs nothing, if so."""
+def why_not(proposal: Proposal, member: str, handed: Handed | None, why_silent: str, *, may_change: bool) -> str:
+    """Why this member cannot vote on a proposal now; empty if it can. `why_silent` is why it signs nothing, if so."""
     if proposal.decided:
         return "The vote is over."
     vote = proposal.vote_of(member)
@@ -102,4 +102,4 @@ def why_not(proposal: Proposal, member: str, handed: Handed | None, muted: str, 
         return f"{member} has voted, and a vote is final in this cluster."
     if vote is None and handed is not None and not handed.problem:
         return f"The vote of {member} is on its way."
-    return f"{member} signs nothing now: {muted}." if muted else ""
+    return f"{member} signs nothing now: {why_silent}." if why_silent else ""

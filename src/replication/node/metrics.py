@@ -85,7 +85,7 @@ def _ordering(found: Snapshot) -> Iterator[Metric]:
         ("acp_view", "View of this epoch; a higher one has another coordinator.", status.view),
         ("acp_is_coordinator", "1 if this node coordinates.", status.coordinator == status.node_id),
         ("acp_can_progress", "1 if this node is in contact with a commit quorum.", status.can_progress),
-        ("acp_signs", "1 if this node may sign; 0 if it only follows.", not status.muted),
+        ("acp_signs", "1 if this node may sign; 0 if it only follows.", not status.why_silent),
         ("acp_suspects_coordinator", "1 if this node suspects the coordinator.", bool(status.suspected)),
         ("acp_height", "Blocks that are committed and durable here.", summary.height),
         ("acp_audit_entries", "Length of the audit chain here.", summary.audit_entries),

@@ -42,8 +42,8 @@ MAX_BLOCKS_MISSING: Final = 50
 
 def why_not_ready(status: ClusterStatus) -> str:
     """Why a node is not ready to serve; empty when it is."""
-    if status.muted:
-        return f"{status.node_id} signs nothing: {status.muted}"
+    if status.why_silent:
+        return f"{status.node_id} signs nothing: {status.why_silent}"
     if not status.can_progress:
         return f"{status.node_id} is not in contact with a commit quorum of members"
     if (missing := _blocks_missing(status)) > MAX_BLOCKS_MISSING:

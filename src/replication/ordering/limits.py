@@ -37,7 +37,7 @@ PENDING_LIFETIME_MS: Final = 30_000
 blocks take long. Its voter votes again as long as the proposal is open.
 """
 
-MAX_WITNESSES: Final = 512
+MAX_ANSWERED: Final = 512
 """Nodes that are remembered for having told a member what it has signed, with those that are no members yet:
 some times as many as a cluster has.
 """

@@ -90,8 +90,8 @@ def _bars(decided: Sequence[Case]) -> list[dict[str, float]]:
 
 
 def _state_of(member: MemberState, picture: ClusterPicture) -> Markup:
-    if member.id in picture.muted:
-        return verdict(f"signs nothing: {picture.muted[member.id]}", "not run")
+    if member.id in picture.why_silent:
+        return verdict(f"signs nothing: {picture.why_silent[member.id]}", "not run")
     if member.id in picture.answered:
         return verdict("answers", "passed")
     return verdict("heard by others only", "not run") if member.reachable else verdict("silent", "failed")

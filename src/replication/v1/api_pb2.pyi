@@ -1180,7 +1180,7 @@ class ClusterStatus(_message.Message):
     PENDING_COMMANDS_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    MUTED_FIELD_NUMBER: _builtins.int
+    WHY_SILENT_FIELD_NUMBER: _builtins.int
     SUSPECTED_FIELD_NUMBER: _builtins.int
     CAN_PROGRESS_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -1199,7 +1199,7 @@ class ClusterStatus(_message.Message):
     node_id: _builtins.str
     pending_commands: _builtins.int
     version: _builtins.str
-    muted: _builtins.str
+    why_silent: _builtins.str
     """Why this node signs nothing, and why it suspects the coordinator; empty when all is well."""
     suspected: _builtins.str
     can_progress: _builtins.bool
@@ -1229,7 +1229,7 @@ class ClusterStatus(_message.Message):
         pending_commands: _builtins.int = ...,
         counters: Global___Counters | None = ...,
         version: _builtins.str = ...,
-        muted: _builtins.str = ...,
+        why_silent: _builtins.str = ...,
         suspected: _builtins.str = ...,
         can_progress: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
@@ -1238,7 +1238,7 @@ class ClusterStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "members", b"members", "muted", b"muted", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "version", b"version", "view", b"view"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "members", b"members", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "version", b"version", "view", b"view", "why_silent", b"why_silent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

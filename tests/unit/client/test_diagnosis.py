@@ -161,7 +161,7 @@ def test_certificates(days: float, severity: str, words: str) -> None:
 
 
 def test_a_member_that_signs_nothing() -> None:
-    found = diagnose(evidence(changed("node-4", muted="its disk was lost")))
+    found = diagnose(evidence(changed("node-4", why_silent="its disk was lost")))
     assert {item.subject for item in found} == {"node-4", "cluster"}
     assert any("its disk was lost" in item.what for item in found)
 

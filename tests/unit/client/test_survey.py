@@ -104,11 +104,11 @@ def test_a_node_that_signs_nothing_does_not_count() -> None:
     states = [member(name) for name in NODES]
     answers = {name: answer(name, states) for name in NODES}
     assert merge(answers).can_decide
-    answers["b"] = replace(answers["b"], muted="its disk was lost")
-    answers["c"] = replace(answers["c"], muted="its disk was lost", suspected="silence")
+    answers["b"] = replace(answers["b"], why_silent="its disk was lost")
+    answers["c"] = replace(answers["c"], why_silent="its disk was lost", suspected="silence")
     picture = merge(answers)
     assert not picture.can_decide
-    assert picture.muted == {"b": "its disk was lost", "c": "its disk was lost"}
+    assert picture.why_silent == {"b": "its disk was lost", "c": "its disk was lost"}
     assert picture.suspected == {"c": "silence"}
 
 

@@ -25,14 +25,14 @@ def ready(fake: FakeCluster, seconds: float = 60.0) -> ClusterPicture:
 
 def test_a_node_that_does_not_sign_yet_is_waited_for(fake: FakeCluster) -> None:
     fake.state.muted_for = {"node-3": 3}
-    assert ready(fake).muted == {}
+    assert ready(fake).why_silent == {}
     assert [node for method, node in fake.calls if method == "GetStatus"].count("node-3") == 4
 
 
 def test_a_node_that_goes_on_not_signing_is_not(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(survey, "SIGNING_SECONDS", 0.3)
     fake.state.muted_for = {"node-3": 1_000_000}
-    assert ready(fake).muted.keys() == {"node-3"}
+    assert ready(fake).why_silent.keys() == {"node-3"}
 
 
 def test_a_node_that_is_not_there_is_named(fake: FakeCluster) -> None:

@@ -64,7 +64,7 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
 
 
 @pytest.mark.parametrize(
-    ("proposal", "handed", "muted", "may_change", "cause"),
+    ("proposal", "handed", "why_silent", "may_change", "cause"),
     [
         (OPEN, None, "", False, ""),
         (OPEN, Handed(VoteValue.APPROVE, problem="no"), "", False, ""),
@@ -76,9 +76,9 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
     ],
 )
 def test_why_there_is_no_button(
-    proposal: Proposal, handed: Handed | None, muted: str, may_change: bool, cause: str
+    proposal: Proposal, handed: Handed | None, why_silent: str, may_change: bool, cause: str
 ) -> None:
-    said = words.why_not(proposal, "node-2", handed, muted, may_change=may_change)
+    said = words.why_not(proposal, "node-2", handed, why_silent, may_change=may_change)
     assert cause in said
     assert bool(cause) is bool(said)
 

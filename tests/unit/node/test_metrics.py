@@ -74,7 +74,7 @@ def test_names_keep_to_the_conventions() -> None:
 def test_ready() -> None:
     assert why_not_ready(status()) == ""
     assert "quorum" in why_not_ready(status(can_progress=False))
-    assert "lost its disk" in why_not_ready(status(muted="lost its disk"))
+    assert "lost its disk" in why_not_ready(status(why_silent="lost its disk"))
 
 
 class Watched:

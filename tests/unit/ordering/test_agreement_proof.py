@@ -107,7 +107,7 @@ RULES: Final[dict[str, Rule]] = {
         And(commit(m, v, h, b), timeout(m, v2), Not(is_late(m, v, h, v2))),
         is_at_least((reported_height(m, v2), reported_lock(m, v2)), (h - 1, v)),
     ),
-    # check_closing, TimeoutCertificate.highest
+    # check_timeout_certificate, TimeoutCertificate.highest
     "a timeout certificate": lambda m, t: Implies(is_in(m, signers(t)), reports_no_more(m, t)),
     # messages._check_proofs
     "its lock is proven": lambda t: Or(

@@ -103,7 +103,7 @@ def test_how_the_nodes_are() -> None:
     ):
         assert words in page.text, words
     assert "script" not in page.tags
-    well = Live(replace(picture, muted={}), [])
+    well = Live(replace(picture, why_silent={}), [])
     page = Page(render(replace(subject, live=well)))
     assert "Can decide" in page.text
     assert "What is wrong" not in page.text
