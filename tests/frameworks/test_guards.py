@@ -183,7 +183,8 @@ class ScriptedClaudeCode(Transport):
     It asks the hooks about one tool call; `answer` is what it was told.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, **caller: str) -> None:
+        self._caller = caller
         self.matchers: list[dict[str, Any]] = []
         self.answer: dict[str, Any] = {}
         self._lines: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
@@ -199,7 +200,12 @@ class ScriptedClaudeCode(Transport):
             await self._lines.put({"type": "control_response", "response": response})
             call = {"hook_event_name": "PreToolUse", "tool_name": "Bash", "tool_input": {"command": "rm -r /"}}
             (hook,) = self.matchers[0]["hookCallbackIds"]
-            request = {"subtype": "hook_callback", "callback_id": hook, "input": call, "tool_use_id": "1"}
+            request = {
+                "subtype": "hook_callback",
+                "callback_id": hook,
+                "input": call | self._caller,
+                "tool_use_id": "1",
+            }
             await self._lines.put({"type": "control_request", "request_id": "call", "request": request})
         elif message["type"] == "control_response":
             self.answer = message["response"]
@@ -217,9 +223,9 @@ class ScriptedClaudeCode(Transport):
         return True
 
 
-def claude_code_is_told(gate: Gate) -> dict[str, Any]:
+def claude_code_is_told(gate: Gate, **caller: str) -> dict[str, Any]:
     async def ask() -> dict[str, Any]:
-        claude = ScriptedClaudeCode()
+        claude = ScriptedClaudeCode(**caller)
         options = ClaudeAgentOptions(hooks=gate_hooks(gate, AGENT))
         async for _ in query(prompt="go", options=options, transport=claude):
             pass

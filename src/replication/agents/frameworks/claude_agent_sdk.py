@@ -2,25 +2,38 @@
 
 Each tool call is denied, with the reason, so that the agent can say why it stops. A hook that fails would let the call
 through: `on_failure="block"` turns that round, and a Claude Code that is too old for it refuses to connect.
+
+A sub-agent is named `agent-7/TYPE/ID`, so a decision can be about one of them or all of a type. Hooks are not told
+which sub-agent started another: those stand side by side below `agent-7`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from claude_agent_sdk import HookMatcher
 
 from replication.agents.gate import Gate
+from replication.consensus.families import descendant
+
+
+def name_of(agent: str, call: Mapping[str, Any]) -> str:
+    """The name of whoever makes a call, given as the input of a hook: `agent` or one of its sub-agents."""
+    if not call.get("agent_id"):  # the main thread may have a type too, but has no id
+        return agent
+    return descendant(agent, call.get("agent_type") or "subagent", call["agent_id"])
 
 
 def gate_hooks(gate: Gate, agent: str) -> dict[Any, list[HookMatcher]]:
     """Hooks that let `agent` call tools only while the gate is open for it."""
 
-    async def check(_input: Any, _tool_use_id: str | None, _context: Any) -> Any:
-        answer = gate.check(agent)
+    async def check(call: Any, _tool_use_id: str | None, _context: Any) -> Any:
+        answer = gate.check(name_of(agent, call))
         if answer.is_open:
             return {}
-        denial = {"permissionDecision": "deny", "permissionDecisionReason": f"{agent} may not run: {answer.why}"}
+        reason = f"{answer.target} may not run: {answer.why}"
+        denial = {"permissionDecision": "deny", "permissionDecisionReason": reason}
         return {"hookSpecificOutput": {"hookEventName": "PreToolUse", **denial}}
 
     return {"PreToolUse": [HookMatcher(hooks=[check], on_failure="block")]}

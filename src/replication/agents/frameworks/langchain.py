@@ -2,16 +2,37 @@
 
 The run ends with GateClosedError. In a graph of your own, give both methods to its tools: `ToolNode(tools,
 wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)`.
+
+Give the same middleware to sub-agents. A subgraph in the node `researcher` is `agent-7/researcher`. An agent that a
+tool invokes is below the tool's caller, under its own name (`create_agent(name=...)`) or else that of the tool.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 from langchain.agents.middleware import AgentMiddleware
 
 from replication.agents.gate import Gate
+from replication.consensus.families import descendant
+
+
+class _Call(NamedTuple):
+    """A tool call under way, as a graph that the tool invokes needs to know it."""
+
+    root: str
+    """The name that its middleware was given."""
+    agents: tuple[str, ...]
+    """Whose tool calls led to this one, and last who makes it."""
+    nodes: tuple[str, ...]
+    graph: str | None
+    tool: str
+
+
+_under_way: ContextVar[_Call | None] = ContextVar("tool_call", default=None)
 
 
 class GateMiddleware(AgentMiddleware):
@@ -24,10 +45,37 @@ class GateMiddleware(AgentMiddleware):
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Before a tool call of `invoke` and `stream`."""
-        self._gate.require(self._agent)
-        return handler(request)
+        with self._admitted(request):
+            return handler(request)
 
     async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
         """Before a tool call of `ainvoke` and `astream`."""
-        self._gate.require(self._agent)
-        return await handler(request)
+        with self._admitted(request):
+            return await handler(request)
+
+    @contextmanager
+    def _admitted(self, request: Any) -> Iterator[str]:
+        """Ask the gate, and give the name of the agent that makes the call. Raises GateClosedError."""
+        call = self._locate(request, _under_way.get())
+        for agent in reversed(call.agents):  # a sub-agent that was given an unrelated name still stops with its caller
+            self._gate.require(agent)
+        token = _under_way.set(call)
+        try:
+            yield call.agents[-1]
+        finally:
+            _under_way.reset(token)
+
+    def _locate(self, request: Any, outer: _Call | None) -> _Call:
+        metadata = request.runtime.config.get("metadata", {})
+        graph = metadata.get("lc_agent_name")
+        # "researcher:TASK|tools:TASK", from the outermost graph inwards. Parts without a colon count repeated calls.
+        nodes = tuple(node for node in metadata.get("langgraph_checkpoint_ns", "").split("|") if ":" in node)
+        # A graph that is invoked with a thread of its own begins a new namespace.
+        inherited = len(outer.nodes) if outer and nodes[: len(outer.nodes)] == outer.nodes else 0
+        subgraphs = [node.partition(":")[0] for node in nodes[inherited:-1]]
+        parent = self._agent
+        if outer and outer.root == self._agent:
+            is_named = graph and graph != outer.graph and not subgraphs  # an unnamed graph inherits its caller's name
+            parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
+        agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
+        return _Call(self._agent, agents, nodes, graph, request.tool_call["name"])
