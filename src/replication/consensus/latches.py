@@ -17,6 +17,9 @@ from typing import Final, Protocol
 CLOSING_ACTIONS: Final = frozenset({"quarantine", "terminate"})
 OPENING_ACTIONS: Final = frozenset({"release", "restrict"})
 LATCH_ACTIONS: Final = CLOSING_ACTIONS | OPENING_ACTIONS
+SELF_EXECUTING: Final = frozenset({"quarantine", "restrict", "release"})
+"""Carried out by being decided: never due, and no executor is asked."""
+
 LAST_WORDS: Final = frozenset({"terminate", "release"})
 """What one of these says, the others do not take back."""
 

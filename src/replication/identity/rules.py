@@ -41,6 +41,11 @@ class Rules:
     `record_mib_per_day`: by so much may proposals, with the votes on them, make the record of each node longer. The
     defaults are for voters who are people: they have an hour. Where all vote by rules, a proposal seldom stays open for
     a second.
+
+    `clock_bound_ms` is how far the time of a block or a list may be from a host's clock. Members sign FRESH every
+    `fresh_interval_ms`. Gates close when their list is older than `max_list_age_ms`: for so long agents outlast an
+    outage of the cluster, and for so long a mirror can hide a decision.
+
     Raises ValueError: a field is out of range; the message names it.
     """
 
@@ -53,6 +58,9 @@ class Rules:
     max_active_proposals: int = 100
     record_mib_per_day: int = 4096
     approval: ApprovalRules = NOTHING_MORE
+    clock_bound_ms: int = 5_000
+    fresh_interval_ms: int = 10_000
+    max_list_age_ms: int = 60_000
 
     def __post_init__(self) -> None:
         for field in ("quorum_fraction", "majority_threshold", "supermajority_threshold"):
@@ -60,6 +68,7 @@ class Rules:
             if not isinstance(share, Fraction) or not 0 < share <= 1:
                 raise ValueError(f"{field} must be a fraction above 0 and up to 1, not {share!s:.80}")
         self._require_times()
+        self._require_list_age()
         if not isinstance(self.allow_vote_change, bool):
             raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
@@ -69,6 +78,17 @@ class Rules:
             raise ValueError(
                 "approval.critical_actions has quarantine and not restrict, which would open again by less what a "
                 "quarantine has closed: add it"
+            )
+
+    def _require_list_age(self) -> None:
+        _require_range("clock_bound_ms", self.clock_bound_ms, 100, 600_000)
+        _require_range("fresh_interval_ms", self.fresh_interval_ms, 100, 3_600_000)
+        _require_range("max_list_age_ms", self.max_list_age_ms, 1, LONGEST_LIFE_MS)
+        least_ms = 4 * max(self.clock_bound_ms, self.fresh_interval_ms)
+        if self.max_list_age_ms < least_ms:
+            raise ValueError(
+                f"max_list_age_ms must be at least {least_ms}, four times fresh_interval_ms and clock_bound_ms: with "
+                f"{self.max_list_age_ms}, gates could close while the cluster is healthy"
             )
 
     def _require_times(self) -> None:

@@ -40,7 +40,6 @@ file = "policy.cel.toml"
 idle_timeout_ms = 1000
 gather_ms = 0
 repeat_ms = 100
-clock_bound_ms = 2000
 [log]
 level = "debug"
 [peers]
@@ -54,7 +53,7 @@ def test_full() -> None:
         id="node-1",
         listen="127.0.0.1:7001",
         policy=PolicySettings("cel", file="policy.cel.toml"),
-        timing=Timing(1000, 0, 100, 2000),
+        timing=Timing(1000, 0, 100),
         log=LogSettings("debug"),
         peers={"node-2": "voter-2.example.net:7002", "node.3": "[2001:db8::1]:7003"},
         may_vote=("alice", "pager.2"),
@@ -65,7 +64,7 @@ def test_defaults() -> None:
     config = parse_config(HEAD, "x")
     assert config == NodeConfig("node-1", "127.0.0.1:7001")
     assert config.policy == PolicySettings("manual", None, None)
-    assert dataclasses.astuple(config.timing) == (800, 50, 200, 5000)
+    assert dataclasses.astuple(config.timing) == (800, 50, 200)
     assert (config.log, dict(config.peers)) == (LogSettings("info", "text"), {})
 
 
@@ -113,7 +112,7 @@ def test_frozen() -> None:
         (HEAD + "[policy]\nkind = 'python'\n", 'entry = None is not legal: a policy of kind "python" needs it'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'module'\n", 'it must be "package.module:callable"'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'a..b:c'\n", 'it must be "package.module:callable"'),
-        (HEAD + "[timing]\nrepeat = 200\n", "`timing.repeat` is not known; known are clock_bound_ms, gather_ms"),
+        (HEAD + "[timing]\nrepeat = 200\n", "`timing.repeat` is not known; known are gather_ms"),
         (HEAD + "[log]\nlevel = 'verbose'\n", "level = 'verbose' is not legal: it must be one of debug, info"),
         (HEAD + "[log]\nlevel = 'INFO'\n", "at `log`"),
         (HEAD + "[log]\nformat = 'xml'\n", "it must be one of text, json"),

@@ -1,0 +1,156 @@
+"""The list: what holds after a block, under the one root `Header.state`.
+
+Its items are latches (who is stopped or restricted), decisions that are due, and people with their keys. They lie in
+256 buckets, by the first byte of the SHA-256 of their names. A bucket is the canonical JSON of its items, sorted by
+name and type, and the root is that of RFC 6962 over the digests of the buckets. So one bucket proves what is decided
+about a name, and also that nothing is.
+
+This module has the form only. What puts an item on the list is a rule: `ledger.rulebook` and `verify.replay`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from hashlib import sha256
+from typing import Final, TypeVar
+
+from replication.forms import Digest, Form, Name, Number, cached, decode, encode, name_of
+from replication.identity.merkle import leaf_hash, node_hash
+
+BUCKETS: Final = 256
+
+
+class _Decision(Form, frozen=True, tag="decision"):
+    """An approved proposal, with its digest, and the sequence number and block time of its tally."""
+
+    action: str
+    target: str
+    proposal_id: str
+    proposal: Digest
+    sequence: Number
+    time_ms: Number
+
+
+class Latch(_Decision, frozen=True, tag="latch"):
+    """The quarantine, terminate or restrict that holds for a target. `restriction` names a restrict's evidence."""
+
+    restriction: Digest | None = None
+
+    @property
+    def name(self) -> str:
+        return self.target
+
+
+class Due(_Decision, frozen=True, tag="due"):
+    """A decision that is still to be carried out."""
+
+    @property
+    def name(self) -> str:
+        return self.proposal_id  # not the target: many decisions about one agent would fill one bucket
+
+
+class Person(Form, frozen=True, tag="person"):
+    """A person's name, with the Ed25519 public key of each device by the device's name."""
+
+    name: Name
+    keys: dict[Name, bytes]
+
+
+Item = Latch | Due | Person
+Key = tuple[str, str]
+"""Name and type of an item. The list has at most one item for each key."""
+
+T = TypeVar("T", bound=Item)
+
+
+def key_of(item: Item) -> Key:
+    return item.name, name_of(type(item))
+
+
+def bucket_of(name: str) -> int:
+    """The number of the bucket that holds the items with this name."""
+    return sha256(name.encode()).digest()[0]
+
+
+def root_of(digests: tuple[str, ...]) -> str:
+    """The root over the digests of all buckets."""
+    return _subtree(digests).hex()
+
+
+@lru_cache(maxsize=8 * BUCKETS)
+def _subtree(digests: tuple[str, ...]) -> bytes:
+    """Cached, so that a change of one bucket costs 9 hashes and not 511. The length is a power of two."""
+    if len(digests) == 1:
+        return leaf_hash(bytes.fromhex(digests[0]))
+    half = len(digests) // 2
+    return node_hash(_subtree(digests[:half]), _subtree(digests[half:]))
+
+
+class Bucket:
+    """The items of one bucket, each as its canonical JSON. Immutable."""
+
+    def __init__(self, lines: Mapping[Key, bytes]) -> None:
+        self.lines = lines
+
+    @property
+    def text(self) -> bytes:
+        """Its canonical JSON."""
+        return b"[%b]" % b",".join([self.lines[key] for key in sorted(self.lines)])
+
+    @cached
+    def digest(self) -> str:
+        return sha256(self.text).hexdigest()
+
+
+class Listing:
+    """The whole list. Immutable: a change copies one bucket and shares all others."""
+
+    def __init__(self, buckets: tuple[Bucket, ...]) -> None:
+        self.buckets = buckets
+
+    @classmethod
+    def of(cls, items: Iterable[Item]) -> Listing:
+        """The list of these items."""
+        lines: list[dict[Key, bytes]] = [{} for _ in range(BUCKETS)]
+        for item in items:
+            lines[bucket_of(item.name)][key_of(item)] = encode(item)
+        return cls(tuple(map(Bucket, lines)))
+
+    @cached
+    def digests(self) -> tuple[str, ...]:
+        return tuple([bucket.digest for bucket in self.buckets])
+
+    @cached
+    def root(self) -> str:
+        return root_of(self.digests)
+
+    def get(self, kind: type[T], name: str) -> T | None:
+        """The item of this kind and name."""
+        line = self.buckets[bucket_of(name)].lines.get((name, name_of(kind)))
+        return None if line is None else decode(line, kind)
+
+    def with_item(self, item: Item) -> Listing:
+        """This list with `item`, in place of one with the same key."""
+        number = bucket_of(item.name)
+        return self._with_bucket(number, {**self.buckets[number].lines, key_of(item): encode(item)})
+
+    def without(self, kind: type[Item], name: str) -> Listing:
+        """This list without the item of this kind and name, if it has one."""
+        number = bucket_of(name)
+        lines = dict(self.buckets[number].lines)
+        return self._with_bucket(number, lines) if lines.pop((name, name_of(kind)), None) else self
+
+    def changes_since(self, earlier: Listing) -> Iterator[tuple[Key, bytes | None]]:
+        """The items that differ from those of an earlier list: their canonical JSON, or None if they are gone."""
+        for old, new in zip(earlier.buckets, self.buckets, strict=True):
+            if old is not new:
+                for key in sorted({key for key, _ in old.lines.items() ^ new.lines.items()}):
+                    yield key, new.lines.get(key)
+
+    def _with_bucket(self, number: int, lines: Mapping[Key, bytes]) -> Listing:
+        return Listing((*self.buckets[:number], Bucket(lines), *self.buckets[number + 1 :]))
+
+
+EMPTY: Final = Listing((Bucket({}),) * BUCKETS)
+"""The list of a new cluster."""
