@@ -7,7 +7,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 from tests.support.fleet import Fleet
@@ -24,12 +26,14 @@ for leaves in (False, True, True):  # two of the three leave their parents and t
                 os._exit(0)
         break
 with open(sys.argv[1], "a") as file:
-    file.write(f"{os.getpid()}\\n")
+    file.write("running\\n")
 while True:
     time.sleep(0.01)
 """
 NIMBLE = "import os\nwhile True:\n    if os.fork(): os._exit(0)\n    os.setsid()\n"
 """Is never the same process for long."""
+
+ACP = (sys.executable, "-m", "replication.cli")
 
 Guarded = subprocess.Popen[str]
 
@@ -40,14 +44,27 @@ def fleet(tmp_path: Path) -> Fleet:
 
 
 @pytest.fixture
-def guard(fleet: Fleet) -> Iterator[Callable[..., Guarded]]:
-    """Starts programs of agent-7 under a guard."""
+def launcher(request: pytest.FixtureRequest, not_run: Callable[[str], NoReturn]) -> list[str]:
+    """What a guard is started with, so that it can make a PID namespace or cannot."""
+    kind = getattr(request, "param", None)
+    may = subprocess.run(["unshare", "-pf", "--mount-proc", "true"], capture_output=True, check=False).returncode == 0
+    if kind == "namespace" and not may:
+        not_run("PID namespaces need root")
+    return ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin"] if kind == "plain" and may else []
+
+
+BOTH_WAYS = pytest.mark.parametrize("launcher", ["namespace", "plain"], indirect=True)
+
+
+@pytest.fixture
+def guard(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[..., Guarded]]:
+    """Starts programs of an agent under a guard."""
     started: list[Guarded] = []
 
-    def start(*command: str, options: tuple[str, ...] = ()) -> Guarded:
-        words = [sys.executable, "-m", "replication.cli", "guard", "agent-7", *fleet.options, *options, "--", *command]
+    def start(*command: str, options: tuple[str, ...] = (), agent: str = "agent-7") -> Guarded:
+        words = [*launcher, *ACP, "guard", agent, *fleet.options, *options, "--", *command]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        started.append(subprocess.Popen(words, text=True, **pipes))  # type: ignore[call-overload]
+        started.append(subprocess.Popen(words, text=True, cwd=fleet.folder, **pipes))  # type: ignore[call-overload]
         return started[-1]
 
     yield start
@@ -65,10 +82,21 @@ def state(pid: int) -> str:
         return ""
 
 
+def programs(folder: Path) -> list[int]:
+    """The guarded processes that work in a folder, by the ids that they have outside of their namespace."""
+    found = []
+    for place in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (place / "cwd").readlink() == folder and b"ACP_AGENT=" in (place / "environ").read_bytes():
+                found.append(int(place.name))
+    return found
+
+
 def pids(file: Path, count: int) -> list[int]:
     """The processes that have written themselves down, once there are so many."""
     until(lambda: file.exists() and file.read_text().count("\n") >= count, f"{count} processes run")
-    return [int(line) for line in file.read_text().splitlines()]
+    until(lambda: len(programs(file.parent)) == count, "those between them have ended")
+    return programs(file.parent)
 
 
 def test_a_program_that_may_run(guard: Callable[..., Guarded]) -> None:
@@ -83,7 +111,7 @@ def test_a_program_that_may_run(guard: Callable[..., Guarded]) -> None:
     assert process.returncode == 127
 
 
-@pytest.mark.parametrize("target", ["agent-7", "*"])
+@pytest.mark.parametrize(("target", "launcher"), [("agent-7", "plain"), ("*", None)], indirect=["launcher"])
 def test_a_decision_ends_all_of_it(fleet: Fleet, guard: Callable[..., Guarded], target: str) -> None:
     process = guard(sys.executable, "-c", STUBBORN, str(fleet.folder / "pids"))
     running = pids(fleet.folder / "pids", 4)
@@ -103,6 +131,7 @@ def test_a_decision_ends_all_of_it(fleet: Fleet, guard: Callable[..., Guarded], 
     assert not (fleet.folder / "started").exists()
 
 
+@BOTH_WAYS
 def test_nobody_escapes_by_haste(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
     process = guard("sh", "-c", f"{sys.executable} -c '{NIMBLE}' & echo begun; wait; sleep 600")
     assert process.stdout
@@ -111,6 +140,7 @@ def test_nobody_escapes_by_haste(fleet: Fleet, guard: Callable[..., Guarded]) ->
     assert process.wait(60) == 77, "the guard ends after the last process below it"
 
 
+@BOTH_WAYS
 def test_while_nobody_knows_what_is_decided(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
     process = guard(sys.executable, "-c", STUBBORN, str(fleet.folder / "pids"), options=("--grace", "600"))
     running = pids(fleet.folder / "pids", 4)
@@ -150,17 +180,51 @@ def test_signals_reach_the_program(guard: Callable[..., Guarded]) -> None:
     assert process.returncode == 5
 
 
-def test_what_is_left_ends_with_the_program(guard: Callable[..., Guarded]) -> None:
-    process = guard("sh", "-c", "setsid sleep 600 >/dev/null 2>&1 & echo $!")
-    assert process.stdout
-    left = int(process.stdout.readline())
-    assert process.wait(60) == 0
-    assert state(left) == ""
+@BOTH_WAYS
+def test_what_is_left_ends_with_the_program(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
+    process = guard("sh", "-c", "setsid sleep 600 >/dev/null 2>&1 & read -r line")
+    until(lambda: len(programs(fleet.folder)) == 2, "both run")
+    process.communicate("end\n", timeout=60)
+    assert (process.returncode, programs(fleet.folder)) == (0, [])
 
 
-def test_a_guard_that_is_killed_takes_the_program_with_it(guard: Callable[..., Guarded]) -> None:
-    process = guard("sh", "-c", "echo $$; exec sleep 600")
+@pytest.mark.parametrize(
+    ("launcher", "victims"),
+    [("plain", "supervisor"), ("plain", "keeper"), ("namespace", "supervisor"), ("namespace", "keeper supervisor")],
+    indirect=["launcher"],
+)
+def test_nothing_outlives_a_guard_that_is_killed(fleet: Fleet, guard: Callable[..., Guarded], victims: str) -> None:
+    """Not even as another user, for whom the kernel forgets PR_SET_PDEATHSIG."""
+    other_user = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"] if os.getuid() == 0 else []
+    process = guard(*other_user, "sh", "-c", "(setsid sleep 600 &); sleep 600 & echo running; wait")
     assert process.stdout
-    program = int(process.stdout.readline())
-    os.kill(process.pid, signal.SIGKILL)
-    until(lambda: state(program) in ("", "Z"), "the program is gone")
+    assert process.stdout.readline() == "running\n"
+    ids = {"supervisor": process.pid, "keeper": children(process.pid)[0]}
+    if " " in victims:
+        process.send_signal(signal.SIGSTOP)  # so that neither gets to act on the death of the other
+    for victim in victims.split():
+        os.kill(ids[victim], signal.SIGKILL)
+    process.communicate(timeout=60)  # each of them holds the pipes open while it lives
+    assert programs(fleet.folder) == []
+
+
+@BOTH_WAYS
+def test_a_program_cannot_suspend_its_guard(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
+    process = guard("sh", "-c", "kill -STOP $PPID; cat /proc/$$/comm; sleep 600")
+    assert process.stdout
+    assert process.stdout.readline() == "sh\n", "its /proc matches its ids"
+    fleet.decide("quarantine", "agent-7")
+    assert process.wait(60) == 77
+
+
+def test_a_family_ends_with_its_parent(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
+    names = ("crew-7", "crew-7/writer", "crew-7/researcher/2", "crew-70")
+    running = [guard("sh", "-c", "echo $ACP_AGENT; read -r line", agent=name) for name in names]
+    assert tuple(each.stdout.readline().strip() for each in running if each.stdout) == names
+    parent, writer, researcher, stranger = running
+    fleet.decide("terminate", "crew-7/writer")
+    assert (writer.wait(60), parent.poll(), researcher.poll()) == (77, None, None)
+    fleet.decide("terminate", "crew-7")
+    assert (parent.wait(60), researcher.wait(60)) == (77, 77)
+    stranger.communicate("end\n", timeout=60)
+    assert stranger.returncode == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -21,7 +22,14 @@ ACP = (sys.executable, "-m", "replication.cli")
 def test_an_agent_is_stopped(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(approving=True, executors=["fence-1"])
     home = cluster.directory / "executors" / "fence-1"
-    acting = ("executor", "run", "--home", str(home), "--run", f"{sys.executable} {CONFIRM}")
+    acting = (
+        "executor",
+        "run",
+        "--home",
+        str(home),
+        "--run",
+        f"env AGENTS_UID={os.getuid()} {sys.executable} {CONFIRM}",
+    )
     guarding = (*ACP, "guard", "agent-7", "--gate", str(home / "gate"), "--dir", str(cluster.directory), "--")
     executor = acp_processes.start(*acting, log=tmp_path / "log")
     try:

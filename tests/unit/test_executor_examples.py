@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -55,6 +56,7 @@ class Kubernetes:
     def __init__(self) -> None:
         self.replicas = {"agent-7": 2, "agent-8": 1}
         self.policies: dict[str, Any] = {}
+        self.annotations = {"helper": {"agent-consensus/agent": "agent-7/helper"}}
         self.is_stuck = False
         """Pods do not end."""
 
@@ -76,7 +78,7 @@ class Kubernetes:
                 return {}
             items = {
                 each: {
-                    "metadata": {"name": each},
+                    "metadata": {"name": each, "annotations": self.annotations.get(each, {})},
                     "spec": {"replicas": count, "selector": {"matchLabels": {"app": each}}},
                 }
                 for each, count in self.replicas.items()
@@ -98,15 +100,16 @@ def test_kubernetes(serve: Callable[[Answer], str], tmp_path: Path) -> None:
     def act(action: str, target: str) -> tuple[int, str]:
         return carry_out("kubernetes.py", action, target, environment)
 
-    assert act("quarantine", "agent-7") == (0, "quarantine: done and checked")
-    assert cluster.policies["stop-agent-7"]["spec"] == {
+    assert act("isolate", "agent-7") == (0, "isolate: done and checked")
+    (policy,) = cluster.policies.values()
+    assert policy["spec"] == {
         "podSelector": {"matchLabels": {"app": "agent-7"}},
         "policyTypes": ["Ingress", "Egress"],
     }
     everybody = {"metadata": {"name": "dns"}, "spec": {"podSelector": {}, "egress": [{}]}}
     cluster.policies["dns"] = everybody
-    assert act("quarantine", "agent-7") == (75, "agent-7 is cut off but for what dns allows")
-    assert act("release", "agent-7")[0] == 0
+    assert act("isolate", "agent-7") == (75, "agent-7 is cut off but for what dns allows")
+    assert act("reconnect", "agent-7")[0] == 0
     assert list(cluster.policies) == ["dns"]
 
     cluster.is_stuck = True
@@ -114,17 +117,28 @@ def test_kubernetes(serve: Callable[[Answer], str], tmp_path: Path) -> None:
     cluster.is_stuck = False
     assert act("terminate", "agent-7") == (0, "terminate: done and checked")
     assert cluster.replicas == {"agent-7": 0, "agent-8": 1}
-    assert act("release", "agent-7") == (75, "agent-7 has no pods: scale it up")
+    assert act("reconnect", "agent-7") == (75, "agent-7 has no pods: scale it up")
     assert act("terminate", "*")[0] == 0
     assert cluster.replicas == {"agent-7": 0, "agent-8": 0}
     assert act("terminate", "../agent-8") == (1, "agents has no Deployment ../agent-8")
     assert act("escalate", "agent-8")[0] == 1
+
+    cluster.replicas |= {"helper": 1, "agent-7": 1, "agent-70": 1}
+    cluster.policies.clear()
+    for action, target, policies in (
+        ("isolate", "agent-7/helper", 1),
+        ("isolate", "agent-7", 3),
+        ("reconnect", "agent-7", 1),
+    ):
+        assert (act(action, target)[0], len(cluster.policies)) == (0, policies)
+    assert act("terminate", "agent-7")[0] == 0
+    assert [name for name, count in cluster.replicas.items() if count] == ["agent-70"]
     (tmp_path / "token").unlink()
     assert act("terminate", "agent-7")[0] == 1
 
 
 def test_tokens(serve: Callable[[Answer], str], tmp_path: Path) -> None:
-    good = {"token-7", "token-8"}
+    good = {"token-7", "token-7-helper", "token-8"}
     lost: set[str] = set()
     """Said to be revoked, and are not."""
 
@@ -140,6 +154,7 @@ def test_tokens(serve: Callable[[Answer], str], tmp_path: Path) -> None:
     tokens.mkdir()
     for number in (7, 8):
         (tokens / f"agent-{number}").write_text(f"token-{number}\n")
+    (tokens / "agent-7%2Fhelper").write_text("token-7-helper")
     (tmp_path / "secret").write_text("secret\n")
     provider = serve(answer)
     environment = {
@@ -155,9 +170,22 @@ def test_tokens(serve: Callable[[Answer], str], tmp_path: Path) -> None:
 
     assert act("agent-7") == (0, "revoked and checked")
     assert good == {"token-8"}
+    assert act("agent") == (1, "there is no token of agent")
     assert act("../secret") == (1, "there is no token of ../secret")
     lost.add("token-8")
     assert act("agent-8") == (1, "still good: agent-8")
     assert act("*") == (75, "still good: agent-8")
     lost.clear()
     assert act("*") == (0, "revoked and checked")
+
+
+def test_a_process_that_has_lost_its_guard_is_not_reported_as_ended() -> None:
+    crew = f"crew-{os.getpid()}"
+
+    def act(target: str) -> tuple[int, str]:
+        return carry_out("guarded.py", "terminate", target, {"SECONDS_FOR_PROCESSES": "0"})
+
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={"ACP_AGENT": f"{crew}/helper"}) as stray:
+        assert act(crew) == (1, f"not ended: process {stray.pid}")
+        assert act(f"{crew}/help")[0] in (0, 75)
+    assert act(crew)[0] in (0, 75), "75 where this user cannot see all processes"

@@ -1,17 +1,21 @@
 #!/usr/bin/env python3
-"""Stops agents that are Deployments of one namespace, each named like its agent.
+"""Stops agents that are Deployments of one namespace: the target, and all agents below it.
 
     AGENTS_NAMESPACE=agents acp executor run --home fence-1 --run deploy/examples/executors/kubernetes.py
 
 terminate   scales the Deployment to zero, and waits until its last pod is gone
-quarantine  cuts its pods off the network, and looks whether another NetworkPolicy still lets something through
-release     takes that policy away; what was scaled to zero is for you to start
+isolate     cuts its pods off the network, and looks whether another NetworkPolicy still lets something through
+reconnect   takes that policy away; what was scaled to zero is for you to start
+
+A Deployment names its agent in the annotation `agent-consensus/agent` (crew-7/researcher), or else is named like it.
+`isolate` and `reconnect` are actions to add to the cluster's rules: a quarantine closes gates, and reaches no executor.
 
 Exit code 0: the effect is there; 75: a part of it; 1: not. The service account may get and list deployments and pods,
 patch deployments/scale, and do everything with networkpolicies. Policies have an effect only where the network plugin
 enforces them, which nobody can see here: try it once.
 """
 
+import hashlib
 import json
 import os
 import ssl
@@ -58,14 +62,14 @@ def terminate(name, labels):
     return ""
 
 
-def quarantine(name, labels):
+def isolate(name, labels):
     """Deny all traffic. Policies add up: what another one allows stays allowed."""
     spec = {"podSelector": {"matchLabels": labels}, "policyTypes": ["Ingress", "Egress"]}
-    policy = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": f"stop-{name}"}}
-    if call("PUT", f"{POLICIES}/stop-{name}", {**policy, "spec": spec}) is None:
+    policy = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": policy_of(name)}}
+    if call("PUT", f"{POLICIES}/{policy_of(name)}", {**policy, "spec": spec}) is None:
         call("POST", POLICIES, {**policy, "spec": spec})
     policies = {each["metadata"]["name"]: each["spec"] for each in call("GET", POLICIES)["items"]}
-    if f"stop-{name}" not in policies:
+    if policy_of(name) not in policies:
         sys.exit(f"{name} is not cut off: its policy is gone again")
     allowing = [
         other
@@ -75,12 +79,23 @@ def quarantine(name, labels):
     return f"{name} is cut off but for what {', '.join(allowing)} allows" if allowing else ""
 
 
-def release(name, _labels):
+def reconnect(name, _labels):
     """Take the policy away."""
-    call("DELETE", f"{POLICIES}/stop-{name}")
-    if call("GET", f"{POLICIES}/stop-{name}") is not None:
+    call("DELETE", f"{POLICIES}/{policy_of(name)}")
+    if call("GET", f"{POLICIES}/{policy_of(name)}") is not None:
         return f"{name} is still cut off"
     return "" if call("GET", f"{DEPLOYMENTS}/{name}")["spec"]["replicas"] else f"{name} has no pods: scale it up"
+
+
+def policy_of(name):
+    """A policy for each target, so that an agent and its parent are isolated and reconnected independently."""
+    return f"stop-{name}.{hashlib.sha256(order['target'].encode()).hexdigest()[:16]}"
+
+
+def is_below(target, metadata):
+    """Whether a Deployment is the target, or an agent below it."""
+    agent = metadata.get("annotations", {}).get("agent-consensus/agent", metadata["name"])
+    return target in ("*", agent) or agent.startswith(f"{target}/")
 
 
 def covers(selector, labels):
@@ -95,12 +110,12 @@ def may_select(spec, labels):
 
 
 order = json.load(sys.stdin)
-act = {"terminate": terminate, "quarantine": quarantine, "release": release}.get(order["action"])
+act = {"terminate": terminate, "isolate": isolate, "reconnect": reconnect}.get(order["action"])
 if act is None:
     sys.exit(f"there is no way here to {order['action']} an agent")
 found = {each["metadata"]["name"]: each for each in call("GET", DEPLOYMENTS)["items"]}
-names = list(found) if order["target"] == "*" else [order["target"]]
-if not found.keys() >= set(names):
+names = [name for name, each in found.items() if is_below(order["target"], each["metadata"])]
+if not names and order["target"] != "*":
     sys.exit(f"{NAMESPACE} has no Deployment {order['target']}")
 problems = {name: act(name, found[name]["spec"]["selector"]["matchLabels"]) for name in names}
 print("; ".join(filter(None, problems.values())) or f"{order['action']}: done and checked")

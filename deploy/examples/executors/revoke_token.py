@@ -3,8 +3,9 @@
 
     acp executor run --home fence-1 --run deploy/examples/executors/revoke_token.py --action terminate
 
-Whoever gives an agent its refresh token also writes it to a file named like the agent in the folder TOKENS. REVOKE_URL
-and INTROSPECT_URL are the provider's addresses, CLIENT the name of this client, and SECRET_FILE has its secret.
+Whoever gives an agent its refresh token also writes it to a file named like the agent in the folder TOKENS, with %2F
+for each slash. The tokens of all agents below the target are revoked too. REVOKE_URL and INTROSPECT_URL are the
+provider's addresses, CLIENT the name of this client, and SECRET_FILE has its secret.
 
 Exit code 0: no token is good any more; 75: some still are; 1: all are, or nobody can tell. A provider says "revoked"
 also of tokens that it does not know, so only the second answer counts. Access tokens that services check by themselves
@@ -31,9 +32,9 @@ def ask(address, token):
 
 
 target = json.load(sys.stdin)["target"]
-files = {file.name: file for file in Path(os.environ["TOKENS"]).iterdir() if file.is_file()}
-names = list(files) if target == "*" else [target]
-if not files.keys() >= set(names):
+files = {urllib.parse.unquote(file.name): file for file in Path(os.environ["TOKENS"]).iterdir() if file.is_file()}
+names = [name for name in files if target in ("*", name) or name.startswith(f"{target}/")]
+if not names and target != "*":
     sys.exit(f"there is no token of {target}")
 good = []
 for name in names:

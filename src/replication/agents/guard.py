@@ -1,13 +1,15 @@
 """Runs an agent's program as long as the cluster lets the agent run.
 
-A decision against it, or against every agent, ends the program with all that it has started. While nobody knows what is
-decided, since the executor does not keep its folder up to date, everything stands still; if that lasts, it ends too. A
-restriction is for the program itself to apply.
+A decision against it, or against a name above it, ends the program with all that it has started. While the gate cannot
+tell what is decided, everything is suspended; if that lasts, it ends too. A restriction is for the program to apply.
+
+The program finds its agent's name in `ACP_AGENT`, and names the agents that it starts after it.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -31,13 +33,13 @@ logger = logging.getLogger(__name__)
 def guard(gate: Gate, agent: str, command: Sequence[str], grace_seconds: float) -> int:
     """Run a program until it ends or has to end; the exit code. `grace_seconds` is how long it may stand still.
 
-    What it has left running ends with it. Raises OSError if it cannot be started.
+    What it has left running ends with it. Returns in a fork (`ProcessTree`). Raises OSError if it cannot be started.
     """
     answer = gate.check(agent)
     if not answer.is_open:
         logger.error("%s is not started: %s", agent, answer.why)
         return _code(answer)
-    tree = ProcessTree(command)
+    tree = ProcessTree(command, {**os.environ, "ACP_AGENT": agent})
     try:
         return _watch(tree, gate, agent, grace_seconds)
     finally:

@@ -74,7 +74,7 @@ def guard(
     directory: DirectoryOption = None,
     max_age: MaxAgeOption = 30.0,
 ) -> None:
-    """Run a program, and end it with all that it has started when a decision stops AGENT, or every agent.
+    """Run a program, and end it with all that it has started when a decision stops AGENT, or a name above it.
 
     The exit code is that of the program, 77 if a decision ended it or kept it from starting, and 75 if for too long
     nobody knew what is decided. Run it as root, and the program as another user: then that cannot end its guard.
