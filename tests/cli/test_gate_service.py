@@ -195,8 +195,10 @@ def test_agents_behind_nginx(fleet: Fleet, backend: int, not_run: Callable[[str]
             assert ask(front, seven, ("X-Agent-Id", "agent-8"))[:2] == (403, stopped), "an agent cannot choose its name"
             assert ask(front, eight, path="/genesis.json")[0] == 200
             assert ask(front, ("X-Agent-Id", "agent-8"))[0] == 403, "nor have one without its key"
+            helper = ("Authorization", "Bearer key-of-its-helper")
+            assert ask(front, helper)[:2] == (403, stopped)
             fleet.decide("release", "agent-7")
-            assert ask(front, seven)[0] == 200
+            assert [ask(front, agent)[0] for agent in (seven, helper)] == [200, 200]
             fleet.decide("quarantine", "*")
             assert [ask(front, agent)[0] for agent in (seven, eight)] == [403, 403]
         assert ask(front, seven)[0] == 500

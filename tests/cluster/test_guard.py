@@ -17,6 +17,8 @@ pytestmark = pytest.mark.cluster
 
 CONFIRM = Path(__file__).parents[2] / "deploy" / "examples" / "executors" / "guarded.py"
 ACP = (sys.executable, "-m", "replication.cli")
+USER = os.getuid() or 54321
+"""Whom the agent runs as: not as root, as the handbook says."""
 
 
 def test_an_agent_is_stopped(make_cluster: MakeCluster, tmp_path: Path) -> None:
@@ -28,13 +30,13 @@ def test_an_agent_is_stopped(make_cluster: MakeCluster, tmp_path: Path) -> None:
         "--home",
         str(home),
         "--run",
-        f"env AGENTS_UID={os.getuid()} {sys.executable} {CONFIRM}",
+        f"env AGENTS_UID={USER} {sys.executable} {CONFIRM}",
     )
     guarding = (*ACP, "guard", "agent-7", "--gate", str(home / "gate"), "--dir", str(cluster.directory), "--")
     executor = acp_processes.start(*acting, log=tmp_path / "log")
     try:
         until((home / "gate" / "checked").exists, "the executor has looked")
-        program = ("sh", "-c", "setsid sleep 600 & echo running; wait")
+        program = ("setpriv", f"--reuid={USER}", "sh", "-c", "setsid sleep 600 & echo running; wait")
         guard = subprocess.Popen((*guarding, *program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         assert guard.stdout
         assert guard.stdout.readline() == "running\n"

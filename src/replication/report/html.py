@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import markupsafe
 
+from replication.consensus.families import lineage
+from replication.consensus.latches import LATCH_ACTIONS
 from replication.identity.private_files import write_file
 from replication.printing import printable
 
@@ -71,7 +73,7 @@ def templates(package: str) -> Environment:
         lstrip_blocks=True,
         finalize=lambda value: value if isinstance(value, markupsafe.Markup) else printable(str(value)),
     )
-    found.globals.update(SAID=SAID, evidence=evidence, outcome=outcome, titled=titled)
+    found.globals.update(SAID=SAID, evidence=evidence, outcome=outcome, reach=reach, titled=titled)
     return found
 
 
@@ -135,6 +137,20 @@ def verdict(word: str, style: str = "") -> Markup:
 def outcome(word: str) -> Markup:
     """What a proposal came to, or what a voter said, with its colour and sign."""
     return Markup(f'<span class="outcome {OUTCOMES.get(word, "odd")}">{text(word.replace("_", " "))}</span>')
+
+
+def reach(action: str, target: str) -> Markup:
+    """A paragraph that says for which agents a decision holds; empty if gates do not go by its action."""
+    if action not in LATCH_ACTIONS:
+        return Markup("")
+    shown = Markup('<span class="theirs">{}</span>')
+    own, *above = (shown.format(text(name)) for name in lineage(target))
+    if action == "release":
+        others = f"{join(above, ', ')} or agents below it" if above else "single agents and families"
+        said = f"Lifts what was decided about {own} itself. Decisions about {others} still hold."
+    else:
+        said = f"Applies to {own} and all agents below it ({own}/…)." if above else "Applies to every agent."
+    return Markup(f'<p class="faint">{said}</p>')
 
 
 def evidence(found: Mapping[str, Any]) -> Markup:

@@ -9,6 +9,8 @@ the rules to them: z3 finds that they contradict each other. The other way round
 rules has a history in which it forks. Whoever changes what may be signed, or what must outlast a crash, changes the
 rules here first.
 
+The last part adds FRESH and true time: what a quorum calls the newest block was the newest, up to the clock bound.
+
 Not here: epochs (each is a history of its own, above a block on which all agree), and whether anything is decided.
 """
 
@@ -181,8 +183,10 @@ def test_no_two_blocks_are_committed_at_one_height() -> None:
 X, Y = z3.Consts("X Y", Block)
 
 
-def small_cluster(rules: Mapping[str, Rule], views: int, members: int = 4, quorum: int = 3) -> list[Any]:
-    """The histories of a cluster with one faulty member, at height 1."""
+def small_cluster(
+    rules: Mapping[str, Rule], views: int, members: int = 4, quorum: int = 3, heights: int = 1
+) -> list[Any]:
+    """The histories of a cluster with one faulty member, at its first heights."""
     honest = [z3.Const(f"m{place}", Member) for place in range(members - 1)]
     quorums = {places: z3.Const(f"q{places}", Quorum) for places in combinations(range(members), quorum)}
     certificates = [z3.Const(f"t{view}", TimeoutCertificate) for view in range(views - 1)]
@@ -192,7 +196,8 @@ def small_cluster(rules: Mapping[str, Rule], views: int, members: int = 4, quoru
         one = z3.Const("one", all_of_them[0].sort())
         facts += [z3.Distinct(all_of_them), z3.ForAll(one, Or([one == each for each in all_of_them]))]
     numbers = [z3.IntVal(view) for view in range(views)]
-    things = {"m": honest, "q": [*quorums.values()], "t": certificates, "v": numbers, "h": [z3.IntVal(1)], "b": [X, Y]}
+    things = {"m": honest, "q": [*quorums.values()], "t": certificates, "v": numbers, "b": [X, Y], "s": [S]}
+    things["h"] = [z3.IntVal(number + 1) for number in range(heights)]
     return [*facts, *applied(rules, things)]
 
 
@@ -279,3 +284,79 @@ def test_a_floor_that_was_learned_admits_no_more_than_the_first() -> None:
         for shown, later in product(product(heights, blocks), repeat=2):
             if first.admits(*shown) and Floor(shown[0] - 1, shown[1]).admits(*later):
                 assert first.admits(*later)
+
+
+# ---------------------------------------------------------------------------------------------------------------- FRESH
+
+Stamp = Instant = z3.IntSort()
+"""A time that a statement names (its letter is s), and a true time, which no member knows."""
+
+fresh = z3.Function("fresh", Member, Height, Block, Stamp, Bool)
+fresh_at = z3.Function("fresh_at", Member, Height, Block, Stamp, Instant)
+commit_at = z3.Function("commit_at", Member, View, Height, Block, Instant)
+certified_fresh = z3.Function("certified_fresh", Height, Block, Stamp, Bool)
+fresh_signers = z3.Function("fresh_signers", Height, Block, Stamp, Quorum)
+final_at = z3.Function("final_at", View, Height, Block, Instant)
+final_in = z3.Function("final_in", Height, Block, View)
+S, CLOCK_BOUND = z3.Ints("S CLOCK_BOUND")
+
+FRESH_RULES: Final[dict[str, Rule]] = {
+    # Freshness.collect, and the verifier of lists: a quorum over one record
+    "a FRESH certificate": lambda m, h, b, s: Implies(
+        And(certified_fresh(h, b, s), is_in(m, fresh_signers(h, b, s))), fresh(m, h, b, s)
+    ),
+    # Freshness.sign, with the replica's head
+    "FRESH names a committed block": lambda m, h, b, s: Implies(fresh(m, h, b, s), committed(final_in(h, b), h, b)),
+    # Freshness.sign rounds down. That an honest clock is ahead by no more than the bound is assumed.
+    "FRESH names no later time than the clock": lambda m, h, b, s: Implies(
+        fresh(m, h, b, s), s <= fresh_at(m, h, b, s) + CLOCK_BOUND
+    ),
+    # Freshness.due_ms, by SignedState.commit, which outlasts a crash. FRESH itself need not be written down.
+    "no FRESH after a COMMIT above it": lambda m, h, b, s, v, h2, b2: Implies(
+        And(fresh(m, h, b, s), commit(m, v, h2, b2), h2 > h), fresh_at(m, h, b, s) <= commit_at(m, v, h2, b2)
+    ),
+    # Signatures cannot be forged
+    "a certificate is no older than its signatures": lambda m, v, h, b: Implies(
+        And(committed(v, h, b), is_in(m, committers(v, h, b))), commit_at(m, v, h, b) <= final_at(v, h, b)
+    ),
+}
+
+
+def misleads(h: Any, a: Any, v: Any, later: Any, b: Any) -> Any:
+    """A quorum calls block `a` the newest at time S, though it is not committed, or `b` above it was final earlier."""
+    is_stale = And(committed(v, later, b), later > h, final_at(v, later, b) + CLOCK_BOUND < S)
+    return And(certified_fresh(h, a, S), Or(is_stale, Not(committed(final_in(h, a), h, a))))
+
+
+def test_fresh_hides_no_block_that_was_final_before_its_time() -> None:
+    """So a gate stays open after a decision for no longer than a list may be old, plus the errors of the clocks."""
+    quorums = [fresh_signers(H, A, S), committers(V, G, B)]
+    things = {"m": [shared(*quorums)], "q": quorums, "t": (), "v": [V], "h": [H, G], "b": [A, B], "s": [S]}
+    assert not is_possible(*applied(RULES | FRESH_RULES, things), misleads(H, A, V, G, B))
+
+
+FRESH_MISTAKES: Final[dict[str, dict[str, Rule]]] = {
+    "FRESH while a COMMIT is out, or after a crash that lost it": {"no FRESH after a COMMIT above it": nothing},
+    "only a COMMIT of the current view holds FRESH back": {
+        "no FRESH after a COMMIT above it": lambda m, h, b, s, h2, b2: FRESH_RULES["no FRESH after a COMMIT above it"](
+            m, h, b, s, 1, h2, b2
+        )
+    },
+    "f + 1 statements make a certificate": {
+        "a FRESH certificate": lambda h, b, s: Implies(certified_fresh(h, b, s), fresh(M, h, b, s))
+    },
+    "the time is rounded up, or taken from the coordinator": {"FRESH names no later time than the clock": nothing},
+    "FRESH for a block that is only prepared": {"FRESH names a committed block": nothing},
+}
+
+
+@pytest.mark.parametrize("mistake", FRESH_MISTAKES)
+def test_a_mistake_lets_fresh_mislead_in_a_small_cluster(mistake: str) -> None:
+    cluster = small_cluster(RULES | FRESH_RULES | FRESH_MISTAKES[mistake], 2, heights=2)
+    assert is_possible(*cluster, misleads(1, X, 0, 2, Y))
+
+
+def test_without_a_mistake_a_small_cluster_signs_fresh_and_carries_on() -> None:
+    cluster = small_cluster(RULES | FRESH_RULES, 2, heights=2)
+    assert is_possible(*cluster, certified_fresh(1, X, S), committed(0, 2, Y))
+    assert not is_possible(*cluster, misleads(1, X, 0, 2, Y))

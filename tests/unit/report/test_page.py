@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -148,3 +149,14 @@ def test_a_browser_shows_it_and_runs_and_loads_nothing(tmp_path: Path, not_run: 
     _, said = opened(made.replace("</body>", "<script>console.error('it ran')</script></body>"))
     assert "Content Security Policy" in said
     assert "it ran" not in said.replace("console.error('it ran')", "")
+
+
+def test_it_says_for_whom_a_decision_holds() -> None:
+    record = Recorder()
+    for action, target in (("quarantine", "<b>crew"), ("release", "a/b"), ("restrict", "*"), ("escalate", "other")):
+        record.decide(action, target)
+    said = re.sub(r"<[^>]*>", "", render(subject_of(record)))
+    assert "Applies to &lt;b&gt;crew and all agents below it" in said
+    assert "Lifts what was decided about a/b itself. Decisions about a, * or agents below it still hold." in said
+    assert "Applies to every agent." in said
+    assert "Applies to other" not in said
