@@ -10,11 +10,10 @@ from __future__ import annotations
 from typing import Final
 
 from replication.identity.roles import server_name
+from replication.limits import MAX_MESSAGE_BYTES
 
 Options = tuple[tuple[str, int | str], ...]
 
-MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""The largest that nodes take, and send each other: a page of blocks with the largest at its end fits."""
 
 KEEPALIVE_MS: Final = 3_000
 KEEPALIVE_TIMEOUT_MS: Final = 5_000

@@ -21,7 +21,7 @@ from replication.identity.merkle import leaf_hash, node_hash
 BUCKETS: Final = 256
 
 
-class _Decision(Form, frozen=True, tag="decision"):
+class _Listed(Form, frozen=True, tag="decision"):
     """An approved proposal, with its digest, and the sequence number and block time of its tally."""
 
     action: str
@@ -32,7 +32,7 @@ class _Decision(Form, frozen=True, tag="decision"):
     time_ms: Number
 
 
-class Latch(_Decision, frozen=True, tag="latch"):
+class Latch(_Listed, frozen=True, tag="latch"):
     """The quarantine, terminate or restrict that holds for a target. `restriction` names a restrict's evidence."""
 
     restriction: Digest | None = None
@@ -42,7 +42,7 @@ class Latch(_Decision, frozen=True, tag="latch"):
         return self.target
 
 
-class Due(_Decision, frozen=True, tag="due"):
+class Due(_Listed, frozen=True, tag="due"):
     """A decision that is still to be carried out."""
 
     @property

@@ -30,7 +30,7 @@ from replication.node.core import Core, Ready
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Send
-from replication.records import Proposal
+from replication.records import SignedProposal
 
 
 class Bench:
@@ -64,7 +64,7 @@ class Bench:
         self._requests += 1
         evidence = Raw(b'{"score":0.%d7,"signal":"load"}' % self._requests)
         request = f"request-{self._requests}"
-        proposal = Proposal(name, request, "quarantine", f"agent-{place}", evidence, 3_600_000, 0, self.now_ms)
+        proposal = SignedProposal(name, request, "quarantine", f"agent-{place}", evidence, 3_600_000, 0, self.now_ms)
         self.nodes[name][0].propose((place, proposal.digest), proposal)
 
     def turn(self, name: str) -> None:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from tests.support.recorder import Recorder
 
 from replication import api
-from replication.api import AuditEntry, Decision, Proposal, ProposalStatus
+from replication.api import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.consensus.canonical import canonical_json
 from replication.forms import decode
 from replication.identity.call_ids import CALL_ID_KEY
@@ -52,7 +52,7 @@ class State:
     """What all fake nodes share."""
 
     genesis: Genesis
-    proposals: dict[str, Proposal] = field(default_factory=dict)
+    proposals: dict[str, ProposalInfo] = field(default_factory=dict)
     by_request: dict[str, str] = field(default_factory=dict)
     failures: dict[str, list[Failure | None]] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)
@@ -65,7 +65,7 @@ class State:
     forgotten: set[str] = field(default_factory=set)
     clock_offsets_ms: dict[str, int] = field(default_factory=dict)
     hanging: set[str] = field(default_factory=set)
-    entries: list[AuditEntry] = field(default_factory=lambda: [entry(number) for number in range(7)])
+    entries: list[EntryInfo] = field(default_factory=lambda: [entry(number) for number in range(7)])
     epochs: tuple[bytes, ...] = ()
     certificate: str = '{"format":"made up"}\n'
     muted_for: dict[str, int] = field(default_factory=dict)
@@ -199,18 +199,18 @@ class Service:
         """A call that nobody has made here so far."""
         fail(context, grpc.StatusCode.UNIMPLEMENTED, "", "not here")
 
-    def find(self, proposal_id: str, context: Any) -> Proposal:
+    def find(self, proposal_id: str, context: Any) -> ProposalInfo:
         """The proposal, or NOT_FOUND."""
         if proposal_id not in self.state.proposals:
             fail(context, grpc.StatusCode.NOT_FOUND, "PROPOSAL_UNKNOWN", f"There is no proposal {proposal_id}.")
         return self.state.proposals[proposal_id]
 
-    def keep(self, proposal: Proposal) -> Proposal:
+    def keep(self, proposal: ProposalInfo) -> ProposalInfo:
         """What a proposal is from now on."""
         self.state.proposals[proposal.id] = proposal
         return proposal
 
-    def propose(self, ask: api.ProposeRequest, _context: Any) -> Proposal:
+    def propose(self, ask: api.ProposeRequest, _context: Any) -> ProposalInfo:
         with self.state.lock:
             known = self.state.by_request.get(ask.request_id)
             proposal = self.made(ask) if known is None else self.state.proposals[known]
@@ -218,10 +218,10 @@ class Service:
                 proposal = self.keep(decided(proposal, Decision.APPROVED, "settled"))
             return proposal
 
-    def made(self, ask: api.ProposeRequest) -> Proposal:
+    def made(self, ask: api.ProposeRequest) -> ProposalInfo:
         """A new proposal."""
         number = len(self.state.proposals) + 1
-        proposal = Proposal(
+        proposal = ProposalInfo(
             id=f"prop-{number:04d}",
             proposer_id=self.node,
             action=ask.action,
@@ -239,20 +239,20 @@ class Service:
         self.state.by_request[ask.request_id] = proposal.id
         return self.keep(proposal)
 
-    def cast_vote(self, ask: api.CastVoteRequest, context: Any) -> Proposal:
+    def cast_vote(self, ask: api.CastVoteRequest, context: Any) -> ProposalInfo:
         proposal = self.find(ask.proposal_id, context)
         if proposal.vote_of(self.node) is not None:
             fail(context, grpc.StatusCode.FAILED_PRECONDITION, "ALREADY_VOTED", f"{self.node} voted already.")
-        vote = api.Vote(self.node, ask.value, ask.reason, 0, 1, 1)
+        vote = api.VoteInfo(self.node, ask.value, ask.reason, 0, 1, 1)
         return self.keep(replace(proposal, votes=(*proposal.votes, vote)))
 
-    def close_proposal(self, ask: api.CloseProposalRequest, context: Any) -> Proposal:
+    def close_proposal(self, ask: api.CloseProposalRequest, context: Any) -> ProposalInfo:
         return self.keep(decided(self.find(ask.proposal_id, context), Decision.NO_QUORUM, "closed"))
 
-    def record_execution(self, ask: api.RecordExecutionRequest, context: Any) -> Proposal:
+    def record_execution(self, ask: api.RecordExecutionRequest, context: Any) -> ProposalInfo:
         return self.executed(self.find(ask.proposal_id, context), self.node, ask.outcome.value, ask.detail)
 
-    def report_execution(self, ask: api.ReportExecutionRequest, context: Any) -> Proposal:
+    def report_execution(self, ask: api.ReportExecutionRequest, context: Any) -> ProposalInfo:
         signed = decode(ask.receipt, Signed)
         record = signed.record
         assert isinstance(record, Receipt)
@@ -260,13 +260,13 @@ class Service:
         proposal = self.find(found[0] if found else "prop-9999", context)
         return self.executed(proposal, signed.signer, record.outcome, record.detail)
 
-    def executed(self, proposal: Proposal, who: str, outcome: str, detail: str) -> Proposal:
+    def executed(self, proposal: ProposalInfo, who: str, outcome: str, detail: str) -> ProposalInfo:
         """The same with one more receipt."""
-        receipt = api.Receipt(who, api.ExecutionOutcome(outcome), detail, 1, 1)
+        receipt = api.ReceiptInfo(who, api.ExecutionOutcome(outcome), detail, 1, 1)
         status = ProposalStatus.EXECUTED if outcome == "succeeded" else proposal.status
         return self.keep(replace(proposal, receipts=(*proposal.receipts, receipt), status=status))
 
-    def get_proposal(self, ask: api.GetProposalRequest, context: Any) -> Proposal:
+    def get_proposal(self, ask: api.GetProposalRequest, context: Any) -> ProposalInfo:
         proposal = self.find(ask.proposal_id, context)
         return replace(proposal, digest="short") if self.state.corrupt else proposal
 
@@ -277,7 +277,7 @@ class Service:
         end = ask.after + len(page)
         return api.ProposalPage(tuple(map(listed, page)), end if end < len(wanted) else 0)
 
-    def watch(self, ask: api.WatchRequest, context: Any) -> Iterator[AuditEntry]:
+    def watch(self, ask: api.WatchRequest, context: Any) -> Iterator[EntryInfo]:
         known = self.state.entries
         for sequence in range(ask.from_sequence, ask.from_sequence + 3):
             yield known[sequence] if sequence < len(known) else entry(sequence)
@@ -305,9 +305,9 @@ class Service:
     def get_summary(self, _ask: api.GetSummaryRequest, _context: Any) -> api.Summary:
         return api.Summary(4, 1, 3, *(0,) * 7, 7, HEAD, 3, 0)
 
-    def get_certificate(self, ask: api.GetCertificateRequest, context: Any) -> api.Certificate:
+    def get_certificate(self, ask: api.GetCertificateRequest, context: Any) -> api.CertificateText:
         self.find(ask.proposal_id, context)
-        return api.Certificate(self.state.certificate)
+        return api.CertificateText(self.state.certificate)
 
     def list_entries(self, ask: api.ListEntriesRequest, _context: Any) -> api.EntryPage:
         known = self.state.entries
@@ -366,25 +366,25 @@ class Service:
         return api.LogLevel(self.node, "info")
 
 
-def decided(proposal: Proposal, decision: Decision, cause: str) -> Proposal:
+def decided(proposal: ProposalInfo, decision: Decision, cause: str) -> ProposalInfo:
     """The same proposal with its decision."""
     is_critical = proposal.action == "membership"
-    tally = api.Tally(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, cause, 1)
+    tally = api.TallyInfo(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, cause, 1)
     return replace(
         proposal, status=ProposalStatus.DECIDED, decision=decision, decided_ms=1_700_000_000_500, tally=tally
     )
 
 
-def listed(proposal: Proposal) -> Proposal:
+def listed(proposal: ProposalInfo) -> ProposalInfo:
     """A proposal as listings hold it."""
     open_ones = {} if proposal.status is ProposalStatus.OPEN else {"votes": (), "missing": ()}
     return replace(proposal, evidence=None, tally=None, receipts=(), **open_ones)
 
 
-def entry(sequence: int) -> AuditEntry:
+def entry(sequence: int) -> EntryInfo:
     """An audit entry of the right shape: the genesis, or another coordinator."""
     opening = Signed(NewView(HEAD, 0, sequence, HEAD), "node-1", bytes(64))
-    return AuditEntry(
+    return EntryInfo(
         sequence=sequence,
         event_type="coordinator" if sequence else "genesis",
         proposal_id="",

@@ -37,7 +37,7 @@ def offered(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch)
     def ask(line: str, *, folder: Path, **environment: str) -> list[str]:
         capsys.readouterr()
         with monkeypatch.context() as patch:
-            for name in ("ACP_DIR", "ACP_CONFIG"):
+            for name in ("ACP_DIR", "ACP_HOME"):
                 patch.delenv(name, raising=False)
             for name, value in {**question(line, folder), **environment}.items():
                 patch.setenv(name, value)
@@ -61,7 +61,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [("acp sta", ["status"]), ("acp status --dir {} --node ", ["node-1", "node-2", "node-3", "node-4"])],
 )
 def test_the_program_itself(line: str, words: list[str], cluster: Path, tmp_path: Path) -> None:
-    kept = {key: value for key, value in os.environ.items() if key not in ("ACP_DIR", "ACP_CONFIG")}
+    kept = {key: value for key, value in os.environ.items() if key not in ("ACP_DIR", "ACP_HOME")}
     done = subprocess.run(
         [sys.executable, "-m", "replication.cli"],
         env={**kept, **question(line.format(cluster), tmp_path)},
@@ -76,14 +76,13 @@ def test_the_program_itself(line: str, words: list[str], cluster: Path, tmp_path
     ("line", "words"),
     [
         ("acp sta", ["status"]),
-        ("acp lab p", ["policy"]),
+        ("acp pol", ["policy"]),
         ("acp audit ", ["log", "export", "evidence"]),
         ("acp vote prop-0001 ", ["approve", "reject", "abstain"]),
         ("acp vote prop-0001 ap", ["approve"]),
         ("acp propose re", ["release", "restrict"]),
         ("acp status --role o", ["operator"]),
         ("acp status --node ", []),
-        ("acp status --context ", []),
     ],
 )
 def test_words_that_are_known(offered: Offer, line: str, words: list[str], tmp_path: Path) -> None:
@@ -95,20 +94,9 @@ def test_members_of_the_cluster_that_is_named(offered: Offer, cluster: Path, tmp
     assert offered(f"acp status --dir {cluster} --node ", folder=tmp_path) == members
     assert offered("acp status --node ", folder=tmp_path, ACP_DIR=str(cluster)) == members
     assert offered("acp report --voter ", folder=tmp_path, ACP_DIR=str(cluster)) == members
-    assert offered(f"acp lab policy --dir {cluster} --voter ", folder=tmp_path) == members
+    assert offered(f"acp policy --dir {cluster} --voter ", folder=tmp_path) == members
     assert offered("acp status --node ", folder=tmp_path, ACP_DIR=str(cluster / "none")) == []
     (tmp_path / "genesis.json").write_text(json.dumps({"members": [{"id": "a\x1b[2J"}, {"id": "b"}]}))
     assert offered("acp status --node ", folder=tmp_path, ACP_DIR=str(tmp_path)) == ["b"]
     (tmp_path / "genesis.json").write_text("[" * 100_000)
     assert offered("acp status --node ", folder=tmp_path, ACP_DIR=str(tmp_path)) == []
-
-
-def test_contexts(offered: Offer, cluster: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("ACP_CONFIG", raising=False)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    for name in ("west", "east"):
-        assert main(["context", "add", name, "--dir", str(cluster)]) == 0
-    assert offered("acp context use ", folder=tmp_path) == ["east", "west"]
-    assert offered("acp status --context w", folder=tmp_path) == ["west"]
-    (tmp_path / "acp").rename(tmp_path / "elsewhere")
-    assert offered("acp context use ", folder=tmp_path) == []

@@ -34,7 +34,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
 @pytest.fixture
 def run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
     monkeypatch.delenv("ACP_DIR", raising=False)
-    monkeypatch.setenv("ACP_CONFIG", str(tmp_path / "none"))
 
     def work(*arguments: str) -> tuple[int, list[dict[str, Any]]]:
         capsys.readouterr()

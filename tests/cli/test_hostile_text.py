@@ -58,10 +58,6 @@ ROWS = {
     "certs trust": OWN,
     "close": "prop-0001",
     "console": OWN,
-    "context add": OWN,
-    "context list": OWN,
-    "context remove": OWN,
-    "context use": OWN,
     "doctor": "",
     "down": OWN,
     "enrol genesis": "{folder}/evil --authority {cluster}",
@@ -75,16 +71,9 @@ ROWS = {
     "guard": "{evil} --gate {folder} --genesis {cluster}/genesis.json -- true",
     "inbox": "",
     "init": OWN,
-    "lab bench": OWN,
-    "lab demo": OWN,
-    "lab drill": OWN,
-    "lab faults": OWN,
-    "lab enumerate": OWN,
-    "lab fuzz": OWN,
-    "lab policy": "--record --entry tests.cli.test_hostile_text:quoting",
-    "lab replay": OWN,
-    "lab report": OWN,
-    "lab simulate": OWN,
+    "bench": OWN,
+    "demo": OWN,
+    "policy": "--record --entry tests.cli.test_hostile_text:quoting",
     "mcp": OWN,
     "members add": "{folder}/evil",
     "members list": "",
@@ -124,7 +113,7 @@ def quoting(incident: Any) -> tuple[str, str]:
 
 
 def test_every_command_has_a_row() -> None:
-    assert {name for commands in COMMANDS.values() for name in commands} == set(ROWS)
+    assert {name for commands in COMMANDS.values() for name, (function, _) in commands.items() if function} == set(ROWS)
 
 
 def poisoned(value: Any, *, is_free: bool) -> Any:
@@ -172,7 +161,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
 def lying(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     """A cluster with one proposal, whose nodes say hostile things from now on."""
     monkeypatch.setenv("ACP_DIR", str(cluster.directory))
-    monkeypatch.setenv("ACP_CONFIG", str(cluster.directory / "contexts.json"))
     monkeypatch.setattr(logging.getLogger(), "handlers", [])  # a command may log to what is stderr now
     cluster.state.proposals.clear()
     cluster.state.by_request.clear()

@@ -1,4 +1,4 @@
-"""The load behind `acp lab bench`, on servers that decide at once: what is counted, and that losses are found."""
+"""The load behind `acp bench`, on servers that decide at once: what is counted, and that losses are found."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_a_decision_that_a_node_lost_is_found(fake: FakeCluster, load_until: Loa
 
 
 def test_bench_on_a_running_cluster(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    arguments = ["lab", "bench", "--dir", str(fake.directory), "--seconds", "0.2", "--clients", "2"]
+    arguments = ["bench", "--dir", str(fake.directory), "--seconds", "0.2", "--clients", "2"]
     assert main([*arguments, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["complete"] is True
     assert main(arguments) == 0

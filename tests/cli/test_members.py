@@ -53,7 +53,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
 @pytest.fixture
 def acp(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
     monkeypatch.setenv("ACP_DIR", str(cluster.directory))
-    monkeypatch.setenv("ACP_CONFIG", str(cluster.directory / "contexts.json"))
 
     def run(*arguments: str) -> Any:
         capsys.readouterr()

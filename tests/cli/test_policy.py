@@ -1,4 +1,4 @@
-"""`acp lab policy`: the examples, expectations that are not met, files that are wrong, and the record of a
+"""`acp policy`: the examples, expectations that are not met, files that are wrong, and the record of a
 cluster whose servers only pretend.
 """
 
@@ -16,9 +16,11 @@ from tests.cli.fake_cluster import FakeCluster
 from replication.cli.main import ExitCode, main
 from replication.consensus.approval import ApprovalRules
 from replication.identity.rules import Rules
-from replication.setup.provision import PolicySettings, provision_cluster
+from replication.policy.settings import PolicySettings
+from replication.setup.provision import provision_cluster
 
-EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
+EXAMPLES = Path(__file__).parents[2] / "src" / "replication" / "examples"
+PYTHON_POLICY = Path(__file__).parents[2] / "deploy" / "examples" / "policies"
 POLICIES = EXAMPLES / "policies"
 
 RULES = """
@@ -38,13 +40,12 @@ Try = Callable[..., tuple[int, Any]]
 
 @pytest.fixture
 def attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Try:
-    """Run `acp lab policy --json`; exit code and what it printed, None if nothing."""
+    """Run `acp policy --json`; exit code and what it printed, None if nothing."""
     monkeypatch.delenv("ACP_DIR", raising=False)
-    monkeypatch.setenv("ACP_CONFIG", str(tmp_path / "contexts.json"))
 
     def run(*arguments: object) -> tuple[int, Any]:
         capsys.readouterr()
-        code = main(["lab", "policy", *map(str, arguments), "--json"])
+        code = main(["policy", *map(str, arguments), "--json"])
         out = capsys.readouterr().out
         return code, json.loads(out) if out else None
 
@@ -104,8 +105,8 @@ def test_another_policy_does_not_meet_them(attempt: Try) -> None:
 
 
 def test_the_python_example(attempt: Try, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(POLICIES))
-    file = POLICIES / "python_policy.jsonl"
+    monkeypatch.syspath_prepend(str(PYTHON_POLICY))
+    file = PYTHON_POLICY / "python_policy.jsonl"
     code, found = attempt(file, "--entry", "python_policy:decide")
     assert (code, found["unexpected"], found["unused_rules"]) == (0, 0, [])
     assert {item["expected"] for item in found["incidents"]} == {"approve", "reject", "none"}
@@ -155,7 +156,7 @@ def test_the_table_for_people(tmp_path: Path, rules: Path, capsys: pytest.Captur
     file = lines(
         tmp_path, LINE.replace('"approve"', '"reject"'), '{"action": "a", "evidence": {"size": "x", "score": 1}}'
     )
-    assert main(["lab", "policy", str(file), "--file", str(rules)]) == ExitCode.VERIFICATION
+    assert main(["policy", str(file), "--file", str(rules)]) == ExitCode.VERIFICATION
     captured = capsys.readouterr()
     assert "UNEXPECTED" in captured.out
     assert "approval withheld" in " ".join(captured.out.split())
@@ -191,7 +192,7 @@ def test_a_line_that_is_wrong_is_named(
 ) -> None:
     monkeypatch.setattr("replication.cli.policy.judging", lambda *_: nullcontext((None, ())))  # never asked
     file = lines(tmp_path, LINE, line)
-    assert main(["lab", "policy", str(file), "--file", str(rules)]) == ExitCode.OPERATOR
+    assert main(["policy", str(file), "--file", str(rules)]) == ExitCode.OPERATOR
     error = capsys.readouterr().err
     assert "line 2: " in error
     assert words in error

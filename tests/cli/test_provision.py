@@ -23,6 +23,7 @@ from replication.identity.roles import Role
 from replication.identity.tls import check_certificate
 from replication.node.config import read_config
 from replication.node.home import check_home, read_pid
+from replication.policy.settings import PolicySettings
 from replication.setup.addresses import ClusterPlanError, pick_free_ports, plan_addresses, plan_metrics
 from replication.setup.processes import (
     LocalCluster,
@@ -32,7 +33,7 @@ from replication.setup.processes import (
     spawn_node,
     stop_pids,
 )
-from replication.setup.provision import CLIENT_ROLES, PolicySettings, node_homes, provision_cluster
+from replication.setup.provision import CLIENT_ROLES, node_homes, provision_cluster
 
 APPROVE = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
 
@@ -294,7 +295,7 @@ def test_incidents_are_read_strictly(tmp_path: Path, line: str, words: str) -> N
 
 
 def test_the_example_incidents_are_read() -> None:
-    file = Path(__file__).parents[2] / "deploy" / "examples" / "incidents.jsonl"
+    file = Path(__file__).parents[2] / "src" / "replication" / "examples" / "incidents.jsonl"
     assert len(load_incidents(file)) >= 20
 
 

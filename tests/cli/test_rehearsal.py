@@ -18,7 +18,7 @@ from tests.cli.fake_cluster import FakeCluster
 from replication.api import Decision, ProposalStatus
 from replication.cli import rehearsal
 from replication.cli.demo import report
-from replication.cli.incidents import Expected, Incident
+from replication.cli.incidents import Expected, IncidentCase
 from replication.cli.main import ExitCode, main
 from replication.cli.output import Answer, print_answers
 from replication.identity.genesis import Genesis
@@ -73,9 +73,9 @@ def verifier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Verifi
         yield stand_in
 
 
-def incident(decision: Decision = Decision.APPROVED, *, execute: bool = True) -> Incident:
+def incident(decision: Decision = Decision.APPROVED, *, execute: bool = True) -> IncidentCase:
     expect = Expected(decision, ProposalStatus.DECIDED)
-    return Incident(
+    return IncidentCase(
         name="a case",
         action="restrict",
         target="agent-1",
@@ -86,7 +86,7 @@ def incident(decision: Decision = Decision.APPROVED, *, execute: bool = True) ->
     )
 
 
-def rehearse(verifier: Verifier, *incidents: Incident) -> Answer:
+def rehearse(verifier: Verifier, *incidents: IncidentCase) -> Answer:
     steps: list[str] = []
     work = rehearsal.Rehearsal(verifier.fake.directory, steps.append)
     outcomes, checks = asyncio.run(work.run(incidents))
@@ -144,5 +144,5 @@ def test_different_heads_are_found(verifier: Verifier) -> None:
 def test_what_must_come_of_it_has_to_be_known(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "incidents.jsonl"
     file.write_text('{"action": "restrict", "evidence": {}, "expect": "reject"}')
-    assert main(["lab", "demo", "--incidents", str(file)]) == ExitCode.OPERATOR
+    assert main(["demo", "--incidents", str(file)]) == ExitCode.OPERATOR
     assert "line 1: expect has to name the decision and the status" in capsys.readouterr().err

@@ -11,9 +11,10 @@ import pytest
 from tests.cli.fake_cluster import FakeCluster
 from tests.support.recorder import enrich
 
+from acp_lab.__main__ import main as lab
 from replication.cli.main import main
 
-EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
+EXAMPLES = Path(__file__).parents[2] / "src" / "replication" / "examples"
 POLICY = ("--file", str(EXAMPLES / "policies" / "node-1.toml"))
 WIDE = 10_000
 STYLES = re.compile(r"\x1b\[[\d;]*m")
@@ -41,14 +42,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         ("status",),
         ("doctor",),
         ("members", "list"),
-        ("context", "list"),
         ("audit", "log"),
         ("audit", "evidence"),
         ("report",),
         ("report", "--voter", "node-1"),
-        ("lab", "faults"),
-        ("lab", "faults", "--kinds"),
-        ("lab", "policy", str(EXAMPLES / "incidents.jsonl"), *POLICY),
+        ("faults",),
+        ("faults", "--kinds"),
+        ("policy", str(EXAMPLES / "incidents.jsonl"), *POLICY),
     ],
     ids=lambda words: " ".join(words[:3]),
 )
@@ -60,20 +60,18 @@ def test_no_word_is_broken(
     tmp_path: Path,
 ) -> None:
     monkeypatch.setenv("ACP_DIR", str(cluster.directory))
-    monkeypatch.setenv("ACP_CONFIG", str(tmp_path / "contexts.json"))
     evidence = '{"signal": "exfiltration of customer data", "destination": "paste.example", "bytes": 734003200}'
     if not cluster.state.proposals:
         for target in ("agent-42", "a-target-with-a-name-that-is-rather-long"):
             assert main(["propose", "quarantine", target, "--evidence", evidence, "--expiry", "0"]) == 0
         assert main(["vote", "1", "approve", "--node", "node-1", "--reason", "the same host was seen " * 5]) == 0
-    assert main(["context", "add", "west", "--dir", str(cluster.directory), "--node", "node-1"]) == 0
     shown = {}
     monkeypatch.setenv("TERM", "xterm")
     for width in (80, WIDE):
         monkeypatch.setenv("COLUMNS", str(width))
         capsys.readouterr()
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-        main(command)
+        (lab if command[0] == "faults" else main)(command)
         shown[width] = STYLES.sub("", capsys.readouterr().out)
     assert max(map(len, shown[80].splitlines())) <= 80
     words = {width: set(re.sub(r"\d+ (s|min)\b", "", text).split()) for width, text in shown.items()}

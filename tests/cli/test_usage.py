@@ -12,7 +12,7 @@ import pytest
 
 from replication.cli.main import COMMANDS, ExitCode, application, main
 
-VERBS = [name for commands in COMMANDS.values() for name in commands]
+VERBS = [name for commands in COMMANDS.values() for name, (function, _) in commands.items() if function]
 WITHOUT_JSON = ("node run", "executor run", "guard", "mcp")
 """They print nothing for programs."""
 
@@ -20,7 +20,6 @@ WITHOUT_JSON = ("node run", "executor run", "guard", "mcp")
 @pytest.fixture(autouse=True)
 def _no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     monkeypatch.delenv("ACP_DIR", raising=False)
-    monkeypatch.setenv("ACP_CONFIG", str(tmp_path_factory.mktemp("config") / "contexts.json"))
 
 
 @pytest.mark.parametrize("verb", VERBS)
@@ -52,7 +51,7 @@ def test_the_one_command_that_is_built_is_the_same(arguments: list[str], capsys:
         ["status", "--no-such-option"],
         ["status", "--timeout", "soon"],
         ["audit", "log", "--limit", "0"],
-        ["lab", "bench", "--nodes", "0"],
+        ["bench", "--nodes", "0"],
         ["status"],
         ["up"],
         ["up", "--dir", "x", "--nodes", "0"],
@@ -87,7 +86,7 @@ def test_wrong_usage_is_exit_code_2(
         ["status", "--dir", "."],
         ["down", "--dir", "."],
         ["node", "run", "--home", "missing"],
-        ["lab", "demo", "--examples", "missing"],
+        ["demo", "--examples", "missing"],
         ["verify", "missing", "--genesis", "missing"],
     ],
     ids=" ".join,

@@ -147,7 +147,7 @@ def test_a_policy_beside_what_was_decided(running: Path, tmp_path: Path) -> None
         '[[rule]]\nwhen = \'evidence.score > 0.9\'\nvote = "approve"\nreason = "sure"\n'
         '[[rule]]\nwhen = \'target == voter\'\nvote = "abstain"\nreason = "myself"\n'
     )
-    trial = ("lab", "policy", "--record", "--file", str(rules), "--role", "viewer")
+    trial = ("policy", "--record", "--file", str(rules), "--role", "viewer")
     found = ok(running, *trial, "--last", "2", "--voter", "node-1")
     assert [
         (item["name"], item["vote"], item["voted"], item["decided"], item["differs"]) for item in found["incidents"]

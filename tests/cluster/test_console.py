@@ -20,7 +20,7 @@ from tests.support.http_service import http_service
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster
 from tests.support.served_console import Served, served_console
 
-from replication.api import Proposal
+from replication.api import ProposalInfo
 from replication.cli.main import ExitCode
 from replication.client import open_folder
 
@@ -76,12 +76,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def propose(cluster: Cluster, action: str, target: str, /, **evidence: object) -> Proposal:
+def propose(cluster: Cluster, action: str, target: str, /, **evidence: object) -> ProposalInfo:
     with cluster.client() as client:
         return client.propose(action, target, evidence, window_ms=900_000)
 
 
-def vote(cluster: Cluster, proposal: Proposal, node: str, value: str, reason: str) -> Proposal:
+def vote(cluster: Cluster, proposal: ProposalInfo, node: str, value: str, reason: str) -> ProposalInfo:
     with cluster.client() as client:
         return client.vote(proposal.id, value, reason, node=node, timeout_seconds=WAIT_SECONDS)
 

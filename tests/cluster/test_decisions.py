@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, until
 
-from replication.api import AuditEntry, Decision, Proposal, ProposalStatus
+from replication.api import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.cli.load import measure
 from replication.client import Client, call_id, open_folder
 from replication.client.errors import ConflictError, NotFoundError
@@ -22,12 +22,12 @@ pytestmark = pytest.mark.cluster
 TARGETS = (f"agent-{number}" for number in itertools.count(1))
 
 
-def propose(client: Client, action: str = "restrict", node: str | None = None, window_ms: int = 0) -> Proposal:
+def propose(client: Client, action: str = "restrict", node: str | None = None, window_ms: int = 0) -> ProposalInfo:
     """On a target of its own."""
     return client.propose(action, next(TARGETS), {"score": 0.97}, window_ms=window_ms, node=node)
 
 
-def vote(client: Client, proposal: Proposal, value: str = "approve") -> Proposal:
+def vote(client: Client, proposal: ProposalInfo, value: str = "approve") -> ProposalInfo:
     """The first three nodes vote the same; the last answer."""
     for node in ("node-1", "node-2", "node-3"):
         known(client, proposal, node)
@@ -72,7 +72,7 @@ def test_a_window_and_an_expiry_end_by_themselves(client: Client) -> None:
 def test_waiting_for_a_decision_answers_when_it_is_taken(client: Client) -> None:
     target = next(TARGETS)
 
-    def listed() -> Proposal | None:
+    def listed() -> ProposalInfo | None:
         return next((item for item in client.list_proposals("open", node="node-3") if item.target == target), None)
 
     with ThreadPoolExecutor() as pool:
@@ -94,7 +94,7 @@ def test_watchers_see_every_entry_once_and_in_order(client: Client) -> None:
     head = client.audit_head()
     entries = client.watch(head.audit_size, node="node-4")
     proposal = vote(client, propose(client, "escalate"))
-    seen: list[AuditEntry] = []
+    seen: list[EntryInfo] = []
     while not seen or seen[-1].event_type != "tally":
         seen.append(next(entries))
     entries.close()  # type: ignore[attr-defined]  # it is a generator

@@ -19,7 +19,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
 from replication.agents.action_log import ActionLog
 from replication.agents.executor import Executor, Order, Result
 from replication.agents.gate import Gate, GateFiles, GateState
-from replication.api import ExecutionOutcome, Proposal, ProposalStatus
+from replication.api import ExecutionOutcome, ProposalInfo, ProposalStatus
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient, Client, RemoteError, connect, open_folder
 from replication.client.errors import PermissionDeniedError
@@ -82,8 +82,8 @@ def enforcement(approving_cluster: Cluster, client: Client, tmp_path: Path) -> I
         approving_cluster.carry_out(client.get_proposal(proposal.id))
 
 
-def executed(client: Client, proposal: Proposal, node: str | None = None) -> Callable[[], Proposal | None]:
-    def look() -> Proposal | None:
+def executed(client: Client, proposal: ProposalInfo, node: str | None = None) -> Callable[[], ProposalInfo | None]:
+    def look() -> ProposalInfo | None:
         try:
             found = client.get_proposal(proposal.id, node=node)
         except RemoteError:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
-from replication.api import AuditEntry, Decision
+from replication.api import Decision, EntryInfo
 from replication.cli.load import LoadResult
 from replication.cli.main import ExitCode
 from replication.client import AsyncClient, Client, open_folder
@@ -37,9 +37,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-def entries(cluster: Cluster, event_type: str, node: str | None = None) -> list[AuditEntry]:
+def entries(cluster: Cluster, event_type: str, node: str | None = None) -> list[EntryInfo]:
     """All of a type."""
-    found: list[AuditEntry] = []
+    found: list[EntryInfo] = []
     with cluster.client("viewer") as client:
         while page := client.audit_entries(
             found[-1].sequence + 1 if found else 0, 500, event_type=event_type, node=node

@@ -18,7 +18,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, unti
 
 from replication.client import AsyncClient, Client, open_folder
 from replication.identity.roles import Identity, Role
-from replication.node import shares
+from replication.node import fairness
 from replication.node.home import check_home
 from replication.node.listening import RESERVED_FILES
 from replication.setup.authorities import load_authority
@@ -96,7 +96,7 @@ def test_a_flood_is_survived(attacked: Cluster, kind: str) -> None:
     assert growth < MAX_GROWTH_BYTES, f"{growth >> 20} MiB more"
     assert needed <= flood.answers.keys() <= allowed, flood.answers
     if kind == "watch":
-        assert flood.answers["STREAM"] <= shares.STREAMS.each
+        assert flood.answers["STREAM"] <= fairness.STREAMS.each
 
 
 OTHERS = 100

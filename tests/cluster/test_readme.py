@@ -83,9 +83,12 @@ def test_what_people_read_works_word_for_word(tmp_path: Path, text: str, printed
 def test_the_picture_of_a_run_is_of_this_program() -> None:
     """`make pictures` takes it anew. Otherwise each incident in it has to be one that the demonstration decides."""
     if os.environ.get("PICTURES") == "renew":
-        PICTURE.write_text(drawn(on_a_terminal("lab", "demo", columns=WIDTH)), encoding="utf-8")
+        PICTURE.write_text(drawn(on_a_terminal("demo", columns=WIDTH)), encoding="utf-8")
     shown = html.unescape(re.sub(r"<[^>]+>", "", PICTURE.read_text(encoding="utf-8"))).replace("\xa0", " ")
-    known = {json.loads(line)["name"] for line in (ROOT / "deploy/examples/incidents.jsonl").read_text().splitlines()}
+    known = {
+        json.loads(line)["name"]
+        for line in (ROOT / "src/replication/examples/incidents.jsonl").read_text().splitlines()
+    }
     found = re.findall(r"prop-\d{4} +(.+?) {2,}", shown)
     assert len(found) == SHOWN
     assert all(any(name.startswith(begun) for name in known) for begun in found)

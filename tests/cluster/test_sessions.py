@@ -269,7 +269,7 @@ def test_an_older_decision_does_not_approve_what_is_proposed_now(
             said.update(request_id=request.request_id, action=request.action, target=request.target)
             request = api.GetProposalRequest(old)
         answer = await honest(self, request, seconds, node)
-        return structs.replace(answer, **said) if isinstance(answer, api.Proposal) else answer
+        return structs.replace(answer, **said) if isinstance(answer, api.ProposalInfo) else answer
 
     monkeypatch.setattr(Transport, "unary", lie)
     with connect(manual_cluster.directory) as session:

@@ -17,7 +17,8 @@ from tests.support.served_console import served_console
 
 from replication.agents.gate import Gate, GateClosedError
 from replication.cli.options import Connection
-from replication.setup.provision import GATEKEEPER, PolicySettings
+from replication.policy.settings import PolicySettings
+from replication.setup.provision import GATEKEEPER
 
 pytestmark = pytest.mark.cluster
 

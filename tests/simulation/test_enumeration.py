@@ -1,6 +1,6 @@
 """Everything that one member can say, in every way and every place: the others go on, and are well afterwards.
 
-Each failure names the fewest cases that show it; `acp lab enumerate CASE` runs them again.
+Each failure names the fewest cases that show it; `acp-lab enumerate CASE` runs them again.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from tests.support.certificates import issue
 from replication.identity.roles import Role, server_name
 from replication.identity.tls import create_authority
 from replication.node.access import Gatekeeper
-from replication.node.calls import CallMeter
+from replication.node.counters import CallMeter
 from replication.node.home import TransportFiles
 
 CLUSTER: Final = bytes(range(32)).hex()

@@ -22,16 +22,17 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from tests.support import acp_processes
 from tests.support.certificates import issue
 
-from replication.api import Decision, Proposal
+from replication.api import Decision, ProposalInfo
 from replication.client import AsyncClient, Client, ClusterPicture, open_folder, wait_until_ready, wait_until_settled
 from replication.client.errors import NotFoundError
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.keys import SigningKey
 from replication.identity.roles import Role, server_name
+from replication.policy.settings import PolicySettings
 from replication.records import Receipt, Signed
 from replication.setup import processes
 from replication.setup.processes import LocalCluster
-from replication.setup.provision import DEFAULT_RULES, PolicySettings, node_homes, provision_cluster
+from replication.setup.provision import DEFAULT_RULES, node_homes, provision_cluster
 from replication.verify import verify_export
 
 WAIT_SECONDS = 90.0
@@ -146,7 +147,7 @@ class Cluster:
 
     # -------------------------------------------------------------------------------------------------------- decisions
 
-    def decide(self, target: str = "agent-7", action: str = "quarantine", node: str | None = None) -> Proposal:
+    def decide(self, target: str = "agent-7", action: str = "quarantine", node: str | None = None) -> ProposalInfo:
         """Have voters decide who approve everything."""
         with self.client() as client:
             decided = client.propose(
@@ -155,7 +156,7 @@ class Cluster:
         assert decided.approved
         return decided
 
-    def carry_out(self, proposal: Proposal, outcome: str = "succeeded", detail: str = "by hand") -> Proposal:
+    def carry_out(self, proposal: ProposalInfo, outcome: str = "succeeded", detail: str = "by hand") -> ProposalInfo:
         """Say with the key of the executor fence-1 how it ended."""
         key = SigningKey.load(self.directory / "executors" / "fence-1" / "signing.pem")
         with self.client() as client:
@@ -253,20 +254,20 @@ def made_cluster(directory: Path, *, start: bool = True, approving: bool = False
         cluster.local.stop()
 
 
-def known(client: Client, proposal: Proposal, node: str) -> Proposal:
+def known(client: Client, proposal: ProposalInfo, node: str) -> ProposalInfo:
     """Wait until a node has a proposal, and its decision if it is decided; what it says of it.
 
     An answer means that the node which gave it has the block, and that the others will get it.
     """
 
-    def look() -> Proposal | None:
+    def look() -> ProposalInfo | None:
         try:
             found = client.get_proposal(proposal.id, node=node)
         except NotFoundError:
             return None
         return found if found.decided or not proposal.decided else None
 
-    found: Proposal = until(look, f"{node} has {proposal.id}")
+    found: ProposalInfo = until(look, f"{node} has {proposal.id}")
     return found
 
 

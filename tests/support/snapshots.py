@@ -9,9 +9,8 @@ from msgspec.structs import replace
 
 from replication.api import ClusterStatus, Counters, MemberState, Summary
 from replication.identity.tls import create_authority
-from replication.node.calls import CallMeter
-from replication.node.counters import Totals
-from replication.node.metrics import Snapshot
+from replication.node.counters import CallMeter, Totals
+from replication.node.monitoring import Snapshot
 from replication.node.peers import SendQueue
 
 HEAD = "01" * 32

@@ -14,10 +14,10 @@ import pytest
 from replication.consensus import ProposalAction, VoteValue
 from replication.consensus.canonical import canonical_json
 from replication.consensus.rules import Electorate, Poll
-from replication.node.policies import Choice, Incident, Judgement, PythonPolicy, load_cel_policy
+from replication.policy.rules import Choice, Incident, Judgement, PythonPolicy, load_cel_policy
 from replication.setup.rules_file import read_rules
 
-EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
+EXAMPLES = Path(__file__).parents[2] / "src" / "replication" / "examples"
 NODES = ("node-1", "node-2", "node-3", "node-4")
 LINES = (EXAMPLES / "incidents.jsonl").read_text(encoding="utf-8").splitlines()
 INCIDENTS: list[dict[str, Any]] = [json.loads(line) for line in LINES]
@@ -142,7 +142,9 @@ def test_rules_break_only_on_the_incident_made_for_it() -> None:
 
 
 def python_policy() -> PythonPolicy:
-    spec = importlib.util.spec_from_file_location("python_policy", EXAMPLES / "policies" / "python_policy.py")
+    spec = importlib.util.spec_from_file_location(
+        "python_policy", Path(__file__).parents[2] / "deploy/examples/policies/python_policy.py"
+    )
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)

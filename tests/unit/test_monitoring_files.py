@@ -17,7 +17,7 @@ import yaml
 from prometheus_client import CollectorRegistry, ProcessCollector
 from tests.support.snapshots import snapshot
 
-from replication.node.metrics import node_metrics
+from replication.node.monitoring import node_metrics
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "monitoring"
 ALERTS = FOLDER / "alerts.yaml"

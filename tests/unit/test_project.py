@@ -20,14 +20,6 @@ ALLOWED_AT_TOP = {
     "Makefile", "README.md", "deploy", "proto", "pyproject.toml", "requirements.lock", "src", "tests",
 }  # fmt: skip
 PURE_PACKAGES = ("consensus", "ordering")
-IN_SEVERAL_FORMS = {
-    "AuditEntry", "Certificate", "Incident", "Missing", "Proposal", "Receipt", "Tally", "Vote",  # signed, and answers
-    "Execution",  # what ordering asks of it, and what it is
-    "Executor",  # in the epoch, and at work
-    "InvalidRequestError",  # of the library, and of the client
-    "Open",  # for the node, and for the judge
-}  # fmt: skip
-"""Names of classes that stand for one thing wherever they are defined."""
 IMPURE = (
     "asyncio", "logging", "os", "pathlib", "random", "secrets", "socket", "sqlite3", "threading", "time",
     "uuid",
@@ -96,11 +88,11 @@ def test_top_level_holds_only_what_the_layout_allows(files: list[Path]) -> None:
 
 def test_a_class_name_has_one_meaning() -> None:
     found: Counter[str] = Counter()
-    for path in (ROOT / "src/replication").rglob("*.py"):
-        if not {"v1", "faults"} & set(path.parts):
+    for path in (ROOT / "src").rglob("*.py"):
+        if "v1" not in path.parts:
             found.update(re.findall(r"^class _?(\w+)", path.read_text(encoding="utf-8"), re.MULTILINE))
     assert len(found) > 300
-    assert {name for name, times in found.items() if times > 1} == IN_SEVERAL_FORMS
+    assert {name for name, times in found.items() if times > 1} == set()
 
 
 def test_no_python_looks_for_modules_in_the_working_directory() -> None:

@@ -14,6 +14,7 @@ import pytest
 import typer
 import yaml
 
+from acp_lab.__main__ import COMMANDS as LAB_COMMANDS
 from replication import node
 from replication.cli.main import COMMANDS, ExitCode, application
 
@@ -30,20 +31,21 @@ each_text = pytest.mark.parametrize("path", TEXTS, ids=["overview", "handbook", 
 def commands(text: str) -> Iterator[list[str]]:
     """The words of each command `acp ...` in a text, in code blocks and between backticks."""
     lines = [line for line in text.splitlines() if re.match(r" {4}|acp |for |export ", line)]
-    spans = [span.replace("\n", " ") for span in re.findall(r"`(acp [^`]+)`", text)]
+    spans = [span.replace("\n", " ") for span in re.findall(r"`(acp(?:-lab)? [^`]+)`", text)]
     for line in (*lines, *spans):
         for part in re.split(r"[;&|]|\$\(|\bdo\b|-- (?=acp)", re.sub(r"(^|\s)#.*", "", line)):
-            if part.strip().startswith("acp "):
-                yield shlex.split(part)[1:]
+            if part.strip().startswith(("acp ", "acp-lab ")):
+                yield shlex.split(part)
 
 
 @each_text
 def test_commands_are_as_acp_knows_them(path: Path) -> None:
-    acp: Any = typer.main.get_command(application())
+    tables = {"acp": COMMANDS, "acp-lab": LAB_COMMANDS}
+    programs: dict[str, Any] = {name: typer.main.get_command(application(None, one)) for name, one in tables.items()}
     found = list(commands(path.read_text(encoding="utf-8")))
     assert len(found) > 2
     for words in found:
-        command, rest = acp, words
+        command, rest = programs[words[0]], words[1:]
         while rest and getattr(command, "commands", None):
             assert rest[0] in command.commands or rest[0].startswith("-"), words
             command, rest = command.commands.get(rest[0], command), rest[1:]

@@ -16,7 +16,7 @@ from replication.identity.enrolment import EnrolmentError
 from replication.identity.genesis import load_genesis
 from replication.identity.roles import Role
 from replication.identity.tls import create_authority
-from replication.node.refusing import read_refused, refuse
+from replication.node.home import read_refused, refuse
 from replication.setup.enrolment import finish, found, invite, request, sign
 from replication.setup.rules_file import read_rules
 

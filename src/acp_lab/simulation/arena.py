@@ -36,10 +36,10 @@ from replication.identity.epochs import Add, Amend, Member, Remove, prove_posses
 from replication.identity.keys import verifications
 from replication.ledger.rulebook import Outcome
 from replication.node.core import Core, UnforeseenError
-from replication.node.inbox import Inbox
+from replication.node.fairness import Inbox
 from replication.ordering.messages import MESSAGES, Message
 from replication.ordering.replica import BlockRefusedError
-from replication.records import Proposal
+from replication.records import SignedProposal
 
 SIGNATURE_US: Final = 90.0
 BYTE_US: Final = 0.02
@@ -108,7 +108,7 @@ class Shot(bytes):
         return shot
 
 
-class Node(Host):
+class TimedNode(Host):
     """A node that hears its peers as the real one does, and whose work takes time."""
 
     policy_us = 500
@@ -206,7 +206,9 @@ class Arena(World):
         self.settings = dataclasses.replace(self.settings, heartbeat_ms=40)
 
     def _make_hosts(self) -> dict[str, Host]:
-        return {name: self.attackers.get(name, Node)(self, name, name, place) for place, name in enumerate(self.names)}
+        return {
+            name: self.attackers.get(name, TimedNode)(self, name, name, place) for place, name in enumerate(self.names)
+        }
 
     @property
     def honest(self) -> list[Host]:
@@ -276,7 +278,7 @@ class Arena(World):
     def _ask(self, host: Host, decided: Callable[..., None]) -> None:
         number, target = f"r{self.engine.now_us}-{host.member}", f"agent-{host.member}"
         window_ms, evidence = self.scenario.window_ms, Raw(b'{"score":0.97}')
-        proposal = Proposal(host.member, number, "quarantine", target, evidence, window_ms, 0, host.local_ms())
+        proposal = SignedProposal(host.member, number, "quarantine", target, evidence, window_ms, 0, host.local_ms())
 
         def recorded(_host: Host, answer: Outcome | Exception) -> None:
             if isinstance(answer, Outcome) and answer.accepted:
@@ -312,7 +314,7 @@ class Past:
     checkers: Checkers
 
 
-class History(Arena):
+class Prelude(Arena):
     """Five members. The coordinator is away for a while; the last member contradicts itself, and is removed; a new one
     is approved, and does not come; the rules change; and one loses its disk.
     """
@@ -371,7 +373,7 @@ class History(Arena):
 @cache
 def past() -> Past:
     """Made once in a process."""
-    return History().live()
+    return Prelude().live()
 
 
 # ------------------------------------------------------------------------------------------------------------ the fight
@@ -397,7 +399,7 @@ CALM_MS: Final = 600
 
 
 @dataclass
-class Result:
+class FightResult:
     """How many decisions were made under attack, when it was over, and after a restart of the honest members; how much
     was said to each, by how much the file of one has grown, and how much it has in memory for it (if that was counted);
     for each case the longest time that it took its receiver, and with how many bytes; and what must not be.
@@ -423,7 +425,7 @@ class Fight(Arena):
         self.counts_all = plan.is_flood
         self.engine.now_us = before.now_us
         self.checkers.chain, self.checkers.epoch = list(before.checkers.chain), before.checkers.epoch
-        self.result = Result()
+        self.result = FightResult()
         for name, disk in before.disks.items():
             self.hosts[name].disk = copied(disk)
 
@@ -440,7 +442,7 @@ class Fight(Arena):
         if spent_us > dearest.get(shot.case, (0.0, 0))[0]:
             dearest[shot.case] = spent_us, len(shot)
 
-    def run_all(self, begin: Callable[[], None], end: Callable[[], None]) -> Result:
+    def run_all(self, begin: Callable[[], None], end: Callable[[], None]) -> FightResult:
         """Attack, and look what comes of it: `begin` and `end` are when."""
         result = self.result
         problem = self._restart()

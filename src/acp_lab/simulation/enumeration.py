@@ -19,7 +19,18 @@ from typing import Any, ClassVar, Final, get_args, get_origin, get_type_hints
 
 from msgspec import Raw, defstruct
 
-from acp_lab.simulation.arena import FORMER, MEMBERS, NEWCOMER, RECORD_MIB, Fight, Node, Plan, Result, Shot, past
+from acp_lab.simulation.arena import (
+    FORMER,
+    MEMBERS,
+    NEWCOMER,
+    RECORD_MIB,
+    Fight,
+    FightResult,
+    Plan,
+    Shot,
+    TimedNode,
+    past,
+)
 from acp_lab.simulation.forge import Forger, kind_of, kinds
 from acp_lab.simulation.host import Host, Pairs
 from acp_lab.simulation.runner import spread
@@ -138,7 +149,7 @@ class Attacker(Host):
         return self._said > len(self.cases)
 
 
-class Silent(Attacker):
+class Absent(Attacker):
     """Says nothing, and hears nothing."""
 
     def boot(self) -> None:
@@ -148,7 +159,7 @@ class Silent(Attacker):
         """Nor anybody who hears."""
 
 
-class Sends(Silent):
+class Sends(Absent):
     """Says it to all members. There is no node behind it."""
 
     times = 2
@@ -213,7 +224,7 @@ class Offers(Sends):
         super().say(case, CommandOffer(Raw(encode(said)), self.is_again))
 
 
-class Insider(Attacker, Node):
+class Insider(Attacker, TimedNode):
     """Has the node of the first coordinator, too."""
 
     seats: ClassVar = {"coordinator": "m0"}
@@ -302,7 +313,7 @@ class Serves(Insider):
         return [(pair[0], pair[1]), *page[1:]], height
 
 
-class Loses(Silent):
+class Loses(Absent):
     """Each member loses the first message of a kind to each other member, and their stream stays open."""
 
     kinds = kinds(Message)
@@ -389,7 +400,7 @@ def _asked() -> dict[str, Any]:
     return found
 
 
-class Asks(Silent):
+class Asks(Absent):
     """A client asks a node for it."""
 
     seats: ClassVar = {"client": "m1"}
@@ -446,7 +457,7 @@ class Battle(Fight):
         super().hit(shot, spent_us)
         self.attacker.under_way -= 1
 
-    def fight(self) -> Result:
+    def fight(self) -> FightResult:
         result = self.run_all(partial(self.attacker.begin, self.cases, self.times), self.attacker.end)
         result.violations += tuple(self.attacker.judge())
         return result
@@ -471,13 +482,13 @@ _IN_ONE: Final = (Loses, Asks)
 
 
 @cache
-def usual(plan: Plan, seat: str) -> Result:
+def usual(plan: Plan, seat: str) -> FightResult:
     """The same while this member is silent."""
-    return Fight(plan, {seat: Silent}).run_all(lambda: None, lambda: None)
+    return Fight(plan, {seat: Absent}).run_all(lambda: None, lambda: None)
 
 
 @dataclass
-class Verdict:
+class RowResult:
     """What came of a row: how many of its cases were tried; the decisions that were made meanwhile, afterwards and
     after a restart, and those with a silent member; by how many bytes the record has grown; what has taken a receiver
     longest of all that fits through a line, in microseconds and bytes; and what was wrong, with the fewest cases that
@@ -506,7 +517,7 @@ MOST_KEPT: Final = 16
 WHEN: Final = ("under attack", "when it was over", "after a restart")
 
 
-def examine(name: str) -> Verdict:
+def examine(name: str) -> RowResult:
     """Try the cases of a row, or a single one; then, where a line can be filled with them, say them without end: what
     has taken its receivers longest, and all in turn.
     """
@@ -528,7 +539,7 @@ def examine(name: str) -> Verdict:
             if found:
                 break
         guilty = list(dict.fromkeys(case.name for case in narrowed(plan, cases))) if found else []
-        return Verdict(
+        return RowResult(
             name,
             len(rows().get(name, [name])),
             len(result.tried),
@@ -558,14 +569,14 @@ def _load(spent_us: float, size: int) -> float:
     return spent_us * min(LINE_MESSAGES, LINE_BYTES / size) / 1e6
 
 
-def enumerate_all(wanted: str = "", workers: int = 2) -> Iterator[Verdict]:
+def enumerate_all(wanted: str = "", workers: int = 2) -> Iterator[RowResult]:
     """Every row whose name begins so, or the one case of this name."""
     with fast_signatures():
         names = [name for name in rows() if name.startswith(wanted)]
     return spread(examine, names or [wanted], workers)
 
 
-def tried(plan: Plan, cases: Sequence[Case]) -> tuple[Result, list[str]]:
+def tried(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
     """Try these cases, in as many runs as it takes: after some, nobody listens any more. Returns the first run in which
     something was wrong, or else the last one, with all that came to pass.
     """
@@ -581,7 +592,7 @@ def tried(plan: Plan, cases: Sequence[Case]) -> tuple[Result, list[str]]:
     return result, found
 
 
-def judged(plan: Plan, cases: Sequence[Case]) -> tuple[Result, list[str]]:
+def judged(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
     """Try these cases in one run. Returns what came of it, and what is wrong."""
     who, how = cases[0].who, cases[0].how
     result, silent = Battle(plan, who, how, cases).fight(), usual(plan, WAYS[how].seats[who])

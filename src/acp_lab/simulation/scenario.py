@@ -46,7 +46,7 @@ class NetworkFaults:
 
 
 @dataclass(frozen=True)
-class Partition:
+class TimedPartition:
     """Directed pairs of positions that cannot talk for a while. Times in milliseconds from the start."""
 
     kind: str
@@ -103,7 +103,7 @@ class Scenario:
     faulty: tuple[Faulty, ...] = ()
     wiretap: bool = False
     network: NetworkFaults = field(default_factory=NetworkFaults)
-    partitions: tuple[Partition, ...] = ()
+    partitions: tuple[TimedPartition, ...] = ()
     crashes: CrashFaults = field(default_factory=CrashFaults)
     clock_offsets_ms: tuple[int, ...] = ()
     clock_drifts_ppm: tuple[int, ...] = ()
@@ -297,14 +297,14 @@ def _draw_partitions(
     fault_ms: int,
     lengths_ms: tuple[int, ...],
     counts: tuple[int, ...] = (0, 0, 1, 2, 4, 8),
-) -> tuple[Partition, ...]:
+) -> tuple[TimedPartition, ...]:
     if members == 1:
         return ()
     found = []
     for _ in range(rng.choice(counts)):
         start = rng.randrange(fault_ms)
         kind = rng.choice(_PARTITIONS)
-        found.append(Partition(kind, start, start + rng.choice(lengths_ms), _blocked(rng, kind, members)))
+        found.append(TimedPartition(kind, start, start + rng.choice(lengths_ms), _blocked(rng, kind, members)))
     return tuple(found)
 
 

@@ -49,7 +49,8 @@ from replication.consensus.latches import OPENING_ACTIONS
 from replication.errors import ReplicationError
 from replication.identity.epochs import Epoch
 from replication.identity.keys import SigningKey
-from replication.records import MAX_TEXT, Receipt, Signed
+from replication.limits import MAX_TEXT
+from replication.records import Receipt, Signed
 from replication.verify import CertificateReport
 
 T = TypeVar("T")
@@ -92,7 +93,7 @@ CERTIFICATES_A_LOOK: Final = 50
 """So that what a member said is due does not grow old meanwhile."""
 
 
-class Due(Struct, frozen=True):
+class Task(Struct, frozen=True):
     """An approved decision that is to be carried out. `key` is the idempotency key: the proposal's digest in hex."""
 
     key: str = field(name="idempotency_key")
@@ -106,7 +107,7 @@ class Due(Struct, frozen=True):
         return self.target or self.key
 
 
-class Order(Due, frozen=True):
+class Order(Task, frozen=True):
     """The same, once its certificate has verified. Commands and webhooks get it as JSON."""
 
     evidence: Mapping[str, object]
@@ -129,7 +130,7 @@ class _Heard(Struct):
     it named that have yet to be fetched.
     """
 
-    due: frozenset[Due] = frozenset()
+    due: frozenset[Task] = frozenset()
     seen: int | None = None
     pending: deque[str] = field(default_factory=deque)
     problem: str = ""
@@ -261,14 +262,14 @@ class Executor:
                                 return
                 await asyncio.Event().wait()
 
-    async def _due(self, member: str) -> frozenset[Due]:
+    async def _due(self, member: str) -> frozenset[Task]:
         """What a member lists as due, of the actions that are ours."""
-        found: set[Due] = set()
+        found: set[Task] = set()
         listed = places = 0
         async for proposal in self.client.list_proposals(unconfirmed=True, node=member):
             listed += 1
             if not self.actions or proposal.action in self.actions:
-                due = Due(proposal.digest, proposal.id, proposal.action, proposal.target)
+                due = Task(proposal.digest, proposal.id, proposal.action, proposal.target)
                 found.add(due)
                 places += not self._is_given_up(due)  # what is left to a person takes no place from others
             if listed >= MAX_LISTED or places >= MAX_DUE:
@@ -357,7 +358,7 @@ class Executor:
                 self._acting.add(due.where)
                 self._tasks.create_task(self._carry_out(due))
 
-    def _may_begin(self, due: Due) -> bool:
+    def _may_begin(self, due: Task) -> bool:
         attempts = self.log.attempts(due.key)
         if due.where in self._acting or len(self._acting) >= AT_ONCE or due.key in self._not_before:
             return False
@@ -372,10 +373,10 @@ class Executor:
             return False
         return True
 
-    def _is_given_up(self, due: Due) -> bool:
+    def _is_given_up(self, due: Task) -> bool:
         return len(self.log.attempts(due.key)) >= MAX_ATTEMPTS and due.proposal_id not in self._to_retry
 
-    async def _carry_out(self, due: Due) -> None:
+    async def _carry_out(self, due: Task) -> None:
         """Act on a decision, if its certificate says so and nothing speaks against it."""
         self._not_before[due.key] = time.monotonic() + POLL_SECONDS
         try:
@@ -386,14 +387,14 @@ class Executor:
             self._acting.discard(due.where)
         self._begin()
 
-    async def _verified(self, due: Due) -> Order | None:
+    async def _verified(self, due: Task) -> Order | None:
         """The order that a decision's certificate makes of it. So many members are asked that one of them is honest."""
         listing = [member for member, view in self._views.items() if due in view.due]
         questions = [self._proof(due.proposal_id, member) for member in self._draw(listing)]
         problem = "nobody who lists it could prove it"
         async with aclosing(_answers(questions)) as answers:
             async for text, report in answers:
-                said = Due(report.digest, report.proposal_id, report.action, report.target)
+                said = Task(report.digest, report.proposal_id, report.action, report.target)
                 if said != due or not report.authorises:
                     problem = f"its certificate says {report.decision} of {report.proposal_id}"
                     continue

@@ -20,14 +20,14 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.types import ToolAnnotations
 from pydantic import Field
 
-from replication.api import Proposal, ProposalStatus, plain
+from replication.api import ProposalInfo, ProposalStatus, plain
 from replication.client import AsyncClient, ClusterHandle
 from replication.client.standing import SHOWN, carried_out, outlook, why
 from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.canonical import canonical_json
 from replication.errors import ReplicationError
+from replication.limits import MAX_TEXT
 from replication.printing import printable
-from replication.records import MAX_TEXT
 
 ROUNDS: Final = 3
 """How often the node is tried before the model is told that it does not answer."""
@@ -58,7 +58,7 @@ FOR_PEOPLE: Final = "Who is a member, and by which rules is voted, is for people
 
 
 @dataclass(frozen=True)
-class Incident:
+class IncidentBrief:
     """An incident as this member's node has it on record. `standing` says what it needs or came to. `written_by_others`
     has the agent that it is about.
     """
@@ -76,12 +76,12 @@ class Incident:
 class OpenIncidents:
     """Those that still take votes, the most urgent first, and how many more there are."""
 
-    incidents: list[Incident]
+    incidents: list[IncidentBrief]
     not_shown: int
 
 
 @dataclass(frozen=True)
-class WholeIncident(Incident):
+class WholeIncident(IncidentBrief):
     """An incident with all that a vote rests on. `digest` stands for this exact content."""
 
     digest: str
@@ -128,7 +128,7 @@ class Monitor:
         async with self._node() as (node, member):
             found = [each async for each in node.list_proposals(ProposalStatus.OPEN)]
         found.sort(key=lambda each: (each.vote_of(member) is not None, each.ends_ms))
-        shown = [Incident(**_facts(each, member)) for each in found[:SHOWN]]
+        shown = [IncidentBrief(**_facts(each, member)) for each in found[:SHOWN]]
         return OpenIncidents(shown, len(found) - len(shown))
 
     async def read_incident(self, proposal_id: ProposalId) -> WholeIncident:
@@ -198,7 +198,7 @@ class Monitor:
         reason: Annotated[
             str, Field(min_length=1, max_length=MAX_TEXT, description="What in the evidence you rest it on.")
         ],
-    ) -> Incident:
+    ) -> IncidentBrief:
         """Cast your signed vote on an incident that you have read. Repeat what it is about: digest, action and agent.
 
         An approval can be the one that ends or releases the agent.
@@ -212,7 +212,7 @@ class Monitor:
                     f"You have not voted: {proposal_id} is not about what you say. Read it with read_incident, and "
                     "decide again."
                 )
-            return Incident(**_facts(await node.vote(proposal_id, vote, reason), member))
+            return IncidentBrief(**_facts(await node.vote(proposal_id, vote, reason), member))
 
     @asynccontextmanager
     async def _node(self) -> AsyncIterator[tuple[AsyncClient, str]]:
@@ -226,7 +226,7 @@ class Monitor:
             raise ToolError(printable(f"{error}{fields} [{error.reason}]")) from error
 
 
-def _facts(proposal: Proposal, member: str) -> dict[str, Any]:
+def _facts(proposal: ProposalInfo, member: str) -> dict[str, Any]:
     own = proposal.vote_of(member)
     return {
         "proposal_id": proposal.id,
@@ -239,13 +239,13 @@ def _facts(proposal: Proposal, member: str) -> dict[str, Any]:
     }
 
 
-def _whole(proposal: Proposal, member: str) -> WholeIncident:
+def _whole(proposal: ProposalInfo, member: str) -> WholeIncident:
     votes = {vote.voter_id: vote.value.value for vote in proposal.votes}
     facts = _facts(proposal, member) | {"written_by_others": _by_others(proposal)}
     return WholeIncident(**facts, digest=proposal.digest, votes=votes)
 
 
-def _by_others(proposal: Proposal) -> dict[str, Any]:
+def _by_others(proposal: ProposalInfo) -> dict[str, Any]:
     """All free text about a proposal, with an escape for what is not seen."""
     text = {
         "agent": proposal.target,

@@ -1,4 +1,4 @@
-"""What a shell offers for the values of arguments: contexts, and the members and proposals of the cluster that the
+"""What a shell offers for the values of arguments: the members and proposals of the cluster that the
 command line names. Offers nothing rather than complaining. (typer leaves out what does not begin as what is typed.)
 """
 
@@ -13,27 +13,16 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from replication.errors import ReplicationError
+from replication.limits import MAX_GENESIS_BYTES
 from replication.printing import printable
 
 if TYPE_CHECKING:
     from replication.cli.options import Connection
 
-MAX_GENESIS_BYTES: Final = 1 << 20
-"""A genesis file of a hundred members has a tenth of this."""
 
 ASK_SECONDS: Final = 1.0
 NEWEST: Final = 20
 """How many proposals are offered when none is open."""
-
-
-def context_names() -> list[str]:
-    """The contexts of `acp context list`."""
-    from replication.cli.contexts import load_contexts
-
-    try:
-        return _harmless(load_contexts().by_name)
-    except ReplicationError:
-        return []
 
 
 def member_ids(ctx: typer.Context) -> list[str]:
@@ -64,7 +53,7 @@ def _connection(ctx: typer.Context) -> Connection:
 
     known = {item.name: ctx.params.get(item.name) for item in fields(Connection)}
     given: dict[str, Any] = {name: value for name, value in known.items() if value is not None}
-    return Connection(**given).in_context()
+    return Connection(**given).with_defaults()
 
 
 def _harmless(words: Iterable[str]) -> list[str]:

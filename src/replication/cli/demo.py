@@ -1,5 +1,5 @@
-"""`acp lab demo` (`make run`): a cluster of four decides realistic incidents, and every proof is checked; and `acp lab
-bench`: how fast a cluster decides, and what a decision costs.
+"""`acp demo` (`make run`): a cluster of four decides realistic incidents, and every proof is checked; and
+`acp bench`: how fast a cluster decides, and what a decision costs.
 """
 
 from __future__ import annotations
@@ -23,10 +23,12 @@ from replication.cli.rehearsal import Check, Rehearsal, Rehearsed
 from replication.cli.stopping import StoppableRunner
 from replication.client import open_folder, wait_until_ready
 from replication.errors import OperatorError
+from replication.policy.settings import PolicySettings
 from replication.setup.processes import LocalCluster
-from replication.setup.provision import PolicySettings, node_homes, provision_cluster
+from replication.setup.provision import node_homes, provision_cluster
 from replication.setup.rules_file import read_rules
 
+EXAMPLES = Path(__file__).parents[1] / "examples"
 NODES = tuple(f"node-{number}" for number in range(1, 5))
 VOTE_MARKS = {"approve": "+", "reject": "-", "abstain": "0"}
 
@@ -42,7 +44,7 @@ reason = "measurement"
 def demo(
     directory: Annotated[Path | None, typer.Option("--dir", help="Make the cluster here and keep its files.")] = None,
     examples: Annotated[
-        Path | None, "Folder with incidents.jsonl, policies/ and perhaps rules.toml. Default: deploy/examples."
+        Path | None, "Folder with incidents.jsonl, policies/ and perhaps rules.toml. Default: the built-in examples."
     ] = None,
     incidents: Annotated[Path | None, "Another file of incidents."] = None,
     keep: Annotated[bool, "Keep the temporary cluster's files."] = False,
@@ -51,7 +53,7 @@ def demo(
 
     Exit code 0 only when every decision came out as expected and every check holds.
     """
-    began, folder = time.monotonic(), examples or find_examples()
+    began, folder = time.monotonic(), examples or EXAMPLES
     cases = load_incidents(incidents or folder / "incidents.jsonl")
     for case in cases:
         if not isinstance(case.expect, Expected):
@@ -76,14 +78,6 @@ def demo(
         facts = f"{len(codes)} processes" if clean else f"exit codes {codes}"
         checks.append(Check(clean, "all nodes ran to the end and stopped in good order", facts))
     return report(outcomes, checks, time.monotonic() - began)
-
-
-def find_examples() -> Path:
-    """The folder with the examples: ``deploy/examples`` here, or that of the source tree."""
-    for folder in (Path("deploy/examples"), Path(__file__).parents[3] / "deploy" / "examples"):
-        if (folder / "incidents.jsonl").is_file():
-            return folder
-    raise OperatorError("There are no examples here. Run it in the project's folder, or give --examples DIR.")
 
 
 def _policies(examples: Path) -> dict[str, PolicySettings]:

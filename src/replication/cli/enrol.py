@@ -12,8 +12,8 @@ import typer
 from replication.cli.options import PolicyOption, RulesOption
 from replication.cli.output import Answer
 from replication.identity.roles import Role
-from replication.node import refusing
 from replication.node.home import NodeHome
+from replication.node.home import refuse as refuse_certificate
 from replication.printing import quoted
 from replication.setup import authorities, enrolment
 from replication.setup.provision import parse_policy
@@ -179,5 +179,5 @@ def refuse(
     A running node ends its connections within seconds. Do this for every node.
     """
     paths = NodeHome(home)
-    line = refusing.refuse(paths.refused, paths.tls_certificate, certificate)
+    line = refuse_certificate(paths.refused, paths.tls_certificate, certificate)
     return Answer({"home": home, "refused": line}, said=f"{home} refuses from now on: {line}")

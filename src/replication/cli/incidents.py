@@ -13,12 +13,12 @@ from msgspec import Meta, Struct
 
 from replication.api import json_object
 from replication.cli.options import MAX_SECONDS
-from replication.cli.proposals import MAX_EVIDENCE_BYTES
 from replication.consensus.canonical import canonical_json, copy_evidence
 from replication.consensus.errors import InvalidRequestError
 from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import OperatorError
 from replication.forms import as_written, read
+from replication.limits import MAX_EVIDENCE_BYTES
 
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Vote = Literal["approve", "reject", "abstain", "none"]
@@ -34,7 +34,7 @@ class Expected(Struct, frozen=True):
         return f"{self.decision} and {self.status}"
 
 
-class Incident(Struct, frozen=True, kw_only=True):
+class IncidentCase(Struct, frozen=True, kw_only=True):
     """One line. `expect` says what must come of it: in the whole cluster, or the vote of whoever is asked. `votes` are
     those that voters must cast, by name. `execute` is for the demonstration, which needs an outcome of the cluster.
     """
@@ -66,7 +66,7 @@ class Incident(Struct, frozen=True, kw_only=True):
         return bool(self.window_seconds or self.expiry_seconds)
 
 
-def load_incidents(path: Path) -> list[Incident]:
+def load_incidents(path: Path) -> list[IncidentCase]:
     """The incidents of a file, or of stdin for ``-``. Raises `OperatorError` with the line at fault."""
     raw = sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()
     found = []
@@ -82,7 +82,7 @@ def load_incidents(path: Path) -> list[Incident]:
     return found
 
 
-def _incident(line: str, place: str) -> Incident:
+def _incident(line: str, place: str) -> IncidentCase:
     """Evidence is as it arrives at a voter: 1.0 has become 1."""
     data = {"name": place, **json_object(line, "it")}
     if isinstance(data.get("evidence"), dict):
@@ -90,4 +90,4 @@ def _incident(line: str, place: str) -> Incident:
         if len(raw) > MAX_EVIDENCE_BYTES:
             raise ValueError(f"the evidence has more than {MAX_EVIDENCE_BYTES} bytes")
         data["evidence"] = json.loads(raw)
-    return read(data, Incident)
+    return read(data, IncidentCase)

@@ -28,7 +28,7 @@ from replication.client import Client
 from replication.consensus.approval import MEMBERSHIP
 from replication.errors import CallerError
 from replication.forms import encode
-from replication.identity.epochs import Add, Amend, Approvable, Executor, Hire, Member, Remove, Replace
+from replication.identity.epochs import Add, Amend, Approvable, ExecutorIdentity, Hire, Member, Remove, Replace
 from replication.identity.roles import Role
 from replication.setup.enrolment import read_request
 from replication.setup.rules_file import read_rules
@@ -64,7 +64,7 @@ def add(
     """
     member, role = _asked(request, Role.NODE, Role.EXECUTOR)
     if role is Role.EXECUTOR:
-        hired = Executor(member.id, member.public_key, member.possession)
+        hired = ExecutorIdentity(member.id, member.public_key, member.possession)
         return _change(client, member.id, Hire(hired), window, wait)
     then = f"{member.id} joins as soon as its node runs and has caught up."
     return _change(client, member.id, Add(changed(member, weight=weight)), window, wait, then)

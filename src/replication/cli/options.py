@@ -16,16 +16,16 @@ import os
 import re
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_origin
 
 import typer
 
-from replication.cli.completion import context_names, member_ids, proposal_ids
+from replication.cli.completion import member_ids, proposal_ids
 from replication.cli.output import is_terminal, print_answers
-from replication.errors import CallerError, ReplicationError
+from replication.errors import CallerError
 
 if TYPE_CHECKING:
     from replication.client import Client, ClusterHandle
@@ -94,36 +94,18 @@ class Connection:
     ca: Annotated[Path | None, "The cluster's authority (PEM)."] = None
     node: Annotated[str | None, typer.Option(help="Ask this member and no other.", autocompletion=member_ids)] = None
     timeout: Annotated[float, "Seconds for the whole call."] = 10.0
-    context: Annotated[
-        str | None, typer.Option(help="A cluster of acp context list.", autocompletion=context_names)
-    ] = None
 
-    def in_context(self) -> Connection:
-        """With what is not typed: ``ACP_DIR``, else ``ACP_HOME``, else the context in use, else the one place that the
-        working directory has. Raises `OperatorError`, `UsageError`.
-        """
-        from replication.cli.contexts import load_contexts
-
+    def with_defaults(self) -> Connection:
+        """These options, with a cluster filled in if they name none: ``ACP_DIR``, ``ACP_HOME``, or `place_here`."""
         if self.directory is not None or self.home is not None:
-            return replace(self, context=None)
-        if self.context is None:
-            if directory := os.environ.get("ACP_DIR"):
-                return replace(self, directory=Path(directory))
-            if self.endpoint:
-                return self
-            if home := os.environ.get("ACP_HOME"):
-                return replace(self, home=Path(home))
-        contexts = load_contexts()
-        name = self.context or contexts.current
-        if not name:
-            return replace(self, **place_here())
-        own = {"cert", "key"} if self.cert or self.key else set()  # they belong together
-        kept: dict[str, Any] = {
-            item: Path(value) if item in ("directory", "home", "cert", "key", "ca") else value
-            for item, value in asdict(contexts.get(name)).items()
-            if value and getattr(self, item) is None and item not in own
-        }
-        return replace(self, context=name, **kept)
+            return self
+        if directory := os.environ.get("ACP_DIR"):
+            return replace(self, directory=Path(directory))
+        if self.endpoint:
+            return self
+        if home := os.environ.get("ACP_HOME"):
+            return replace(self, home=Path(home))
+        return replace(self, **place_here())
 
     def handle(self) -> ClusterHandle:
         """The connection that these options describe: to one node alone if it is named. Raises what
@@ -133,22 +115,17 @@ class Connection:
         """
         from replication.client import Client, resolve
 
-        try:
-            if self.home is not None:
-                handle = _of_home(self.home, self.endpoint or [])
-            else:
-                handle = resolve(
-                    directory=self.directory,
-                    role=self.role or "",
-                    endpoints=self.endpoint or (),
-                    certificate=self.cert,
-                    key=self.key,
-                    authority=self.ca,
-                )
-        except ReplicationError as error:
-            if self.context:
-                error.add_note(f"So says the context {self.context}. Change it with: acp context add {self.context}")
-            raise
+        if self.home is not None:
+            handle = _of_home(self.home, self.endpoint or [])
+        else:
+            handle = resolve(
+                directory=self.directory,
+                role=self.role or "",
+                endpoints=self.endpoint or (),
+                certificate=self.cert,
+                key=self.key,
+                authority=self.ca,
+            )
         if not self.node:
             return handle
         with Client(handle, rounds=1) as client:
@@ -247,7 +224,7 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
         connection = {item.name: given.pop(item.name) for item in shared}
         if not shared:
             return print_answers(function(**given), as_json=as_json)
-        options = Connection(**connection).in_context()
+        options = Connection(**connection).with_defaults()
         with options.open() if first == "client" else nullcontext(options) as reached:
             return print_answers(function(reached, **given), as_json=as_json)
 

@@ -1,4 +1,4 @@
-"""`acp lab policy`: what a voter's policy says of incidents, before it votes for real."""
+"""`acp policy`: what a voter's policy says of incidents, before it votes for real."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from replication.api import Proposal
+from replication.api import ProposalInfo
 from replication.cli.completion import member_ids
-from replication.cli.incidents import Incident, load_incidents
+from replication.cli.incidents import IncidentCase, load_incidents
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, table
@@ -21,12 +21,13 @@ from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
 from replication.identity.genesis import load_genesis
 from replication.identity.rules import Rules
-from replication.node import policies
-from replication.node.cel_expression import calculates_with_raw_evidence
-from replication.node.config import PolicySettings, read_config
+from replication.node.config import read_config
 from replication.node.home import NodeHome
-from replication.node.policy_process import THINK_SECONDS, judging
-from replication.node.policy_trial import NO_VOTE, TrialCase, TrialResult, try_policy
+from replication.policy import rules as policies
+from replication.policy.expression import calculates_with_raw_evidence
+from replication.policy.process import THINK_SECONDS, judging
+from replication.policy.settings import PolicySettings
+from replication.policy.trial import NO_VOTE, TrialCase, TrialResult, try_policy
 
 NOBODY = "voter"
 """As whom a policy votes when nobody is named."""
@@ -118,7 +119,7 @@ def _subject(file: Path | None, entry: str | None, home: Path | None) -> tuple[P
     return config.policy, config.id, load_genesis(files.genesis).epoch.voting
 
 
-def _given(incident: Incident, voter: str, voting: VotingRules) -> TrialCase:
+def _given(incident: IncidentCase, voter: str, voting: VotingRules) -> TrialCase:
     """An incident of a file as `voter` would see it, with the vote expected of it where the file names one."""
     seen = policies.Incident(
         proposer=incident.proposer,
@@ -147,7 +148,7 @@ def _recorded(client: Client, last: int, voter: str, *, named: bool) -> list[Tri
     return [_case(proposal, voter, voting, named=named) for proposal in found]
 
 
-def _case(proposal: Proposal, voter: str, voting: VotingRules, *, named: bool) -> TrialCase:
+def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> TrialCase:
     """An open proposal is critical by these rules, a decided one if the record says so: the rules may have changed."""
     vote, tally = proposal.vote_of(voter), proposal.tally
     incident = policies.Incident(

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal
 
 import typer
 
-from replication.api import Membership, Proposal, json_object
+from replication.api import Membership, ProposalInfo, json_object
 from replication.cli import views
 from replication.cli.options import (
     Connection,
@@ -29,9 +29,7 @@ from replication.client import Client, new_request_id
 from replication.client.errors import DeadlineExceededError, UnavailableError, UndecidedError
 from replication.client.standing import SHOWN, deadline, outlook, waiting_for
 from replication.errors import CallerError
-
-MAX_EVIDENCE_BYTES: Final = 64 * 1024
-"""As much evidence as a proposal can hold."""
+from replication.limits import MAX_EVIDENCE_BYTES
 
 POLL_SECONDS: Final = 1.0
 LATE_MS: Final = 10_000
@@ -79,7 +77,7 @@ def proposals(
     return Answer([_listed(item) for item in found], table("", columns, map(views.listed, found)))
 
 
-def _listed(proposal: Proposal) -> dict[str, object]:
+def _listed(proposal: ProposalInfo) -> dict[str, object]:
     """What a list has of a proposal, for programs. The rest is left out: no votes would mean that nobody voted."""
     left_out = {"evidence", "tally", "receipts", *(("votes", "missing") if proposal.decided else ())}
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in left_out}
@@ -123,7 +121,7 @@ def propose(
     return Answer(proposal, said=views.news(f"{proposal.id} is proposed", proposal, membership))
 
 
-def ask(client: Client, *what: Any, wait: bool, request_id: str | None = None, **times: Any) -> Proposal:
+def ask(client: Client, *what: Any, wait: bool, request_id: str | None = None, **times: Any) -> ProposalInfo:
     """Make a proposal. With `wait`, say how it stands, and return when it is decided."""
     propose = partial(client.propose, *what, request_id=request_id or new_request_id(), **times)
     proposal = propose()
@@ -182,7 +180,7 @@ def vote(
     return Answer({"vote": proposal.vote_of(voter), "proposal": proposal}, said=said)
 
 
-def _decided(client: Client, proposal: Proposal, membership: Membership) -> Proposal:
+def _decided(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:
     """The proposal once it is decided. Raises `UndecidedError` when its vote should have closed long ago."""
     if not proposal.decided:
         note(f"{proposal.id} {outlook(proposal, now_ms(), membership)}.")

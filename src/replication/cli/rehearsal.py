@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from replication.api import Proposal, ProposalStatus
+from replication.api import ProposalInfo, ProposalStatus
 from replication.cli.audit import write_lines
 from replication.cli.certificate import read_lines
-from replication.cli.incidents import Expected, Incident
+from replication.cli.incidents import Expected, IncidentCase
 from replication.client import AsyncClient, open_folder, wait_until_settled
 from replication.errors import ReplicationError
 from replication.identity.genesis import load_genesis
@@ -31,8 +31,8 @@ SETTLE_SECONDS: Final = 60.0
 class Rehearsed:
     """What became of one incident; `latency_ms` is from propose to the decision, `problems` empty when all is well."""
 
-    incident: Incident
-    proposal: Proposal | None
+    incident: IncidentCase
+    proposal: ProposalInfo | None
     latency_ms: float
     problems: Sequence[str]
 
@@ -55,7 +55,7 @@ class Rehearsal:
         self._client = AsyncClient(open_folder(directory, "operator"))
         self._verified = 0
 
-    async def run(self, incidents: Sequence[Incident]) -> tuple[list[Rehearsed], list[Check]]:
+    async def run(self, incidents: Sequence[IncidentCase]) -> tuple[list[Rehearsed], list[Check]]:
         """Decide all incidents, then check the record. Those that wait for their time to be up run beside the others,
         which come one after another.
         """
@@ -67,7 +67,7 @@ class Rehearsal:
             outcomes += [await task for task in slow]
             return outcomes, [*self._check_outcomes(outcomes), *await self._check_record(len(incidents))]
 
-    async def _decide(self, incident: Incident) -> Rehearsed:
+    async def _decide(self, incident: IncidentCase) -> Rehearsed:
         """Propose, wait for the decision, verify its certificate, and execute if it is to be executed."""
         begin, latency_ms, proposal, problems = time.perf_counter(), 0.0, None, []
         try:
@@ -96,7 +96,7 @@ class Rehearsal:
         self._progress(incident.name)
         return Rehearsed(incident, proposal, latency_ms, problems)
 
-    async def _authorised(self, proposal: Proposal) -> bool:
+    async def _authorised(self, proposal: ProposalInfo) -> bool:
         """Whether the certificate of a decision, which the client verifies without trusting a node, authorises it."""
         found = await self._client.certificate(proposal.id)
         proof = found.report

@@ -23,8 +23,8 @@ from replication.errors import CallerError, OperatorError
 from replication.identity.private_files import read_private, require_safe_way
 from replication.node.home import NodeHome
 from replication.node.logs import configure_logging
-from replication.node.toml_text import read_toml
 from replication.printing import quoted
+from replication.settings import read_toml
 
 PASSES = "console"
 """The folder in a node's home with the passes of enrolled devices."""

@@ -11,7 +11,7 @@ from fractions import Fraction
 
 from rich.console import RenderableType
 
-from replication.api import Membership, Proposal, Tally, VoteValue
+from replication.api import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import pairs, table
 from replication.client import standing
 from replication.consensus.approval import MEMBERSHIP
@@ -21,7 +21,7 @@ from replication.identity.epochs import Approvable
 from replication.report.entries import change_text
 
 
-def facts(proposal: Proposal, membership: Membership) -> dict[str, object]:
+def facts(proposal: ProposalInfo, membership: Membership) -> dict[str, object]:
     """What is known of a proposal, by the name that it has on the screen. What is empty is left out."""
     tally, is_open = proposal.tally, not proposal.decided
     return {
@@ -40,7 +40,7 @@ def facts(proposal: Proposal, membership: Membership) -> dict[str, object]:
     }
 
 
-def whole(proposal: Proposal, membership: Membership) -> list[RenderableType]:
+def whole(proposal: ProposalInfo, membership: Membership) -> list[RenderableType]:
     """All about one proposal: the facts, then each voter, then who said that it was carried out."""
     silent = [one.id for one in membership.members if proposal.vote_of(one.id) is None]
     votes = [(vote.voter_id, vote.value.value, ago(vote.voted_ms), vote.reason) for vote in proposal.votes]
@@ -56,7 +56,7 @@ def whole(proposal: Proposal, membership: Membership) -> list[RenderableType]:
     ]
 
 
-def news(done: str, proposal: Proposal, membership: Membership) -> list[str]:
+def news(done: str, proposal: ProposalInfo, membership: Membership) -> list[str]:
     """What was done, about what, and how the proposal stands now."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
     stands = standing.outlook(proposal, now_ms(), membership) or decided
@@ -67,13 +67,13 @@ def news(done: str, proposal: Proposal, membership: Membership) -> list[str]:
     ]
 
 
-def waiting(proposal: Proposal) -> tuple[object, ...]:
+def waiting(proposal: ProposalInfo) -> tuple[object, ...]:
     """A row of the inbox: which one, how long it waits, and what for."""
     what = [f"{proposal.action} {proposal.target}", f"{_votes(proposal)} {standing.needs(proposal.missing)}"]
     return proposal.id, standing.duration(standing.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
 
 
-def listed(proposal: Proposal) -> tuple[object, ...]:
+def listed(proposal: ProposalInfo) -> tuple[object, ...]:
     """A row of a list."""
     result = standing.result(proposal)
     if proposal.decided:
@@ -92,14 +92,14 @@ def ago(time_ms: int) -> str:
     return standing.ago(time_ms, now_ms()) if time_ms else ""
 
 
-def _votes(proposal: Proposal) -> str:
+def _votes(proposal: ProposalInfo) -> str:
     """The votes so far, such as "2 approve, 1 reject."; empty if there are none."""
     counts = Counter(vote.value.value for vote in proposal.votes)
     listed = ", ".join(f"{count} {value}" for value, count in sorted(counts.items()))
     return f"{listed}." if listed else ""
 
 
-def _count(proposal: Proposal, tally: Tally, membership: Membership) -> str:
+def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
     """The count in one line, and what it takes."""
     critical = ", as the action is critical" if tally.is_critical else ""
     share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "more than half"
@@ -111,7 +111,7 @@ def _count(proposal: Proposal, tally: Tally, membership: Membership) -> str:
     )
 
 
-def _set_aside(proposal: Proposal, tally: Tally, membership: Membership) -> str:
+def _set_aside(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
     """That the rules took the proposer for abstaining, if more did than said so or are proven faulty."""
     faulty = {member.id for member in membership.members if member.faulty}
     abstaining = sum(vote.value is VoteValue.ABSTAIN or vote.voter_id in faulty for vote in proposal.votes)
@@ -120,7 +120,7 @@ def _set_aside(proposal: Proposal, tally: Tally, membership: Membership) -> str:
     return f", as {proposal.proposer_id} proposed it and so counts as abstaining"
 
 
-def _change(proposal: Proposal) -> str:
+def _change(proposal: ProposalInfo) -> str:
     """What a change of members or rules is about, in words; empty for other proposals, and for what is none."""
     if proposal.action != MEMBERSHIP:
         return ""

@@ -26,7 +26,15 @@ from typing import Any, Final, TypedDict, TypeVar, Unpack
 import msgspec
 
 from replication import api
-from replication.api import AuditEntry, ClusterStatus, ExecutionOutcome, PastVote, Proposal, ProposalStatus, VoteValue
+from replication.api import (
+    ClusterStatus,
+    EntryInfo,
+    ExecutionOutcome,
+    PastVote,
+    ProposalInfo,
+    ProposalStatus,
+    VoteValue,
+)
 from replication.client.connection import ClusterHandle, Endpoint
 from replication.client.errors import (
     DeadlineExceededError,
@@ -41,6 +49,7 @@ from replication.consensus.canonical import canonical_json, copy_evidence, parse
 from replication.consensus.errors import InvalidRequestError
 from replication.forms import encode
 from replication.identity.epochs import Epoch
+from replication.limits import DEFAULT_PAGE_SIZE
 from replication.records import Signed
 from replication.verify import CertificateReport, Succession, verify_certificate
 from replication.verify.succession import read_links
@@ -64,8 +73,6 @@ CONTACT_SECONDS: Final = 2.5
 """After so long a silence nodes do not take each other for reachable any more."""
 
 ASK_AGAIN_SECONDS: Final = 0.2
-
-DEFAULT_PAGE_SIZE: Final = 100
 
 
 class How(TypedDict, total=False):
@@ -154,7 +161,7 @@ class AsyncClient:
         wait_for_decision: bool = False,
         timeout_seconds: float | None = None,
         node: str | None = None,
-    ) -> Proposal:
+    ) -> ProposalInfo:
         """Propose `action` against `target`; the node asked signs as proposer.
 
         `evidence` is a JSON object. `window_ms` is how long votes are collected and `expiry_ms` how long the proposal
@@ -190,7 +197,7 @@ class AsyncClient:
                 return proposal
             raise UndecidedError(proposal.id, proposal.ends_ms) from error
 
-    async def _decision(self, proposal: Proposal, request: api.ProposeRequest, node: str | None) -> Proposal:
+    async def _decision(self, proposal: ProposalInfo, request: api.ProposeRequest, node: str | None) -> ProposalInfo:
         """The proposal once it is decided, whatever becomes of nodes and lines while its vote is open."""
         while not proposal.decided:
             try:
@@ -201,7 +208,7 @@ class AsyncClient:
                 await asyncio.sleep(ASK_AGAIN_SECONDS)
         return proposal
 
-    async def _propose(self, request: api.ProposeRequest, seconds: float, node: str | None) -> Proposal:
+    async def _propose(self, request: api.ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
         """Have a proposal ordered. An error says what a caller has to know about a write without an answer."""
         try:
             found = await self._ask(request, seconds, node)
@@ -226,7 +233,7 @@ class AsyncClient:
         self,
         request: api.CastVoteRequest | api.CloseProposalRequest | api.RecordExecutionRequest | api.GetProposalRequest,
         **how: Unpack[How],
-    ) -> Proposal:
+    ) -> ProposalInfo:
         """Ask something about one proposal: an answer about another is none."""
         found = await self._ask(request, **how)
         if found.id != request.proposal_id:
@@ -241,7 +248,7 @@ class AsyncClient:
         *,
         request_id: str | None = None,
         **how: Unpack[How],
-    ) -> Proposal:
+    ) -> ProposalInfo:
         """Cast the vote of the member `node`, which may be left out if the handle has one only. No other node is ever
         tried.
 
@@ -251,7 +258,7 @@ class AsyncClient:
         how["node"] = how.get("node") or self.handle.single().member_id
         return await self._ask_about(request, **how)
 
-    async def close(self, proposal_id: str, **how: Unpack[How]) -> Proposal:
+    async def close(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
         """End the vote early. Only its proposer can: without `node`, that member is looked up and asked."""
         if how.get("node") is None:
             how["node"] = (await self.get_proposal(proposal_id, **how)).proposer_id
@@ -265,7 +272,7 @@ class AsyncClient:
         *,
         request_id: str | None = None,
         **how: Unpack[How],
-    ) -> Proposal:
+    ) -> ProposalInfo:
         """Record how an approved proposal was carried out; carries nothing out. Only where the cluster has no
         executors. Without `node`, the first member that answers is asked to sign it, and no other.
 
@@ -276,7 +283,7 @@ class AsyncClient:
             how["node"] = (await self.status(**how)).node_id
         return await self._ask_about(request, **how)
 
-    async def report_execution(self, receipt: Signed, **how: Unpack[How]) -> Proposal:
+    async def report_execution(self, receipt: Signed, **how: Unpack[How]) -> ProposalInfo:
         """Bring a receipt that its executor has signed. Repeating it changes nothing, so any node will do.
 
         Raises `ConflictError` when the epoch is over (sign again), the proposal is not approved, or it was carried out
@@ -284,7 +291,7 @@ class AsyncClient:
         """
         return await self._ask(api.ReportExecutionRequest(encode(receipt)), **how)
 
-    async def get_proposal(self, proposal_id: str, **how: Unpack[How]) -> Proposal:
+    async def get_proposal(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
         """One proposal with votes, tally and receipts. Raises `NotFoundError`."""
         return await self._ask_about(api.GetProposalRequest(proposal_id), **how)
 
@@ -296,7 +303,7 @@ class AsyncClient:
         standing: bool = False,
         page_size: int = DEFAULT_PAGE_SIZE,
         **how: Unpack[How],
-    ) -> AsyncIterator[Proposal]:
+    ) -> AsyncIterator[ProposalInfo]:
         """All proposals, oldest first, fetched page by page; `timeout_seconds` is for each page.
 
         `unconfirmed`: only what is to be carried out now: approved, not executed with success, and not overtaken by a
@@ -308,7 +315,7 @@ class AsyncClient:
 
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None
-    ) -> AsyncGenerator[AuditEntry, None]:
+    ) -> AsyncGenerator[EntryInfo, None]:
         """Audit entries as they are committed, from a sequence number on, without end.
 
         When a node goes away the stream goes on at the next one where it stopped; entries come once and in order.
@@ -487,7 +494,7 @@ class AsyncClient:
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)
 
 
-def content(about: api.ProposeRequest | Proposal | CertificateReport) -> tuple[str, ...]:
+def content(about: api.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
     """What was proposed, by whoever says so. The request id tells it from an older proposal of the same."""
     return about.request_id, about.action, about.target, json.dumps(about.evidence or {}, sort_keys=True)
 

@@ -23,6 +23,7 @@ from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # ship
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
 from replication.errors import CallerError, InvariantError, OperatorError, PeerError, ReplicationError, StorageError
+from replication.limits import ERROR_DOMAIN
 
 if TYPE_CHECKING:
     from replication.client.connection import Endpoint
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
 MAX_TIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999, after which no calendar helps."""
 
-ERROR_DOMAIN: Final = "agent-consensus"
-"""The domain of the ErrorInfo that nodes attach; reasons of other domains say nothing to us."""
 
 _HANDSHAKE: Final = re.compile(
     "socket closed|hostname verification|connection reset|handshake|ssl|broken pipe|connection closed|eof"
@@ -58,7 +57,7 @@ class RemoteError(ReplicationError):
         self.call_id = ""
 
 
-class InvalidRequestError(RemoteError, CallerError, reason="INVALID_ARGUMENT"):
+class InvalidArgumentError(RemoteError, CallerError, reason="INVALID_ARGUMENT"):
     """The request is malformed or out of range; sent again unchanged it fails again."""
 
 
@@ -144,7 +143,7 @@ class ConnectionSettingsError(OperatorError, reason="CONNECTION_SETTINGS"):
 _KINDS: Final = {kind.reason: kind for kind in RemoteError.__subclasses__()} | {
     "ALREADY_EXISTS": ConflictError,
     "ABORTED": ConflictError,
-    "OUT_OF_RANGE": InvalidRequestError,
+    "OUT_OF_RANGE": InvalidArgumentError,
 }
 """The class for each gRPC status; for all others it is `ServerFailureError`."""
 

@@ -18,7 +18,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from replication.api import Membership, Proposal, plain
+from replication.api import Membership, ProposalInfo, plain
 from replication.client.standing import carried_out, outlook, why
 from replication.printing import printable, printable_json
 
@@ -72,7 +72,7 @@ class Notice:
     """One thing to tell. `problem` says why the cluster cannot decide; all other events are about a proposal."""
 
     event: Occasion
-    proposal: Proposal | None = None
+    proposal: ProposalInfo | None = None
     problem: str = ""
 
 
@@ -86,7 +86,7 @@ class Speaker:
     member: str = ""
     options: str = ""
 
-    def due(self, proposal: Proposal, is_undone: bool, told: Collection[str], now_ms: int) -> Occasion | None:
+    def due(self, proposal: ProposalInfo, is_undone: bool, told: Collection[str], now_ms: int) -> Occasion | None:
         """What is to be said about a proposal now. `is_undone`: it is approved, and still to be carried out."""
         settings, waited = self.settings, {Occasion.WAITS, Occasion.HALF_TIME}.intersection(told)
         if proposal.decided:

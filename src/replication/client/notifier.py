@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from replication.api import Membership, Proposal
+from replication.api import Membership, ProposalInfo
 from replication.client.async_client import AsyncClient
 from replication.client.errors import UsageError
 from replication.client.notices import MAX_SHOWN, Notice, Occasion, Settings, Speaker
@@ -73,7 +73,7 @@ class NoticeService:
 class _Situation:
     """What a node has on record that people may have to hear of. `undone` are ids: still to be carried out."""
 
-    proposals: Mapping[str, Proposal]
+    proposals: Mapping[str, ProposalInfo]
     undone: frozenset[str]
     membership: Membership
 

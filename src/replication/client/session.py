@@ -36,7 +36,7 @@ from replication.client.client import Client
 from replication.client.connection import ClusterHandle, open_folder
 from replication.client.errors import (
     ConflictError,
-    InvalidRequestError,
+    InvalidArgumentError,
     NotFoundError,
     RemoteError,
     ResponseError,
@@ -46,6 +46,7 @@ from replication.consensus import AuditEntry, Decision, Proposal, ProposalStatus
 from replication.consensus.chain import verify_entries
 from replication.consensus.config import require_seconds
 from replication.consensus.session import VotingSession
+from replication.limits import MAX_PAGE_SIZE
 from replication.records import seconds
 from replication.verify import CertificateReport, VerificationError, verify_export
 
@@ -115,7 +116,7 @@ class ClusterSession(VotingSession):
     @property
     def audit_log(self) -> list[AuditEntry]:
         """The audit entries, oldest first. Each is fetched once."""
-        while items := self.client.audit_entries(len(self._log), api.MAX_PAGE_SIZE).items:
+        while items := self.client.audit_entries(len(self._log), MAX_PAGE_SIZE).items:
             self._log += [_like(AuditEntry, item, timestamp=seconds(item.time_ms)) for item in items]
         return list(self._log)
 
@@ -231,13 +232,13 @@ class ClusterSession(VotingSession):
         if voter_id not in self.client.epoch():
             raise errors.UnknownVoterError(voter_id)
 
-    def _require_proposal(self, proposal_id: str) -> api.Proposal:
+    def _require_proposal(self, proposal_id: str) -> api.ProposalInfo:
         found = self._find(proposal_id)
         if found is None:
             raise errors.UnknownProposalError(proposal_id)
         return found
 
-    def _find(self, proposal_id: str, node: str | None = None) -> api.Proposal | None:
+    def _find(self, proposal_id: str, node: str | None = None) -> api.ProposalInfo | None:
         try:
             api.checked(api.GetProposalRequest(proposal_id))
             found = self.client.get_proposal(proposal_id, node=node)
@@ -246,7 +247,7 @@ class ClusterSession(VotingSession):
         self._require_same(proposal_id, found)
         return found
 
-    def _require_same(self, proposal_id: str, about: api.Proposal | CertificateReport) -> None:
+    def _require_same(self, proposal_id: str, about: api.ProposalInfo | CertificateReport) -> None:
         """Raise ResponseError if an id stands for something else than before."""
         if self._contents.setdefault(proposal_id, content(about)) != content(about):
             raise ResponseError(
@@ -254,7 +255,7 @@ class ClusterSession(VotingSession):
                 f"node lies. Its certificate proves what it is: acp certificate {proposal_id}"
             )
 
-    def _listed(self, item: api.Proposal) -> Proposal:
+    def _listed(self, item: api.ProposalInfo) -> Proposal:
         """An item of a list with all that lists leave out."""
         known = self._decided.get(item.id)
         if known is not None:
@@ -288,12 +289,12 @@ def _refusals() -> Iterator[None]:
     except RemoteError as error:
         if error.reason in _REFUSALS:
             raise _REFUSALS[error.reason](str(error)) from error
-        if isinstance(error, InvalidRequestError):
+        if isinstance(error, InvalidArgumentError):
             raise errors.InvalidRequestError(str(error)) from error
         raise
 
 
-def _proposal(found: api.Proposal) -> Proposal:
+def _proposal(found: api.ProposalInfo) -> Proposal:
     return Proposal(
         id=found.id,
         proposer_id=found.proposer_id,
@@ -309,11 +310,11 @@ def _proposal(found: api.Proposal) -> Proposal:
     )
 
 
-def _vote(found: api.Vote) -> Vote:
+def _vote(found: api.VoteInfo) -> Vote:
     return Vote(found.voter_id, found.value, seconds(found.voted_ms), found.reason or None)
 
 
-def _result(proposal_id: str, tally: api.Tally) -> TallyResult:
+def _result(proposal_id: str, tally: api.TallyInfo) -> TallyResult:
     return _like(TallyResult, tally, proposal_id=proposal_id, threshold_used=float(Fraction(tally.threshold_used)))
 
 

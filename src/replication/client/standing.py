@@ -9,25 +9,25 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from replication.api import Decision, ExecutionOutcome, Membership, Missing, Proposal, ProposalStatus, Tally
+from replication.api import Decision, ExecutionOutcome, Membership, MissingInfo, ProposalInfo, ProposalStatus, TallyInfo
 from replication.consensus.approval import MEMBERSHIP
 
 SHOWN: Final = 50
 """Open proposals that people and models see at once, the most urgent first. There may be thousands."""
 
 
-def waiting_for(member: str, proposals: Iterable[Proposal]) -> list[Proposal]:
+def waiting_for(member: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
     """The open proposals on which a member has not voted, the most urgent first."""
     waiting = [item for item in proposals if not item.decided and item.vote_of(member) is None]
     return sorted(waiting, key=lambda item: (item.ends_ms, item.id))
 
 
-def deadline(proposal: Proposal) -> tuple[int, str]:
+def deadline(proposal: ProposalInfo) -> tuple[int, str]:
     """When an open proposal ends whoever has voted, and what happens then, in words."""
     return proposal.ends_ms, "it expires" if proposal.ends_ms == proposal.expires_ms else "the vote closes"
 
 
-def outlook(proposal: Proposal, now_ms: int, membership: Membership | None = None) -> str:
+def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None = None) -> str:
     """What an open proposal needs, or what it would come to as it stands; empty for one that is decided."""
     if proposal.decided:
         return ""
@@ -41,14 +41,14 @@ def outlook(proposal: Proposal, now_ms: int, membership: Membership | None = Non
     return f"would be approved as it stands when {end}; {change}"
 
 
-def needs(missing: Sequence[Missing]) -> str:
+def needs(missing: Sequence[MissingInfo]) -> str:
     """What an open proposal lacks for an approval, and from whom; empty if nothing is missing."""
     if any(not item.is_possible for item in missing):
         return "It can no longer be approved."
     return f"Needs {_needed(missing)}." if missing else ""
 
 
-def at_deadline(proposal: Proposal) -> str:
+def at_deadline(proposal: ProposalInfo) -> str:
     """What an open proposal comes to if nobody votes any more."""
     _, what = deadline(proposal)
     if proposal.missing or what == "it expires":
@@ -56,7 +56,7 @@ def at_deadline(proposal: Proposal) -> str:
     return "Without more votes it is then approved as it stands."
 
 
-def why(tally: Tally) -> str:
+def why(tally: TallyInfo) -> str:
     """Why a vote came to no decision, where the count alone would not tell; else empty."""
     if tally.decision is not Decision.NO_QUORUM:
         return ""
@@ -67,7 +67,7 @@ def why(tally: Tally) -> str:
     return "it was closed while missing votes could still have changed the result, so it authorises nothing"
 
 
-def result(proposal: Proposal) -> str:
+def result(proposal: ProposalInfo) -> str:
     """What a proposal came to, in a few words."""
     if not proposal.decided:
         return "open"
@@ -77,7 +77,7 @@ def result(proposal: Proposal) -> str:
     return "carried out" if done else "approved, not carried out"
 
 
-def carried_out(proposal: Proposal, membership: Membership | None = None) -> str:
+def carried_out(proposal: ProposalInfo, membership: Membership | None = None) -> str:
     """Whether an approved proposal was carried out, and who says so; empty for others. Without `membership` nothing is
     said about who is an executor.
     """
@@ -96,7 +96,7 @@ def carried_out(proposal: Proposal, membership: Membership | None = None) -> str
     return "not yet, no executor has reported"
 
 
-def is_carried_out(proposal: Proposal) -> bool | None:
+def is_carried_out(proposal: ProposalInfo) -> bool | None:
     """Whether an approved proposal was carried out, as far as the record says; None for others, and for changes of
     members, which the cluster makes itself.
     """
@@ -140,7 +140,7 @@ def count_of(count: int, thing: str) -> str:
     return f"{count} {thing}{'' if count == 1 else 's'}"
 
 
-def _needed(missing: Sequence[Missing]) -> str:
+def _needed(missing: Sequence[MissingInfo]) -> str:
     votes = sum(item.count for item in missing if item.condition == "quorum")
     approvals = sum(item.count for item in missing if item.condition == "approvals")
     general = next((item.voters for item in missing if not item.condition.startswith("group ")), ())
@@ -158,12 +158,12 @@ def _needed(missing: Sequence[Missing]) -> str:
     return " and ".join(parts)
 
 
-def _end(proposal: Proposal, now_ms: int) -> str:
+def _end(proposal: ProposalInfo, now_ms: int) -> str:
     at_ms, what = deadline(proposal)
     return f"{what} in {duration(at_ms - now_ms)}"
 
 
-def _silent(proposal: Proposal, membership: Membership | None) -> str:
+def _silent(proposal: ProposalInfo, membership: Membership | None) -> str:
     """Who has not voted yet."""
     if membership is None:
         return "votes that are missing"

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from replication.api import Membership, Proposal, VoteValue
+from replication.api import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterPicture, merge
 from replication.client.errors import UnavailableError
 from replication.client.standing import SHOWN, waiting_for
@@ -63,8 +63,8 @@ class Board:
     def __init__(self, client: AsyncClient) -> None:
         self.client = client
         self.member = client.handle.single().member_id
-        self.open: tuple[Proposal, ...] = ()
-        self.lately: tuple[Proposal, ...] = ()
+        self.open: tuple[ProposalInfo, ...] = ()
+        self.lately: tuple[ProposalInfo, ...] = ()
         self.unconfirmed = 0
         self.membership: Membership | None = None
         self.rules = Rules()
@@ -108,7 +108,7 @@ class Board:
         self._news.set()
         self._news = asyncio.Event()
 
-    def shown(self, start: int) -> tuple[list[Proposal], list[Proposal], int]:
+    def shown(self, start: int) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
         """A page of what is open, from a place on: what waits for this member, then what it has voted on, each the most
         urgent first; and how many there are that wait for it.
         """

@@ -15,7 +15,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response, Stream
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from replication.api import Proposal, VoteValue
+from replication.api import ProposalInfo, VoteValue
 from replication.client import UsageError, standing
 from replication.client.errors import NotFoundError
 from replication.console import words
@@ -156,7 +156,7 @@ class Site:
             key=form_key(session),
         )
 
-    async def _find(self, name: str) -> Proposal:
+    async def _find(self, name: str) -> ProposalInfo:
         try:
             return await self._board.client.get_proposal(name)
         except (NotFoundError, UsageError):
@@ -164,7 +164,7 @@ class Site:
         except ReplicationError as error:
             raise HTTPException(503, str(error)) from error
 
-    def _why_not(self, proposal: Proposal) -> str:
+    def _why_not(self, proposal: ProposalInfo) -> str:
         board, handed = self._board, self._board.handed(proposal.id)
         why_silent = "" if board.picture is None else board.picture.why_silent.get(board.member, "")
         cause = words.why_not(proposal, board.member, handed, why_silent, may_change=board.rules.allow_vote_change)

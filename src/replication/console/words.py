@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from replication.api import Decision, Membership, Proposal
+from replication.api import Decision, Membership, ProposalInfo
 from replication.client import ClusterPicture
 from replication.client.standing import carried_out, is_carried_out, needs, why
 from replication.console.board import Handed
@@ -33,12 +33,12 @@ class Step:
     detail: str = ""
 
 
-def is_grave(proposal: Proposal, rules: Rules) -> bool:
+def is_grave(proposal: ProposalInfo, rules: Rules) -> bool:
     """Whether an approval wants to be confirmed: of what the rules call critical."""
     return rules.voting.is_critical(proposal.action, proposal.target)
 
 
-def rows(proposal: Proposal, membership: Membership | None, picture: ClusterPicture | None) -> list[VoterRow]:
+def rows(proposal: ProposalInfo, membership: Membership | None, picture: ClusterPicture | None) -> list[VoterRow]:
     """A row for each member, and for each who has voted and left."""
     members = [] if membership is None else [member.id for member in membership.members]
     voted = {vote.voter_id: vote for vote in proposal.votes}
@@ -64,7 +64,7 @@ def _silent(voter: str, picture: ClusterPicture | None) -> VoterRow:
     return VoterRow(voter, "waiting", "open")
 
 
-def steps(proposal: Proposal, member: str, handed: Handed | None, membership: Membership | None) -> Iterator[Step]:
+def steps(proposal: ProposalInfo, member: str, handed: Handed | None, membership: Membership | None) -> Iterator[Step]:
     """What has become of this member's vote: each fact once it is one. Nothing if it has not voted."""
     vote = proposal.vote_of(member)
     if vote is None and (handed is None or handed.problem):
@@ -86,14 +86,14 @@ def steps(proposal: Proposal, member: str, handed: Handed | None, membership: Me
         yield Step("carried out", so_far, carried_out(proposal, membership))
 
 
-def state(proposal: Proposal) -> str:
+def state(proposal: ProposalInfo) -> str:
     """What a proposal came to, as `report.html.outcome` shows it."""
     if proposal.decision is Decision.PENDING:
         return "open"
     return "expired" if proposal.status == "expired" else proposal.decision.value
 
 
-def why_not(proposal: Proposal, member: str, handed: Handed | None, why_silent: str, *, may_change: bool) -> str:
+def why_not(proposal: ProposalInfo, member: str, handed: Handed | None, why_silent: str, *, may_change: bool) -> str:
     """Why this member cannot vote on a proposal now; empty if it can. `why_silent` is why it signs nothing, if so."""
     if proposal.decided:
         return "The vote is over."

@@ -43,5 +43,5 @@ Where to change what:
 * **A field of an answer**: `node.views`, and the message in `api` and in the proto file (then `make proto`); what
   `acp show` prints is in `cli.views`.
 * **A reason to suspect a coordinator**: `ordering.replica.Replica._grounds`.
-* **A metric**: `node.metrics.node_metrics`; a new value gets there by `node.metrics.Snapshot`, filled by `node.server`.
+* **A metric**: `node.monitoring.node_metrics`; a new value gets there by `node.monitoring.Snapshot`.
 """

@@ -38,14 +38,13 @@ from replication.identity.roles import (
     Role,
 )
 from replication.identity.tls import authority_of, identity_from_certificate
-from replication.node import shares
+from replication.node import fairness
 from replication.node.failures import RefusedError, abort, bad_field, failure_of
+from replication.node.fairness import CALLER, NODE, Account, Pacer, Share
 from replication.node.home import TransportFiles
-from replication.node.pacing import Pacer
-from replication.node.shares import CALLER, NODE, Account, Share
 
 if TYPE_CHECKING:
-    from replication.node.calls import CallMeter
+    from replication.node.counters import CallMeter
 
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
 
@@ -196,10 +195,10 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._others = self._guard(OTHERS, grpc.unary_unary_rpc_method_handler(_nothing))
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
-        self._calls = _Room("calls", shares.CALLS)
-        self._streams = _Room("streams", shares.STREAMS)
-        self._dropping = Pacer(shares.DROPPED_PER_SECOND, shares.DROPPED_BURST)
-        self._refusals = Pacer(shares.REFUSALS_PER_SECOND, shares.REFUSAL_BURST, shares.LONGEST_REFUSAL_SECONDS)
+        self._calls = _Room("calls", fairness.CALLS)
+        self._streams = _Room("streams", fairness.STREAMS)
+        self._dropping = Pacer(fairness.DROPPED_PER_SECOND, fairness.DROPPED_BURST)
+        self._refusals = Pacer(fairness.REFUSALS_PER_SECOND, fairness.REFUSAL_BURST, fairness.LONGEST_REFUSAL_SECONDS)
 
     async def intercept_service(
         self,
@@ -382,11 +381,11 @@ async def _request(requests: Any, context: Context, parse: Callable[[bytes], Any
     if parse is None:
         return requests
     try:
-        async with CALLER.get().receiving, asyncio.timeout(shares.RECEIVE_SECONDS):
+        async with CALLER.get().receiving, asyncio.timeout(fairness.RECEIVE_SECONDS):
             request = await context.read()
     except TimeoutError:
         raise RefusedError(
-            "REQUEST_INCOMPLETE", f"the request did not arrive within {shares.RECEIVE_SECONDS:g} s"
+            "REQUEST_INCOMPLETE", f"the request did not arrive within {fairness.RECEIVE_SECONDS:g} s"
         ) from None
     try:
         return parse(request)

@@ -20,7 +20,7 @@ from replication.errors import InvariantError, PeerError
 from replication.forms import MAX_INTEGER, decode
 from replication.node.access import caller_of
 from replication.node.failures import RefusedError
-from replication.node.pacing import Pacer
+from replication.node.fairness import Pacer
 from replication.node.peers import FETCH_BYTES, PROTOCOL_VERSION, WELCOME, Hello
 from replication.v1 import peer_pb2
 

@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from replication.node.policies import Choice, Incident, report
-from replication.node.policy_process import PolicyProcess
-from replication.node.turns import Turns
+from replication.node.fairness import Turns
+from replication.policy.process import PolicyProcess
+from replication.policy.rules import Choice, Incident, report
 
 __all__ = ["PolicyQueue"]
 

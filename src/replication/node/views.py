@@ -23,8 +23,8 @@ from replication.identity.rules import LONGEST_LIFE_MS
 from replication.ledger.rulebook import State
 from replication.ledger.store import Row, Store
 from replication.node.driver import Driver
-from replication.node.shares import PAGE_BYTES
-from replication.records import Cast, Entry, Receipt, Signed, SignedBallot, Tally, Vote
+from replication.node.fairness import PAGE_BYTES
+from replication.records import Cast, Entry, Receipt, Signed, SignedBallot, SignedVote, Tally
 
 T = TypeVar("T")
 
@@ -37,7 +37,7 @@ def id_of(number: int) -> str:
     return f"prop-{number:04d}"
 
 
-def proposal(store: Store, row: Row, *, listed: bool = False) -> api.Proposal:
+def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInfo:
     """A proposal with everything on record, and what it lacks. One that is only `listed` comes without its evidence
     and, once it is decided, without its details.
     """
@@ -48,14 +48,18 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.Proposal:
     facts: dict[str, Any] = {}
     if item is not None:
         facts["votes"] = tuple(_vote(vote.ballot, vote.entry, said.digest) for vote in item.votes.values())
-        facts["missing"] = tuple(api.Missing(lack.condition, lack.count, lack.voters) for lack in item.poll.missing())
+        facts["missing"] = tuple(
+            api.MissingInfo(lack.condition, lack.count, lack.voters) for lack in item.poll.missing()
+        )
     elif not listed:
         cast_in = [store.entry(vote.entry) for vote in _data(tally, Tally).votes.values()]
         facts["votes"] = tuple(_vote(_data(entry, Cast).ballot, entry.sequence, said.digest) for entry in cast_in)
-        facts["tally"] = tally and _like(api.Tally, tally.data, decision=Decision(row.decision), entry=tally.sequence)
+        facts["tally"] = tally and _like(
+            api.TallyInfo, tally.data, decision=Decision(row.decision), entry=tally.sequence
+        )
         facts["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
     return _like(
-        api.Proposal,
+        api.ProposalInfo,
         said,
         id=id_of(row.number),
         proposer_id=said.proposer,
@@ -70,9 +74,9 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.Proposal:
     )
 
 
-def entry(height: int, found: Entry) -> api.AuditEntry:
+def entry(height: int, found: Entry) -> api.EntryInfo:
     """One link of the chain."""
-    return _like(api.AuditEntry, found, data=as_json(encode(found.data)), height=height)
+    return _like(api.EntryInfo, found, data=as_json(encode(found.data)), height=height)
 
 
 def past_votes(found: Entry) -> list[api.PastVote]:
@@ -223,16 +227,16 @@ def _data(found: Entry | None, kind: type[T]) -> T:
     return found.data
 
 
-def _vote(ballot: SignedBallot, entry: int, digest: str) -> api.Vote:
-    votes: tuple[Vote, ...] = ballot.votes
+def _vote(ballot: SignedBallot, entry: int, digest: str) -> api.VoteInfo:
+    votes: tuple[SignedVote, ...] = ballot.votes
     vote = next(vote for vote in votes if vote.proposal == digest)
-    return api.Vote(ballot.signer, VoteValue(vote.value), vote.reason, vote.revision, vote.voted_ms, entry)
+    return api.VoteInfo(ballot.signer, VoteValue(vote.value), vote.reason, vote.revision, vote.voted_ms, entry)
 
 
-def _receipt(found: Entry) -> api.Receipt:
+def _receipt(found: Entry) -> api.ReceiptInfo:
     signed = _data(found, Signed)
     record = signed.record
     if not isinstance(record, Receipt):
         raise TypeError("this entry is no receipt")
     outcome = api.ExecutionOutcome(record.outcome)
-    return api.Receipt(signed.signer, outcome, record.detail, record.executed_ms, found.sequence)
+    return api.ReceiptInfo(signed.signer, outcome, record.detail, record.executed_ms, found.sequence)

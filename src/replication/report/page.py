@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from replication.api import MemberState, Missing
+from replication.api import MemberState, MissingInfo
 from replication.client.diagnosis import Finding
 from replication.client.standing import needs
 from replication.client.survey import ClusterPicture
 from replication.report.html import OUTCOMES, Markup, document, milliseconds, moment, templates, titled, verdict
-from replication.report.story import BLOC_THRESHOLD, Case, Story
+from replication.report.story import BLOC_THRESHOLD, ProposalHistory, Story
 
 MAX_ROWS: Final = 500
 """Proposals that are told of one by one: the newest. All count in the figures."""
@@ -44,7 +44,7 @@ class Subject:
     story: Story
     head: str = ""
     live: Live | None = None
-    missing: Mapping[str, Sequence[Missing]] = field(default_factory=dict)
+    missing: Mapping[str, Sequence[MissingInfo]] = field(default_factory=dict)
 
 
 def render(subject: Subject) -> str:
@@ -74,7 +74,7 @@ def render(subject: Subject) -> str:
     return document(title, [Markup(body)])
 
 
-def _bars(decided: Sequence[Case]) -> list[dict[str, float]]:
+def _bars(decided: Sequence[ProposalHistory]) -> list[dict[str, float]]:
     """Decisions over time, in parts of equal length: how high each colour of an outcome stands, in percent. Nothing
     where the list tells more than a drawing.
     """

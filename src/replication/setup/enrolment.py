@@ -47,7 +47,7 @@ from replication.identity.enrolment import (
     parse_invitation,
     parse_request,
 )
-from replication.identity.epochs import Executor, Member
+from replication.identity.epochs import ExecutorIdentity, Member
 from replication.identity.genesis import Founders, Genesis, build_genesis, load_genesis, parse_genesis
 from replication.identity.keys import SigningKey
 from replication.identity.private_files import read_private, write_file, write_private
@@ -64,9 +64,10 @@ from replication.identity.tls import (
     require_key_pair,
 )
 from replication.ledger.store import Store
-from replication.node.config import MonitoringSettings, NodeConfig, PolicySettings, read_config, write_config
+from replication.node.config import MonitoringSettings, NodeConfig, read_config, write_config
 from replication.node.home import NodeHome
-from replication.node.policies import load_cel_policy
+from replication.policy.rules import load_cel_policy
+from replication.policy.settings import PolicySettings
 from replication.printing import quoted
 from replication.setup.addresses import wildcard
 from replication.setup.authorities import (
@@ -213,7 +214,7 @@ def found(
         members=tuple(Member(item.name, item.public_key, item.possession, address=item.address) for item in voters),
         rules=rules,
         ca_certificate=invitation.authority,
-        executors=tuple(Executor(item.name, item.public_key, item.possession) for item in others),
+        executors=tuple(ExecutorIdentity(item.name, item.public_key, item.possession) for item in others),
     )
     genesis = parse_genesis(build_genesis(founders))
     with writing(directory):

@@ -24,8 +24,9 @@ from replication.identity.epochs import MAX_MEMBERS
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.roles import Role
 from replication.identity.rules import Rules
-from replication.node.config import MonitoringSettings, PolicySettings, Timing, read_config, write_config
+from replication.node.config import MonitoringSettings, Timing, read_config, write_config
 from replication.node.home import NodeHome
+from replication.policy.settings import PolicySettings
 from replication.printing import quoted
 from replication.setup.addresses import ClusterPlanError, plan_addresses, plan_metrics
 from replication.setup.enrolment import (

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from replication.errors import OperatorError
 from replication.forms import read
-from replication.identity.genesis import MAX_GENESIS_BYTES
 from replication.identity.private_files import read_file
 from replication.identity.rules import Rules
-from replication.node.toml_text import parse_toml
+from replication.limits import MAX_GENESIS_BYTES
+from replication.settings import parse_toml
 from replication.setup.provision import DEFAULT_RULES
 
 

@@ -342,7 +342,7 @@ class GetCertificateRequest(_message.Message):
 Global___GetCertificateRequest: _TypeAlias = GetCertificateRequest  # noqa: Y015
 
 @_typing.final
-class Proposal(_message.Message):
+class ProposalInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -381,15 +381,15 @@ class Proposal(_message.Message):
     expires_ms: _builtins.int
     decided_ms: _builtins.int
     @_builtins.property
-    def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Vote]:
+    def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """These four are left out in lists."""
 
     @_builtins.property
-    def tally(self) -> Global___Tally: ...
+    def tally(self) -> Global___TallyInfo: ...
     @_builtins.property
-    def receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Receipt]: ...
+    def receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReceiptInfo]: ...
     @_builtins.property
-    def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Missing]: ...
+    def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissingInfo]: ...
     def __init__(
         self,
         *,
@@ -406,10 +406,10 @@ class Proposal(_message.Message):
         closes_ms: _builtins.int = ...,
         expires_ms: _builtins.int = ...,
         decided_ms: _builtins.int = ...,
-        votes: _abc.Iterable[Global___Vote] | None = ...,
-        tally: Global___Tally | None = ...,
-        receipts: _abc.Iterable[Global___Receipt] | None = ...,
-        missing: _abc.Iterable[Global___Missing] | None = ...,
+        votes: _abc.Iterable[Global___VoteInfo] | None = ...,
+        tally: Global___TallyInfo | None = ...,
+        receipts: _abc.Iterable[Global___ReceiptInfo] | None = ...,
+        missing: _abc.Iterable[Global___MissingInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -417,10 +417,10 @@ class Proposal(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Proposal: _TypeAlias = Proposal  # noqa: Y015
+Global___ProposalInfo: _TypeAlias = ProposalInfo  # noqa: Y015
 
 @_typing.final
-class Vote(_message.Message):
+class VoteInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOTER_ID_FIELD_NUMBER: _builtins.int
@@ -454,10 +454,10 @@ class Vote(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Vote: _TypeAlias = Vote  # noqa: Y015
+Global___VoteInfo: _TypeAlias = VoteInfo  # noqa: Y015
 
 @_typing.final
-class Tally(_message.Message):
+class TallyInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DECISION_FIELD_NUMBER: _builtins.int
@@ -511,10 +511,10 @@ class Tally(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Tally: _TypeAlias = Tally  # noqa: Y015
+Global___TallyInfo: _TypeAlias = TallyInfo  # noqa: Y015
 
 @_typing.final
-class Receipt(_message.Message):
+class ReceiptInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EXECUTOR_ID_FIELD_NUMBER: _builtins.int
@@ -542,10 +542,10 @@ class Receipt(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
+Global___ReceiptInfo: _TypeAlias = ReceiptInfo  # noqa: Y015
 
 @_typing.final
-class Missing(_message.Message):
+class MissingInfo(_message.Message):
     """A condition of approval that the votes so far do not fulfil."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -573,7 +573,7 @@ class Missing(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Missing: _TypeAlias = Missing  # noqa: Y015
+Global___MissingInfo: _TypeAlias = MissingInfo  # noqa: Y015
 
 @_typing.final
 class ProposalPage(_message.Message):
@@ -584,11 +584,11 @@ class ProposalPage(_message.Message):
     next: _builtins.int
     """Where the next page begins; 0 after the last."""
     @_builtins.property
-    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Proposal]: ...
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProposalInfo]: ...
     def __init__(
         self,
         *,
-        items: _abc.Iterable[Global___Proposal] | None = ...,
+        items: _abc.Iterable[Global___ProposalInfo] | None = ...,
         next: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -607,12 +607,12 @@ class PastVote(_message.Message):
     VOTE_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.str
     @_builtins.property
-    def vote(self) -> Global___Vote: ...
+    def vote(self) -> Global___VoteInfo: ...
     def __init__(
         self,
         *,
         proposal_id: _builtins.str = ...,
-        vote: Global___Vote | None = ...,
+        vote: Global___VoteInfo | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -803,7 +803,7 @@ class Summary(_message.Message):
 Global___Summary: _TypeAlias = Summary  # noqa: Y015
 
 @_typing.final
-class Certificate(_message.Message):
+class CertificateText(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TEXT_FIELD_NUMBER: _builtins.int
@@ -819,7 +819,7 @@ class Certificate(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Certificate: _TypeAlias = Certificate  # noqa: Y015
+Global___CertificateText: _TypeAlias = CertificateText  # noqa: Y015
 
 @_typing.final
 class ListEntriesRequest(_message.Message):
@@ -914,7 +914,7 @@ class ExportChainRequest(_message.Message):
 Global___ExportChainRequest: _TypeAlias = ExportChainRequest  # noqa: Y015
 
 @_typing.final
-class AuditEntry(_message.Message):
+class EntryInfo(_message.Message):
     """One link of the audit hash chain."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -959,7 +959,7 @@ class AuditEntry(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuditEntry: _TypeAlias = AuditEntry  # noqa: Y015
+Global___EntryInfo: _TypeAlias = EntryInfo  # noqa: Y015
 
 @_typing.final
 class EntryPage(_message.Message):
@@ -970,11 +970,11 @@ class EntryPage(_message.Message):
     audit_size: _builtins.int
     """Length of the chain when the node answered."""
     @_builtins.property
-    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditEntry]: ...
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___EntryInfo]: ...
     def __init__(
         self,
         *,
-        items: _abc.Iterable[Global___AuditEntry] | None = ...,
+        items: _abc.Iterable[Global___EntryInfo] | None = ...,
         audit_size: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015

@@ -18,7 +18,7 @@ from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import is_target
 from replication.identity.epochs import Epoch
-from replication.records import Proposal, Tally
+from replication.records import SignedProposal, Tally
 
 from .errors import VerificationError, require
 
@@ -33,7 +33,7 @@ def signers_needed(members: int) -> int:
     return next(size for size in range(members + 1) if 2 * size - members > (members - 1) // 3)
 
 
-def evidence_of(proposal: Proposal) -> dict[str, Any]:
+def evidence_of(proposal: SignedProposal) -> dict[str, Any]:
     """What a proposal rests on. Raises VerificationError unless it is a JSON object in canonical form."""
     try:
         found = parse_canonical(bytes(proposal.evidence))
@@ -44,7 +44,7 @@ def evidence_of(proposal: Proposal) -> dict[str, Any]:
     return found
 
 
-def check_target(proposal: Proposal) -> None:
+def check_target(proposal: SignedProposal) -> None:
     """Raise VerificationError unless the target is legal for the action (records.md, on targets)."""
     target = proposal.target
     is_legal = not target or is_target(target)
@@ -53,7 +53,7 @@ def check_target(proposal: Proposal) -> None:
     require(is_legal, "its target has no legal name")
 
 
-def deadline(proposal: Proposal, proposed_ms: int) -> tuple[int, str]:
+def deadline(proposal: SignedProposal, proposed_ms: int) -> tuple[int, str]:
     """Until when votes on a proposal count, and the cause of a decision after that."""
     expires = proposed_ms + min(proposal.expiry_ms or _LONGEST_LIFE_MS, _LONGEST_LIFE_MS)
     closes = proposed_ms + proposal.window_ms

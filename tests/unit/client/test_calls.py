@@ -18,7 +18,7 @@ import pytest
 from tests.cli.fake_cluster import HEAD, FakeCluster, entry
 from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
 
-from replication.api import AuditEntry, Proposal
+from replication.api import EntryInfo, ProposalInfo
 from replication.client import (
     AsyncClient,
     Client,
@@ -139,7 +139,7 @@ def test_watch_goes_on_at_the_next_node(fake: FakeCluster, client: Client) -> No
 def test_who_waits_for_the_next_entry_can_be_interrupted(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     is_waiting = threading.Event()
 
-    async def stream(*_: object) -> AsyncIterator[AuditEntry]:
+    async def stream(*_: object) -> AsyncIterator[EntryInfo]:
         try:
             is_waiting.set()
             await asyncio.Event().wait()
@@ -325,7 +325,7 @@ def test_a_write_without_an_answer_says_how_to_find_out(fake: FakeCluster, clien
 def test_waiting_for_a_decision_lasts_as_long_as_the_vote(fake: FakeCluster, client: Client) -> None:
     """Also while no node can be reached."""
 
-    def propose(closes_ms: int) -> Proposal:
+    def propose(closes_ms: int) -> ProposalInfo:
         fake.state.closes_ms = closes_ms
         fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED, after=1)
         fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, times=20)

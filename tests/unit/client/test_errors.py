@@ -12,11 +12,12 @@ from replication.cli.main import ExitCode, exit_code
 from replication.client import errors
 from replication.client.connection import Endpoint
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
+from replication.limits import ERROR_DOMAIN
 
 TABLE = [
     ("CANCELLED", errors.CallCancelledError, ExitCode.UNAVAILABLE),
     ("UNKNOWN", errors.ServerFailureError, ExitCode.INTERNAL),
-    ("INVALID_ARGUMENT", errors.InvalidRequestError, ExitCode.USAGE),
+    ("INVALID_ARGUMENT", errors.InvalidArgumentError, ExitCode.USAGE),
     ("DEADLINE_EXCEEDED", errors.DeadlineExceededError, ExitCode.UNAVAILABLE),
     ("NOT_FOUND", errors.NotFoundError, ExitCode.NOT_FOUND),
     ("ALREADY_EXISTS", errors.ConflictError, ExitCode.CONFLICT),
@@ -24,7 +25,7 @@ TABLE = [
     ("RESOURCE_EXHAUSTED", errors.ResourceExhaustedError, ExitCode.UNAVAILABLE),
     ("FAILED_PRECONDITION", errors.ConflictError, ExitCode.CONFLICT),
     ("ABORTED", errors.ConflictError, ExitCode.CONFLICT),
-    ("OUT_OF_RANGE", errors.InvalidRequestError, ExitCode.USAGE),
+    ("OUT_OF_RANGE", errors.InvalidArgumentError, ExitCode.USAGE),
     ("UNIMPLEMENTED", errors.UnsupportedCallError, ExitCode.OPERATOR),
     ("INTERNAL", errors.ServerFailureError, ExitCode.INTERNAL),
     ("UNAVAILABLE", errors.UnavailableError, ExitCode.UNAVAILABLE),
@@ -50,7 +51,7 @@ def translate(error: AioRpcError, was_ready: bool = True) -> errors.RemoteError:
     return errors.translate(error, Endpoint("h:1", "n"), was_ready)
 
 
-def info(reason: str, domain: str = errors.ERROR_DOMAIN) -> object:
+def info(reason: str, domain: str = ERROR_DOMAIN) -> object:
     return error_details_pb2.ErrorInfo(reason=reason, domain=domain, metadata={"proposal_id": "prop-0001"})
 
 

@@ -7,16 +7,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from replication.api import Decision, Missing, Proposal, ProposalStatus, Vote, VoteValue
+from replication.api import Decision, MissingInfo, ProposalInfo, ProposalStatus, VoteInfo, VoteValue
 from replication.client.notices import MAX_SHOWN, Notice, Occasion, Settings, Speaker, harmless
 
 BEGAN_MS = 1_000_000_000
-OPEN = Proposal(
+OPEN = ProposalInfo(
     *("prop-0007", "node-1", "terminate", "agent-42", {"score": 0.97}, ProposalStatus.OPEN, Decision.PENDING),
     *("00" * 32, "", BEGAN_MS, BEGAN_MS + 600_000, 0, 0),
-    missing=(Missing("quorum", 1, ("node-2",)),),
+    missing=(MissingInfo("quorum", 1, ("node-2",)),),
 )
-VOTED = replace(OPEN, votes=(Vote("node-2", VoteValue.REJECT, "", 0, 1, 1),))
+VOTED = replace(OPEN, votes=(VoteInfo("node-2", VoteValue.REJECT, "", 0, 1, 1),))
 APPROVED = replace(OPEN, status=ProposalStatus.DECIDED, decision=Decision.APPROVED, decided_ms=BEGAN_MS, missing=())
 SETTINGS = Settings(("json://127.0.0.1",))
 
@@ -42,7 +42,7 @@ SETTINGS = Settings(("json://127.0.0.1",))
     ],
 )
 def test_when_something_is_said(
-    proposal: Proposal, is_undone: bool, told: str, after_seconds: int, said: str | None
+    proposal: ProposalInfo, is_undone: bool, told: str, after_seconds: int, said: str | None
 ) -> None:
     now_ms = BEGAN_MS + 1000 * after_seconds
     assert Speaker(SETTINGS, "node-2").due(proposal, is_undone, told.split(), now_ms) == said

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 from tests.support.webhooks import Webhook, webhook
 
-from replication.api import Decision, ExecutorInfo, Membership, Proposal, ProposalStatus
+from replication.api import Decision, ExecutorInfo, Membership, ProposalInfo, ProposalStatus
 from replication.client import notifier
 from replication.client.errors import UnavailableError, UsageError
 from replication.client.notices import Occasion, Settings, Speaker
@@ -30,12 +30,12 @@ class Record:
 
     def __init__(self) -> None:
         self.handle = SimpleNamespace(check=lambda: None)
-        self.proposals: dict[str, Proposal] = {}
+        self.proposals: dict[str, ProposalInfo] = {}
         self.is_away = False
 
     def open(self, number: int) -> str:
         name, now_ms = f"prop-{number:04d}", time.time_ns() // 1_000_000
-        self.proposals[name] = Proposal(
+        self.proposals[name] = ProposalInfo(
             *(name, "node-1", "terminate", "agent-42", {}, ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"),
             *("", now_ms, now_ms + 10 * MINUTE_MS, 0, 0),
         )
@@ -53,10 +53,10 @@ class Record:
     async def members(self) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
 
-    async def get_proposal(self, name: str) -> Proposal:
+    async def get_proposal(self, name: str) -> ProposalInfo:
         return self.proposals[name]
 
-    async def list_proposals(self, status: str = "", *, unconfirmed: bool = False) -> AsyncIterator[Proposal]:
+    async def list_proposals(self, status: str = "", *, unconfirmed: bool = False) -> AsyncIterator[ProposalInfo]:
         for proposal in list(self.proposals.values()):
             if proposal.approved if unconfirmed else proposal.status == status:
                 yield proposal

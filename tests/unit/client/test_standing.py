@@ -11,12 +11,12 @@ from replication.api import (
     ExecutorInfo,
     MemberInfo,
     Membership,
-    Missing,
-    Proposal,
+    MissingInfo,
+    ProposalInfo,
     ProposalStatus,
-    Receipt,
-    Tally,
-    Vote,
+    ReceiptInfo,
+    TallyInfo,
+    VoteInfo,
     VoteValue,
 )
 from replication.client.standing import ago, carried_out, duration, is_carried_out, outlook, said_by, why
@@ -28,22 +28,22 @@ WITHOUT = Membership(0, 0, MEMBERS)
 WITH = replace(WITHOUT, executors=(ExecutorInfo("fence-1", bytes(32)),))
 
 
-def proposal(*voters: str, **facts: object) -> Proposal:
-    votes = tuple(Vote(voter, VoteValue.APPROVE, "", 0, 1, 1) for voter in voters)
-    made = Proposal(
+def proposal(*voters: str, **facts: object) -> ProposalInfo:
+    votes = tuple(VoteInfo(voter, VoteValue.APPROVE, "", 0, 1, 1) for voter in voters)
+    made = ProposalInfo(
         *("prop-0001", "node-1", "terminate", "agent-7", {}, ProposalStatus.OPEN, Decision.PENDING, "00" * 32),
         *("", NOW_MS, NOW_MS + 41_500, 0, 0, votes, None, ()),
     )
     return replace(made, **facts)
 
 
-def approved(*receipts: Receipt, executed: bool = False) -> Proposal:
+def approved(*receipts: ReceiptInfo, executed: bool = False) -> ProposalInfo:
     status = ProposalStatus.EXECUTED if executed else ProposalStatus.DECIDED
     return proposal(status=status, decision=Decision.APPROVED, receipts=receipts)
 
 
-def receipt(who: str, outcome: str) -> Receipt:
-    return Receipt(who, ExecutionOutcome(outcome), "", 1, 1)
+def receipt(who: str, outcome: str) -> ReceiptInfo:
+    return ReceiptInfo(who, ExecutionOutcome(outcome), "", 1, 1)
 
 
 @pytest.mark.parametrize(
@@ -51,25 +51,25 @@ def receipt(who: str, outcome: str) -> Receipt:
     [
         ((), "would be approved as it stands when the vote closes in 41 s; node-4 can still change that"),
         (
-            (Missing("approvals", 1, ("node-3", "node-4")), Missing("quorum", 1, ("node-3", "node-4"))),
+            (MissingInfo("approvals", 1, ("node-3", "node-4")), MissingInfo("quorum", 1, ("node-3", "node-4"))),
             "needs 1 more approval from node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (Missing("quorum", 2, ("node-2", "node-3", "node-4")),),
+            (MissingInfo("quorum", 2, ("node-2", "node-3", "node-4")),),
             "needs 2 more votes for or against from node-2, node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (Missing("quorum", 3, NODES), Missing("approvals", 2, NODES)),
+            (MissingInfo("quorum", 3, NODES), MissingInfo("approvals", 2, NODES)),
             "needs 3 more votes, 2 of them approving, from node-1, node-2, node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (Missing("approvals", 1, ("node-4",)), Missing("group people", 1, ("node-4",))),
+            (MissingInfo("approvals", 1, ("node-4",)), MissingInfo("group people", 1, ("node-4",))),
             "needs 1 more approval from node-4 and 1 approval of group people from node-4; the vote closes in 41 s",
         ),
-        ((Missing("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
+        ((MissingInfo("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
     ],
 )
-def test_what_an_open_proposal_needs(missing: tuple[Missing, ...], words: str) -> None:
+def test_what_an_open_proposal_needs(missing: tuple[MissingInfo, ...], words: str) -> None:
     assert outlook(proposal("node-1", "node-2", "node-3", missing=missing), NOW_MS, WITHOUT) == words
 
 
@@ -92,7 +92,7 @@ def test_a_vote_without_a_window_is_not_said_to_be_approved_at_its_end() -> None
     ],
 )
 def test_no_quorum_says_why(cause: str, quorum_met: bool, words: str) -> None:
-    tally = Tally(Decision.NO_QUORUM, 2, 1, 0, 4, 3, quorum_met, 2, 1, "1/2", False, cause, 9)
+    tally = TallyInfo(Decision.NO_QUORUM, 2, 1, 0, 4, 3, quorum_met, 2, 1, "1/2", False, cause, 9)
     assert words in why(tally)
     assert why(replace(tally, decision=Decision.REJECTED)) == ""
 
@@ -115,7 +115,7 @@ def test_no_quorum_says_why(cause: str, quorum_met: bool, words: str) -> None:
         (proposal(), WITH, ""),
     ],
 )
-def test_approved_is_not_done(subject: Proposal, membership: Membership | None, words: str) -> None:
+def test_approved_is_not_done(subject: ProposalInfo, membership: Membership | None, words: str) -> None:
     assert carried_out(subject, membership) == words
     assert is_carried_out(subject) is (words.startswith("yes") if words else None)
 

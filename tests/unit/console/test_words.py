@@ -13,35 +13,35 @@ from replication.api import (
     ExecutorInfo,
     MemberInfo,
     Membership,
-    Missing,
-    Proposal,
+    MissingInfo,
+    ProposalInfo,
     ProposalStatus,
-    Receipt,
-    Tally,
-    Vote,
-    VoteValue,
-)  # fmt: skip
+    ReceiptInfo,
+    TallyInfo,
+    VoteInfo,
+    VoteValue,  # fmt: skip
+)
 from replication.consensus.approval import ApprovalRules
 from replication.console import words
 from replication.console.board import Handed
 from replication.identity.rules import Rules
 
 MEMBERS = Membership(0, 0, tuple(MemberInfo(f"node-{k}", "", b"", 1) for k in (1, 2)), (ExecutorInfo("fence-1", b""),))
-LACKS = (Missing("approvals", 1, ("node-2",)),)
-OPEN = Proposal(
+LACKS = (MissingInfo("approvals", 1, ("node-2",)),)
+OPEN = ProposalInfo(
     "prop-0001", "node-1", "quarantine", "agent-7", {}, ProposalStatus.OPEN, Decision.PENDING, "a" * 64, "r",
     1, 9, 99, 0, missing=LACKS,
 )  # fmt: skip
-MINE = Vote("node-2", VoteValue.APPROVE, "", 0, 5, 17)
+MINE = VoteInfo("node-2", VoteValue.APPROVE, "", 0, 5, 17)
 
 
-def decided(decision: Decision, **more: Any) -> Proposal:
-    tally = Tally(decision, 2, 0, 0, 2, 2, True, 2, 0, "1/2", False, "settled", 18)
+def decided(decision: Decision, **more: Any) -> ProposalInfo:
+    tally = TallyInfo(decision, 2, 0, 0, 2, 2, True, 2, 0, "1/2", False, "settled", 18)
     facts = {"status": ProposalStatus.DECIDED, "decision": decision, "tally": tally, "votes": (MINE,), "missing": ()}
     return replace(OPEN, **{**facts, **more})
 
 
-def steps(proposal: Proposal, handed: Handed | None = None) -> list[str]:
+def steps(proposal: ProposalInfo, handed: Handed | None = None) -> list[str]:
     return [f"{step.what} {step.state}" for step in words.steps(proposal, "node-2", handed, MEMBERS)]
 
 
@@ -56,7 +56,7 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
     assert steps(decided(Decision.REJECTED)) == begun
     assert steps(decided(Decision.APPROVED)) == [*begun, "carried out waiting"]
     failed, done = (
-        Receipt("fence-1", outcome, "", 1, 1) for outcome in (ExecutionOutcome.FAILED, ExecutionOutcome.SUCCEEDED)
+        ReceiptInfo("fence-1", outcome, "", 1, 1) for outcome in (ExecutionOutcome.FAILED, ExecutionOutcome.SUCCEEDED)
     )
     assert steps(decided(Decision.APPROVED, receipts=(failed,))) == [*begun, "carried out failed"]
     carried_out = decided(Decision.APPROVED, receipts=(failed, done), status=ProposalStatus.EXECUTED)
@@ -76,7 +76,7 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
     ],
 )
 def test_why_there_is_no_button(
-    proposal: Proposal, handed: Handed | None, why_silent: str, may_change: bool, cause: str
+    proposal: ProposalInfo, handed: Handed | None, why_silent: str, may_change: bool, cause: str
 ) -> None:
     said = words.why_not(proposal, "node-2", handed, why_silent, may_change=may_change)
     assert cause in said

@@ -203,8 +203,8 @@ def test_who_may_report() -> None:
     made = epoch(4)
     assert made.reporter_key("n1") == key("n1").public_key
     hired = member("x")
-    from replication.identity.epochs import Executor
+    from replication.identity.epochs import ExecutorIdentity
 
-    made = apply_change(made, Hire(Executor("x", hired.public_key, hired.possession)), NONCE)
+    made = apply_change(made, Hire(ExecutorIdentity("x", hired.public_key, hired.possession)), NONCE)
     assert made.reporter_key("n1") is None
     assert made.reporter_key("x") == key("x").public_key

@@ -23,10 +23,10 @@ from tests.support.http2 import Connection, tls_context
 from replication.identity import tls
 from replication.identity.roles import Identity, Role
 from replication.identity.tls import create_authority
-from replication.node import shares
+from replication.node import fairness
 from replication.node.access import ACCESS, MayVote, caller_with
 from replication.node.failures import RefusedError
-from replication.node.shares import Share
+from replication.node.fairness import Share
 from replication.v1 import api_pb2, peer_pb2
 
 
@@ -250,7 +250,7 @@ def test_strangers_are_turned_away_before_their_bytes_are_parsed() -> None:
 def test_calls_under_way_are_bounded_for_each_caller_and_nodes_are_never_kept_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shares, "CALLS", Share(each=2, sure=1, total=2, of_member=4))
+    monkeypatch.setattr(fairness, "CALLS", Share(each=2, sure=1, total=2, of_member=4))
 
     async def work() -> None:
         async with Node().running() as node:
@@ -292,7 +292,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 def test_a_call_is_under_way_until_its_answer_was_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """A viewer asked for a thousand pages, read none of them, and the node kept them all."""
-    monkeypatch.setattr(shares, "CALLS", Share(each=2, sure=1, total=2, of_member=4))
+    monkeypatch.setattr(fairness, "CALLS", Share(each=2, sure=1, total=2, of_member=4))
     path = "/replication.v1.AuditService/GetHead"
 
     async def work() -> None:
@@ -330,7 +330,7 @@ def answer_with(answer: bytes) -> Any:
 
 def test_a_request_that_never_ends_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not read before its caller was let in, and few at a time."""
-    monkeypatch.setattr(shares, "RECEIVE_SECONDS", 0.2)
+    monkeypatch.setattr(fairness, "RECEIVE_SECONDS", 0.2)
     path, refused = "/replication.v1.AuditService/GetHead", "/replication.v1.VotingService/Propose"
 
     async def work() -> None:
@@ -355,7 +355,7 @@ def test_a_request_that_never_ends_keeps_nobody_waiting(monkeypatch: pytest.Monk
 def test_streams_are_bounded_for_each_caller_and_members_have_room_of_their_own(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shares, "STREAMS", Share(each=2, sure=1, total=2, of_member=4))
+    monkeypatch.setattr(fairness, "STREAMS", Share(each=2, sure=1, total=2, of_member=4))
 
     async def work() -> None:
         async with Node().running() as node:
@@ -402,8 +402,8 @@ def test_streams_are_bounded_for_each_caller_and_members_have_room_of_their_own(
 
 
 def test_who_is_refused_too_often_waits_and_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shares, "REFUSALS_PER_SECOND", 0.1)  # the calls may take long
-    monkeypatch.setattr(shares, "REFUSAL_BURST", 3)
+    monkeypatch.setattr(fairness, "REFUSALS_PER_SECOND", 0.1)  # the calls may take long
+    monkeypatch.setattr(fairness, "REFUSAL_BURST", 3)
 
     async def work() -> None:
         async with Node().running() as node:

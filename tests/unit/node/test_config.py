@@ -15,18 +15,17 @@ from replication.identity.addresses import split_address
 from replication.node.config import (
     MAX_CONFIG_BYTES,
     TIMING_RANGES,
-    ConfigError,
     LogSettings,
     MonitoringSettings,
     NodeConfig,
-    PolicySettings,
     Timing,
-    TracingSettings,
     format_config,
     parse_config,
     read_config,
     write_config,
 )
+from replication.policy.settings import PolicySettings
+from replication.settings import ConfigError
 
 HEAD = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n'
 FULL = """
@@ -266,7 +265,7 @@ def test_write_config(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     first = NodeConfig("node-1", "127.0.0.1:7001", PolicySettings("cel", file='a "b"\\cé🙄.toml'))
     second = NodeConfig("node-1", "127.0.0.1:7002", peers={"node-2": "[::1]:7"}, log=LogSettings(format="json"))
-    third = NodeConfig("node-1", "127.0.0.1:7003", tracing=TracingSettings("http://[::1]:4318/v1/traces"))
+    third = NodeConfig("node-1", "127.0.0.1:7003", joins=True)
     for config in (first, second, third):
         write_config(path, config)
         assert read_config(path) == config
@@ -282,8 +281,6 @@ def test_an_illegal_configuration_cannot_be_made() -> None:
         lambda: Timing(gather_ms=-1),
         lambda: LogSettings("loud"),
         lambda: MonitoringSettings("9101"),
-        lambda: TracingSettings("127.0.0.1:4318"),
-        lambda: TracingSettings("http://a:4318/v1/tra ces"),
         lambda: NodeConfig("node-1", "a:1", peers={"node-1": "a:2"}),
     ):
         with pytest.raises(ConfigError, match="is not legal"):

@@ -19,7 +19,7 @@ from tests.support.http2 import Connection, tls_context
 
 from replication.identity.roles import Role
 from replication.identity.tls import create_authority
-from replication.node import connections, shares
+from replication.node import connections, fairness
 from replication.node.connections import Connections
 from replication.node.listening import surplus
 
@@ -128,8 +128,8 @@ def test_who_begins_calls_and_waits_for_none_loses_its_connections(
     method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """gRPC alone takes more time for each than its caller does. Who waits for answers may make as many as it likes."""
-    monkeypatch.setattr(shares, "DROPPED_PER_SECOND", 0.001)
-    monkeypatch.setattr(shares, "DROPPED_BURST", 10)
+    monkeypatch.setattr(fairness, "DROPPED_PER_SECOND", 0.001)
+    monkeypatch.setattr(fairness, "DROPPED_BURST", 10)
 
     async def work() -> None:
         async with Node().running() as node:

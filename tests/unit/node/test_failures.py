@@ -24,17 +24,10 @@ from replication.errors import (
 )
 from replication.identity.roles import CertificateExpiredError
 from replication.ledger.rulebook import Reason
+from replication.limits import ERROR_DOMAIN
 from replication.node.core import NotSigningError
 from replication.node.driver import NodeStoppingError, NoQuorumError
-from replication.node.failures import (
-    ERROR_DOMAIN,
-    STATUS_BY_REASON,
-    Failure,
-    RefusedError,
-    bad_field,
-    failure_of,
-    rich_status,
-)
+from replication.node.failures import STATUS_BY_REASON, Failure, RefusedError, bad_field, failure_of, rich_status
 
 Status = grpc.StatusCode
 

@@ -22,8 +22,10 @@ from replication.identity.genesis import Founders, GenesisError, build_genesis, 
 from replication.identity.keys import SigningKey
 from replication.identity.private_files import KeyFileError, write_private
 from replication.identity.rules import Rules
-from replication.node.config import ConfigError, NodeConfig, PolicySettings, write_config
+from replication.node.config import NodeConfig, write_config
 from replication.node.home import HomeError, HomeInUseError, NodeHome, check_home, open_home
+from replication.policy.settings import PolicySettings
+from replication.settings import ConfigError
 
 NONCE = "0b" * 32
 DAY = dt.timedelta(days=1)

@@ -16,8 +16,7 @@ from tests.support.snapshots import snapshot, status, summary
 
 from replication.node import monitoring
 from replication.node.listening import Listener
-from replication.node.metrics import Snapshot, node_metrics
-from replication.node.monitoring import MAX_CONNECTIONS, Monitoring, why_not_ready
+from replication.node.monitoring import MAX_CONNECTIONS, Monitoring, Snapshot, node_metrics, why_not_ready
 
 
 def value(found: Snapshot, name: str, **labels: str) -> float:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from replication.node import pacing
-from replication.node.pacing import Pacer
+from replication.node import fairness
+from replication.node.fairness import Pacer
 
 
 def test_a_burst_then_a_rate() -> None:
@@ -42,7 +42,7 @@ def test_what_is_forgiven_was_never_counted() -> None:
 
 
 def test_names_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "MAX_REMEMBERED", 3)
+    monkeypatch.setattr(fairness, "MAX_REMEMBERED", 3)
     pacer = Pacer(1, 1, 60.0)
     for name in "abcdefgh":
         pacer.delay(name, 0.0)

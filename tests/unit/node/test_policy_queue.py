@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from replication.consensus.model import VoteValue
-from replication.node.policies import Choice, Incident, Judgement
 from replication.node.policy_queue import PolicyQueue
+from replication.policy.rules import Choice, Incident, Judgement
 
 
 class Policy:

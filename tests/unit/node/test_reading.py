@@ -14,11 +14,10 @@ from hypothesis import strategies as st
 
 from replication.forms import encode
 from replication.ledger.store import Store
-from replication.node import reading, service, shares
+from replication.node import fairness, service
 from replication.node.driver import Driver, NodeStoppingError
+from replication.node.fairness import CALLER, Account, Readers
 from replication.node.peers import PeerLinks
-from replication.node.reading import Readers
-from replication.node.shares import CALLER, Account
 
 STORE = cast("Store", None)
 
@@ -34,7 +33,7 @@ def as_caller(account: Account, function: Callable[[], Any]) -> Any:
 
 
 def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reading, "READING_NS", 0)  # one at a time
+    monkeypatch.setattr(fairness, "READING_NS", 0)  # one at a time
 
     async def scenario() -> None:
         readers, done = Readers(), []
@@ -52,7 +51,7 @@ def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) 
 def test_who_does_not_read_its_answers_is_given_no_more() -> None:
     async def scenario() -> None:
         readers, rude, other = Readers(), Account("rude"), Account("other")
-        rude.unread_bytes = shares.UNREAD_BYTES
+        rude.unread_bytes = fairness.UNREAD_BYTES
         waiting = as_caller(rude, lambda: readers.add(lambda _: 1))
         answered = as_caller(other, lambda: readers.add(lambda _: 2))
         assert not readers.serve(STORE), "nothing that may be read now is left"
@@ -125,7 +124,7 @@ def test_pages_are_bounded_and_leave_nothing_out(sizes: list[int], size: int, mo
         patch.setattr(service, "PAGE_BYTES", most_bytes)
         found = asyncio.run(all_pages())
     assert [item for items in found for item in items] == texts
-    assert record.most <= shares.ITEMS_AT_ONCE
+    assert record.most <= fairness.ITEMS_AT_ONCE
     for items in found:
         assert len(items) <= size
         assert len(items) <= 1 or sum(len(encode(item)) for item in items) <= most_bytes

@@ -11,8 +11,7 @@ from replication.errors import OperatorError
 from replication.identity.roles import Role
 from replication.identity.tls import create_authority
 from replication.node.access import caller_with
-from replication.node.home import check_home
-from replication.node.refusing import read_refused, refuse
+from replication.node.home import check_home, read_refused, refuse
 from replication.setup.provision import provision_cluster
 
 AUTHORITY = create_authority("test")

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from replication.node import shares
+from replication.node import fairness
 from replication.node.failures import RefusedError
-from replication.node.retries import Retries
+from replication.node.service import Retries
 
 
 class Work:
@@ -28,7 +28,7 @@ class Work:
 
 def knows(retries: Retries[int], request_id: str) -> bool:
     """Whether a request with this id is under way or remembered."""
-    request = retries._callers[shares.CALLER.get().name].get(request_id)
+    request = retries._callers[fairness.CALLER.get().name].get(request_id)
     return request is not None and not request.has_failed
 
 
@@ -96,8 +96,8 @@ def test_a_failure_may_be_tried_again() -> None:
 
 
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shares, "WRITES_REMEMBERED", 6)
-    monkeypatch.setattr(shares, "WRITES_UNDER_WAY", 2)
+    monkeypatch.setattr(fairness, "WRITES_REMEMBERED", 6)
+    monkeypatch.setattr(fairness, "WRITES_UNDER_WAY", 2)
 
     async def run() -> None:
         retries, done, slow = Retries[int](), Work(), Work()
@@ -121,8 +121,8 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_callers_have_ids_and_room_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """One operator kept all others from writing, and had what they sent forgotten."""
-    monkeypatch.setattr(shares, "WRITES_REMEMBERED", 3)
-    monkeypatch.setattr(shares, "WRITE_BYTES_UNDER_WAY", 100)
+    monkeypatch.setattr(fairness, "WRITES_REMEMBERED", 3)
+    monkeypatch.setattr(fairness, "WRITE_BYTES_UNDER_WAY", 100)
 
     async def run() -> None:
         retries, done, slow = Retries[int](), Work(), Work()
@@ -130,7 +130,7 @@ def test_callers_have_ids_and_room_of_their_own(monkeypatch: pytest.MonkeyPatch)
 
         def called_by(name: str, request_id: str, content: str, work: Work) -> asyncio.Task[int]:
             async def call() -> int:
-                shares.CALLER.set(shares.Account(name))
+                fairness.CALLER.set(fairness.Account(name))
                 return await retries.once(request_id, (content,), work)
 
             return asyncio.ensure_future(call())

@@ -8,8 +8,8 @@ from tests.support.certificates import issue
 
 from replication.identity.genesis import load_genesis
 from replication.identity.roles import Role
+from replication.node.certificates import ShownCertificate
 from replication.node.home import TransportFiles, open_home
-from replication.node.transport import ShownCertificate
 from replication.setup.authorities import rotate, trust
 from replication.setup.provision import provision_cluster
 

@@ -10,14 +10,14 @@ from replication.ledger.commands import read_command
 from replication.ordering.application import Command
 from replication.ordering.limits import MAX_PENDING_PER_MEMBER
 from replication.ordering.pool import CommandPool, PoolFullError
-from replication.records import Vote
+from replication.records import SignedVote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 def ballot(book: Book, number: int, size: int = 256) -> Command:
     """Votes on proposals that nobody has seen."""
-    votes = (Vote(f"{number:032x}{place:032x}", "approve") for place in range(size))
+    votes = (SignedVote(f"{number:032x}{place:032x}", "approve") for place in range(size))
     return read_command(encode(book.ballot("m2", *votes)))
 
 
@@ -34,13 +34,13 @@ def test_votes_wait_for_their_proposal_and_for_nothing_else() -> None:
     """Else whoever looks for something to order would look at them all, each time."""
     book, pool = Book(), CommandPool()
     proposal = book.proposal()
-    early = read_command(encode(book.ballot("m2", Vote(proposal.digest, "approve"))))
+    early = read_command(encode(book.ballot("m2", SignedVote(proposal.digest, "approve"))))
     for command in (early, *(ballot(book, number) for number in range(20))):
         pool.add(command, 0)
         pool.file([command])
     assert pool.commands() == []
     assert len(pool) == 8, "the oldest go when their author has more than its share of these"
-    early = read_command(encode(book.ballot("m3", Vote(proposal.digest, "approve"))))
+    early = read_command(encode(book.ballot("m3", SignedVote(proposal.digest, "approve"))))
     pool.add(early, 0)
     pool.file([early])
     pool.wake(["ab" * 32])

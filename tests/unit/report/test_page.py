@@ -16,7 +16,7 @@ from tests.support.html_page import Page
 from tests.support.recorder import Recorder, rich_record
 from tests.unit.report.test_story import story_of
 
-from replication.api import ClusterStatus, Counters, MemberState, Missing
+from replication.api import ClusterStatus, Counters, MemberState, MissingInfo
 from replication.client.diagnosis import Finding
 from replication.client.survey import ClusterPicture
 from replication.report import page as module
@@ -64,7 +64,7 @@ def test_the_text_of_strangers_is_text() -> None:
     record = Recorder()
     record.report(record.decide("quarantine", EVIL), "node-2", "failed", EVIL)
     open_one = record.propose("quarantine", EVIL)
-    lacking = {open_one: (Missing("group <i>", 1, (EVIL,)),)}
+    lacking = {open_one: (MissingInfo("group <i>", 1, (EVIL,)),)}
     subject = replace(subject_of(record), name=EVIL, source=EVIL, missing=lacking)
     for case in subject.story.cases:
         case.action = EVIL  # no record has such a name, but a node can show anything

@@ -10,7 +10,7 @@ import pytest
 from tests.support.book import START_MS
 from tests.support.recorder import Recorder, make_genesis, rich_record
 
-from replication.api import AuditEntry, VoteValue
+from replication.api import EntryInfo, VoteValue
 from replication.client.errors import ResponseError
 from replication.identity.epochs import Add, Amend, Hire, Remove, Replace
 from replication.identity.rules import Rules
@@ -171,7 +171,7 @@ def test_an_empty_record() -> None:
 )
 def test_a_node_that_shows_nonsense_is_found_out(data: dict[str, Any]) -> None:
     with pytest.raises(ResponseError, match="entry 2 is none"):
-        read_entry(AuditEntry(2, "tally", "prop-0001", "cluster", data, 1, 1, "", "00" * 32))
+        read_entry(EntryInfo(2, "tally", "prop-0001", "cluster", data, 1, 1, "", "00" * 32))
 
 
 def test_votes_that_are_none_and_members_without_end() -> None:

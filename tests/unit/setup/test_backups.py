@@ -17,8 +17,9 @@ from replication.forms import encode
 from replication.identity import private_files
 from replication.identity.private_files import KeyFileError, seal, write_private
 from replication.identity.tls import create_authority
-from replication.node.config import PolicySettings, read_config, write_config
+from replication.node.config import read_config, write_config
 from replication.node.home import NodeHome, check_home
+from replication.policy.settings import PolicySettings
 from replication.setup.backups import BackupError, back_up, restore
 from replication.setup.provision import provision_cluster
 

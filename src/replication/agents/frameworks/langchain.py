@@ -20,7 +20,7 @@ from replication.agents.gate import Gate
 from replication.consensus.families import descendant
 
 
-class _Call(NamedTuple):
+class _ToolCall(NamedTuple):
     """A tool call under way, as a graph that the tool invokes needs to know it."""
 
     root: str
@@ -32,7 +32,7 @@ class _Call(NamedTuple):
     tool: str
 
 
-_under_way: ContextVar[_Call | None] = ContextVar("tool_call", default=None)
+_under_way: ContextVar[_ToolCall | None] = ContextVar("tool_call", default=None)
 
 
 class GateMiddleware(AgentMiddleware):
@@ -65,7 +65,7 @@ class GateMiddleware(AgentMiddleware):
         finally:
             _under_way.reset(token)
 
-    def _locate(self, request: Any, outer: _Call | None) -> _Call:
+    def _locate(self, request: Any, outer: _ToolCall | None) -> _ToolCall:
         metadata = request.runtime.config.get("metadata", {})
         graph = metadata.get("lc_agent_name")
         # "researcher:TASK|tools:TASK", from the outermost graph inwards. Parts without a colon count repeated calls.
@@ -78,4 +78,4 @@ class GateMiddleware(AgentMiddleware):
             is_named = graph and graph != outer.graph and not subgraphs  # an unnamed graph inherits its caller's name
             parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
         agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
-        return _Call(self._agent, agents, nodes, graph, request.tool_call["name"])
+        return _ToolCall(self._agent, agents, nodes, graph, request.tool_call["name"])

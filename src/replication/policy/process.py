@@ -25,8 +25,7 @@ from typing import Any, Final
 from msgspec import convert
 from msgspec.json import encode
 
-from replication.node.config import PolicySettings
-from replication.node.policies import (
+from replication.policy.rules import (
     Incident,
     Judgement,
     PolicyError,
@@ -35,6 +34,7 @@ from replication.node.policies import (
     read_rules,
     undecided,
 )
+from replication.policy.settings import PolicySettings
 
 __all__ = ["LOAD_SECONDS", "THINK_SECONDS", "PolicyProcess", "judging"]
 
@@ -85,7 +85,7 @@ class PolicyProcess:
             return
         try:
             self._process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", "replication.node.policy_process"),
+                *(sys.executable, "-P", "-m", "replication.policy.process"),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},

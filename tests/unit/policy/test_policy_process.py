@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from replication.consensus import VoteValue
-from replication.node import policy_process
-from replication.node.config import PolicySettings
-from replication.node.policies import Choice, Incident, Judgement, PolicyError
-from replication.node.policy_process import PolicyProcess, judging
 from replication.node.policy_queue import PolicyQueue
+from replication.policy import process as policy_process
+from replication.policy.process import PolicyProcess, judging
+from replication.policy.rules import Choice, Incident, Judgement, PolicyError
+from replication.policy.settings import PolicySettings
 
 CODE = """
 import os, sys, time
@@ -31,7 +31,7 @@ def decide(incident):
         case "read":
             return sys.stdin.read() or "reject"
         case "pid":
-            from replication.node.policies import Choice, VoteValue
+            from replication.policy.rules import Choice, VoteValue
             return Choice(VoteValue.ABSTAIN, str(os.getpid()))
     return incident.evidence["do"]
 """

@@ -23,8 +23,8 @@ from cryptography import x509
 
 from replication.errors import OperatorError
 from replication.identity.tls import authority_of
+from replication.node.fairness import Pacer
 from replication.node.home import CheckedHome, read_transport
-from replication.node.pacing import Pacer
 
 LOOK_SECONDS: Final = 2.0
 """How often the files are looked at: four calls of stat(2)."""

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from replication.errors import OperatorError
-from replication.node.toml_text import TomlError, parse_toml, read_toml
+from replication.settings import TomlError, parse_toml, read_toml
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 
 from replication.consensus import VoteValue
 from replication.errors import OperatorError
-from replication.node import policies
-from replication.node.policies import (
+from replication.policy import rules as policies
+from replication.policy.rules import (
     MAX_REASON_BYTES,
     CelPolicy,
     Choice,

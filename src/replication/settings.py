@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import difflib
 import tomllib
-from collections.abc import Iterator
-from typing import Any, TypeVar
+from collections.abc import Collection, Iterator
+from typing import Any, NoReturn, TypeVar
 
 from replication.errors import OperatorError
 from replication.forms import read
@@ -52,3 +53,22 @@ def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[O
         raise error_class(f"{origin} is not valid TOML: {error}") from error
     except (ValueError, RecursionError) as error:
         raise error_class(f"{origin}: {error!s:.300}") from error
+
+
+class ConfigError(OperatorError, ValueError, reason="CONFIG_INVALID"):
+    """A setting is not legal, or config.toml cannot be read or written."""
+
+
+def refuse_setting(key: str, value: object, legal: str) -> NoReturn:
+    raise ConfigError(f"{key} = {value!r:.100} is not legal: {legal}")
+
+
+def require_one_of(key: str, value: str, legal: Collection[str]) -> None:
+    if value not in legal:
+        refuse_setting(key, value, f"it must be one of {', '.join(legal)}")
+
+
+def did_you_mean(key: str, known: Collection[str]) -> str:
+    """A hint for an unknown `key`: the closest known one if there is one, else all of them."""
+    close = difflib.get_close_matches(key, known, n=1)
+    return f'did you mean "{close[0]}"?' if close else f"known keys: {', '.join(known)}"

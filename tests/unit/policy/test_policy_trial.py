@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from replication.node.policies import Incident, parse_cel_policy
-from replication.node.policy_trial import Trial, TrialCase, try_policy
+from replication.policy.rules import Incident, parse_cel_policy
+from replication.policy.trial import Trial, TrialCase, try_policy
 
 RULES = """
 [[rule]]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from replication.node.config import did_you_mean
+from replication.settings import did_you_mean
 
 if TYPE_CHECKING:
     import cel

@@ -26,8 +26,8 @@ from replication.consensus import VoteValue
 from replication.errors import OperatorError
 from replication.forms import read
 from replication.identity.private_files import read_file
-from replication.node.cel_expression import VARIABLES, Expression, ExpressionError, short_text
-from replication.node.toml_text import read_toml
+from replication.policy.expression import VARIABLES, Expression, ExpressionError, short_text
+from replication.settings import read_toml
 
 if TYPE_CHECKING:
     import cel
@@ -100,7 +100,7 @@ def undecided(problem: str) -> Judgement:
 
 
 @dataclass(frozen=True, slots=True)
-class _Verdict:
+class _RuleVote:
     """The `default` of a file of rules, as it is written there."""
 
     vote: str
@@ -120,7 +120,7 @@ class _Verdict:
 
 
 @dataclass(frozen=True, slots=True)
-class _Rule(_Verdict):
+class _Rule(_RuleVote):
     when: str = ""
 
 
@@ -255,7 +255,7 @@ def parse_cel_policy(text: str, origin: str) -> CelPolicy:
     place = "default"
     try:
         if found.default is not None:
-            default = read(found.default, _Verdict).choice
+            default = read(found.default, _RuleVote).choice
         for number, table in enumerate(found.rule, 1):
             place = f"rule {number}"
             if "default" in table:

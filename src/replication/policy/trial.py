@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from replication.node.policies import Diagnostic, Incident, Judgement
+from replication.policy.rules import Diagnostic, Incident, Judgement
 
 NO_VOTE: Final = "none"
 """How the absence of a vote is written, as in a rule."""

@@ -1,0 +1,31 @@
+"""Limits that both ends of a connection, or the writer and the reader of a file, must agree on.
+
+Changing one changes what is accepted from older and newer releases. Bounds of the ordering protocol are in
+`ordering.limits`; a node's own quotas for its callers are in `node.fairness`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
+"""Largest gRPC message that a node accepts. A page of blocks that ends with a block of maximum size must fit."""
+
+MAX_ANSWER_BYTES: Final = 17 * 1024 * 1024
+"""Largest gRPC message that a client accepts. One line of an export, a whole block with its proofs, must fit."""
+
+MAX_EVIDENCE_BYTES: Final = 64 * 1024
+"""Largest evidence of a proposal, as canonical JSON. Every member stores it and passes it to its policy."""
+
+MAX_TEXT: Final = 1024
+"""Longest reason of a vote or detail of a receipt, in characters: a few sentences for people."""
+
+MAX_GENESIS_BYTES: Final = 1024 * 1024
+"""Largest genesis file. A hundred members take about 50 KiB."""
+
+DEFAULT_PAGE_SIZE: Final = 100
+MAX_PAGE_SIZE: Final = 500
+"""Items in one page of a list."""
+
+ERROR_DOMAIN: Final = "agent-consensus"
+"""Domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""

@@ -1,0 +1,10 @@
+"""Policies: code that votes for a member.
+
+* `rules`: what a policy sees (`Incident`) and answers (`Choice`); CEL rule files and Python functions.
+* `expression`: one compiled CEL condition.
+* `process`: runs a policy in a child process, so that a slow or crashing one cannot stop the node.
+* `trial`: compares a policy's votes with known or expected ones, for `acp policy`.
+* `settings`: the `[policy]` table of config.toml.
+
+A policy never sees the member's key: `node.voter` signs. `node.policy_queue` schedules the incidents.
+"""
