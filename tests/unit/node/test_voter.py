@@ -151,3 +151,21 @@ def test_what_the_record_knows_better_is_not_said_again() -> None:
     assert ballot is not None
     voter.committed(book.block(ballot.body))
     assert voter.ballot() is None
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_an_early_vote_goes_again_only_when_its_proposal_is_open() -> None:
+    """Otherwise it rides along in every ballot, and its voter's share of the record pays for it each time."""
+    book = Book(rules=OPEN_ENDED)
+    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    held_back, real = book.batch(book.proposal()), book.batch(book.proposal(by="m3"))
+    for batch in (held_back, real):
+        voter.seen(read_command(encode(batch)))
+        voter.chosen(batch.proposals[0].digest, VoteValue.APPROVE, "", book.now_ms)
+    ballot = voter.ballot()
+    assert ballot is not None
+    voter.committed(book.block(real, ballot.body))
+    voter.seen(read_command(encode(held_back)))
+    assert voter.ballot() is None
+    voter.committed(book.block(held_back))
+    assert voter.ballot() is not None

@@ -63,3 +63,13 @@ def test_others_are_believed_one_command_at_a_time() -> None:
     pool.make_room(late)
     assert pool.add(late, 3)
     assert first in pool.commands(), "what the coordinator is held to stays"
+
+
+def test_a_look_costs_the_same_however_much_waits() -> None:
+    book, pool = Book(), CommandPool()
+    batches = [read_command(encode(book.batch(book.proposal(by="m2")))) for _ in range(20)]
+    ballots = [ballot(book, number) for number in range(8)]
+    other = read_command(encode(book.batch(book.proposal(by="m3"))))
+    for command in (*batches, *ballots, other):
+        pool.add(command, 0)
+    assert pool.commands() == [batches[0], *ballots[:4], other]
