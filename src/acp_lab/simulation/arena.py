@@ -32,7 +32,7 @@ from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError
 from replication.forms import encode
-from replication.identity.epochs import Add, Amend, Member, Remove, prove_possession
+from replication.identity.epochs import Add, Amend, ExecutorIdentity, Hire, Member, Remove, prove_possession
 from replication.identity.keys import verifications
 from replication.ledger.rulebook import Outcome
 from replication.node.core import Core, UnforeseenError
@@ -51,14 +51,12 @@ left. The last stands for all that is written in Python, within a factor of two.
 TURN_US: Final = 5_000
 """How long a node takes messages in before it carries out what they ask for, as `node.driver` does."""
 
-MEMBERS: Final = ("m0", "m1", "m2", "m3")
-FORMER: Final = "m4"
-NEWCOMER: Final = "m5"
+MEMBERS: Final = 4
+FORMER, NEWCOMER, STRANGER, EXECUTOR = range(-4, 0)
+"""Positions in `Arena.names` of those who are no members. The stranger has a node's certificate and nothing else."""
+
 THINK_US: Final = 100_000
 """Between two questions of a client."""
-
-SCENARIO: Final = Scenario(1, len(MEMBERS) + 1, spares=1, proposals=0, sync_us=(200, 1_000), max_events=10**9)
-
 
 RECORD_MIB: Final = 8
 """By so much may all members make the record longer in a day: little, so that an attacker meets the limit."""
@@ -100,11 +98,13 @@ class Shot(bytes):
     """A message of an attacker, and what it tries."""
 
     case: str
+    message: Any
+    attacker: Any
 
     @classmethod
-    def of(cls, case: str, raw: bytes) -> Shot:
-        shot = cls(raw)
-        shot.case = case
+    def of(cls, case: str, message: Any, attacker: Host) -> Shot:
+        shot = cls(encode(message))
+        shot.case, shot.message, shot.attacker = case, message, attacker
         return shot
 
 
@@ -151,7 +151,7 @@ class TimedNode(Host):
     def _hear(self, core: Core, sender: str, raw: bytes, now_ms: int) -> None:
         """As `node.driver` does it, with work for time."""
         work, authors, is_wasted = self.world.work, list[str](), False
-        began_us = work.us
+        began_us, signatures = work.us, verifications.count
         work.bytes += len(raw)
         try:
             with work.counted(if_=isinstance(raw, Shot)):
@@ -165,7 +165,7 @@ class TimedNode(Host):
         else:
             self._heard.charge(sender, spent_us / 1000, now_ms, is_wasted=is_wasted)
         if isinstance(raw, Shot):
-            self.world.hit(raw, spent_us)
+            self.world.hit(raw, spent_us, verifications.count - signatures)
 
     def spent_us(self) -> int:
         return int(self.world.work.us - self._began_us)
@@ -186,8 +186,9 @@ class Arena(World):
     counts_all = False
     """Whether all work takes time, and not only what an attacker causes directly."""
 
-    def __init__(self, attackers: dict[str, type[Host]]) -> None:
-        self.attackers = attackers
+    def __init__(self, attackers: dict[int, type[Host]], members: int) -> None:
+        """`attackers`: by their position in `names`."""
+        self._seats = attackers
         self.work = Work()
         self.decided = 0
         """Proposals of clients."""
@@ -199,13 +200,15 @@ class Arena(World):
         """Members without clients, since they are often away."""
         self._last: tuple[Any, bytes] = (None, b"")
         self._round = 0
-        super().__init__(SCENARIO)
-        self.guilty = frozenset({*attackers, FORMER})
+        super().__init__(Scenario(1, members + 1, spares=3, proposals=0, sync_us=(200, 1_000), max_events=10**9))
+        self.members = tuple(self.names[:members])
+        self.guilty = frozenset({*self.attackers, self.names[FORMER]})
         self.network = Lines(self)
         # Often, so that what a member keeps is soon seen in what it says.
         self.settings = dataclasses.replace(self.settings, heartbeat_ms=40)
 
     def _make_hosts(self) -> dict[str, Host]:
+        self.attackers = {self.names[seat]: way for seat, way in self._seats.items()}
         return {
             name: self.attackers.get(name, TimedNode)(self, name, name, place) for place, name in enumerate(self.names)
         }
@@ -230,6 +233,8 @@ class Arena(World):
 
     def send(self, host: Host, to: str, message: Any) -> None:
         """Nobody takes what is larger than the table of messages has it: no honest member may be brought to say it."""
+        if self.hosts[to].core is None and to not in self.attackers:
+            return
         raw = message if isinstance(message, bytes) else self._encoded(host, message)
         if isinstance(message, bytes) or len(raw) <= MESSAGES[type(message)].most_bytes:
             self.network.send(host, to, raw)  # type: ignore[arg-type]  # it carries anything
@@ -262,8 +267,8 @@ class Arena(World):
             self.engine.violate("refused block", f"{host.endpoint} refuses the block of {sender}: {error}")
         self.refusals.append(f"{host.endpoint} refuses what {sender} says: {error}")
 
-    def hit(self, shot: Shot, spent_us: float) -> None:
-        """An attacker's message was dealt with."""
+    def hit(self, shot: Shot, spent_us: float, signatures: int) -> None:
+        """An attacker's message was handled, in this time and with so many signature checks."""
 
     # Clients.
 
@@ -315,37 +320,44 @@ class Past:
 
 
 class Prelude(Arena):
-    """Five members. The coordinator is away for a while; the last member contradicts itself, and is removed; a new one
-    is approved, and does not come; the rules change; and one loses its disk.
+    """One member more than will be left. The coordinator is away for a while; the last member contradicts itself, and
+    is removed; a new one is approved, and does not come; an executor is hired; the rules change; one loses its disk.
     """
 
-    def __init__(self) -> None:
-        super().__init__({})
-        self.known = Forger(FORMER, self.keys[FORMER], MEMBERS)
+    def __init__(self, members: int) -> None:
+        super().__init__({}, members)
+        self.known = Forger(self.names[FORMER], self.keys[self.names[FORMER]], self.members)
 
     def said(self, host: Host, message: Any) -> None:
         self.known.hear(message)
 
     def live(self) -> Past:
-        for name in self.names[:5]:
+        former = self.names[FORMER]
+        for name in (*self.members, former):
             self.hosts[name].boot()
         self._decide()
         self.hosts["m0"].pause(1_200_000)
         self.pass_ms(2_000)
         self._contradict()
-        self._change(Remove(FORMER))
-        self.hosts[FORMER].vanish()
-        key = self.keys[NEWCOMER]
-        possession = prove_possession(key, NEWCOMER, self.genesis.nonce)
-        self._change(Add(Member(NEWCOMER, key.public_key, possession, address="10.0.0.6:7001")))
+        self._change(Remove(former))
+        self.hosts[former].vanish()
+        self._change(Add(Member(*self._enrolled(NEWCOMER), address="10.0.1.1:7001")))
+        self._change(Hire(ExecutorIdentity(*self._enrolled(EXECUTOR))))
         rules = dataclasses.replace(self.genesis.founders.rules, record_mib_per_day=RECORD_MIB)
         self._change(Amend(rules))
         self.hosts["m3"].wipe()
-        self.until(lambda: self.checkers.epoch.number == 4, 10_000)
+        self.until(lambda: self.checkers.epoch.number == 5, 10_000)
         self._decide()
-        if self.engine.violations or self.checkers.epoch.number != 4:
+        if self.engine.violations or self.checkers.epoch.number != 5:
             raise RuntimeError(f"no cluster to attack: {self.engine.violations}, {states(self.honest)}")
-        return Past({name: self.hosts[name].disk for name in MEMBERS}, self.engine.now_us, self.known, self.checkers)
+        return Past(
+            {name: self.hosts[name].disk for name in self.members}, self.engine.now_us, self.known, self.checkers
+        )
+
+    def _enrolled(self, seat: int) -> tuple[str, bytes, bytes]:
+        """Name, public key and proof of possession."""
+        name, key = self.names[seat], self.keys[self.names[seat]]
+        return name, key.public_key, prove_possession(key, name, self.genesis.nonce)
 
     def _decide(self) -> None:
         """Have one thing decided for each client."""
@@ -358,8 +370,8 @@ class Prelude(Arena):
         kind = kinds(Message)["signed prepare"]
         one = self.known.changes(kind, self.known.make(kind))["height next"]()
         for said in (one, self.known.changes(kind, one)["block another"]()):
-            for name in MEMBERS:
-                self.send(self.hosts[FORMER], name, said)
+            for name in self.members:
+                self.send(self.hosts[self.names[FORMER]], name, said)
         self.pass_ms(300)
 
     def _change(self, change: Any) -> None:
@@ -371,9 +383,9 @@ class Prelude(Arena):
 
 
 @cache
-def past() -> Past:
+def past(members: int) -> Past:
     """Made once in a process."""
-    return Prelude().live()
+    return Prelude(members).live()
 
 
 # ------------------------------------------------------------------------------------------------------------ the fight
@@ -390,6 +402,7 @@ class Plan:
     burst_ms: int = 0
     is_restless: bool = False
     is_flood: bool = False
+    members: int = MEMBERS
 
 
 RECOVERY_MS: Final = 10_000
@@ -403,6 +416,7 @@ class FightResult:
     """How many decisions were made under attack, when it was over, and after a restart of the honest members; how much
     was said to each, by how much the file of one has grown, and how much it has in memory for it (if that was counted);
     for each case the longest time that it took its receiver, and with how many bytes; and what must not be.
+    `too_costly` has the cases that cost more than their limit, each with the reason.
     """
 
     decided: tuple[int, int, int] = (0, 0, 0)
@@ -411,6 +425,7 @@ class FightResult:
     kept_bytes: int = 0
     tried: set[str] = field(default_factory=set)
     dearest: dict[str, tuple[float, int]] = field(default_factory=dict)
+    too_costly: dict[str, str] = field(default_factory=dict)
     violations: tuple[str, ...] = ()
     refusals: tuple[str, ...] = ()
 
@@ -418,11 +433,10 @@ class FightResult:
 class Fight(Arena):
     """The cluster goes on from its past, and is attacked."""
 
-    def __init__(self, plan: Plan, attackers: dict[str, type[Host]]) -> None:
-        super().__init__(attackers)
-        before = past()
+    def __init__(self, plan: Plan, attackers: dict[int, type[Host]]) -> None:
         self.plan = plan
-        self.counts_all = plan.is_flood
+        super().__init__(attackers, plan.members)
+        before = past(plan.members)
         self.engine.now_us = before.now_us
         self.checkers.chain, self.checkers.epoch = list(before.checkers.chain), before.checkers.epoch
         self.result = FightResult()
@@ -436,7 +450,7 @@ class Fight(Arena):
             if self.hosts[one].core is not None and (self.hosts[other].core is not None or other in self.attackers):
                 self.hosts[one].greet(other)
 
-    def hit(self, shot: Shot, spent_us: float) -> None:
+    def hit(self, shot: Shot, spent_us: float, signatures: int) -> None:
         dearest = self.result.dearest
         self.result.tried.add(shot.case)
         if spent_us > dearest.get(shot.case, (0.0, 0))[0]:
@@ -449,6 +463,7 @@ class Fight(Arena):
         if not problem:
             self._attack(begin, end)
             problem = self._works("when it was over")
+            self.counts_all = False
             during, after = result.decided[0], self.pass_ms(CALM_MS)
             problem = problem or self._restart()
             result.decided = during, after, self.pass_ms(CALM_MS)
@@ -460,7 +475,7 @@ class Fight(Arena):
         return result
 
     def _attack(self, begin: Callable[[], None], end: Callable[[], None]) -> None:
-        size = self._size()
+        size, self.counts_all = self._size(), self.plan.is_flood
         begin()
         if self.plan.is_restless:
             self.engine.after(1_000_000, self._pause_coordinator)
@@ -473,7 +488,7 @@ class Fight(Arena):
 
     def _restart(self) -> str:
         """Start all members again, at once."""
-        for name in MEMBERS:
+        for name in self.members:
             self.hosts[name].reboot()
         return self._works("after a restart")
 

@@ -4,15 +4,19 @@ its parts changed in every way that its type allows, by everybody who can say it
 What is tried is read off the types (`forge`), so that a new kind is covered on the day on which it is written. One
 faulty member of four must not stop the others, nor take more than half of their decisions, whatever it says. Honest
 members must not refuse each other's blocks, nor end, and all has to be well when it falls silent, and after a restart.
+No message may cost more signature checks than `MESSAGES` says, nor much work if its signature is bad.
 
 A *row* is who says what kind of thing how, and has many cases. They are tried in one run, a few times each; if it
 fails, the cases are halved until the guilty one stands alone. What has taken its receivers longest is then said as fast
 as the line takes it. *To add a place where bytes come in, write an `Attacker` here.*
+
+Reads and access control never reach a node's core: `tests/cluster/test_hostile.py` enumerates them on real nodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, ClassVar, Final, get_args, get_origin, get_type_hints
@@ -20,28 +24,44 @@ from typing import Any, ClassVar, Final, get_args, get_origin, get_type_hints
 from msgspec import Raw, defstruct
 
 from acp_lab.simulation.arena import (
+    EXECUTOR,
     FORMER,
     MEMBERS,
     NEWCOMER,
     RECORD_MIB,
+    SIGNATURE_US,
+    STRANGER,
     Fight,
     FightResult,
     Plan,
     Shot,
     TimedNode,
+    Work,
     past,
 )
 from acp_lab.simulation.forge import Forger, kind_of, kinds
 from acp_lab.simulation.host import Host, Pairs
 from acp_lab.simulation.runner import spread
-from acp_lab.simulation.signatures import fast_signatures
+from acp_lab.simulation.signatures import FastKey, fast_signatures
+from replication.consensus.rules import max_byzantine_faults
 from replication.errors import CallerError, PeerError, ReplicationError
 from replication.forms import decode, encode
 from replication.node.core import Core
 from replication.ordering.application import Body, Command
 from replication.ordering.blame import contradict
-from replication.ordering.limits import MAX_COMMAND_BYTES
-from replication.ordering.messages import MESSAGES, CommandOffer, Message, Proposed, SpokenBy, read_message, word_of
+from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
+from replication.ordering.messages import (
+    MESSAGES,
+    CommandOffer,
+    Message,
+    NewViewMessage,
+    Proposed,
+    SpokenBy,
+    TimeoutCertificate,
+    TimeoutMessage,
+    read_message,
+    word_of,
+)
 from replication.records import Block, Commit, QuorumCertificate, Rejoin, Signed, SignedBallot
 
 TRY: Final = Plan(3_000, is_restless=True)
@@ -61,6 +81,9 @@ AT_ONCE: Final = 3
 
 STRIDE: Final = 211
 """They are taken from all over the row: a prime, so that each has its turn."""
+
+ACCUSATION_CHECKS: Final = 2
+"""Signatures that a member checks beyond the table, once, when a message completes evidence against its sender."""
 
 MOST_UNDER_WAY: Final = 30
 """Messages that wait for their receivers: more have to wait on the line."""
@@ -103,12 +126,14 @@ class Attacker(Host):
     has_line: ClassVar = False
     """Whether it could say things as fast as a line takes them."""
     kinds: ClassVar[dict[str, Any]]
-    seats: ClassVar[dict[str, str]] = {"member": "m1"}
+    seats: ClassVar[dict[str, int]] = {"member": 1}
+    is_one_row: ClassVar = False
+    """Whether all kinds are tried in one run."""
     world: Any
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.forger = past().known.as_(self.member, self.key)
+        self.forger = past(self.world.plan.members).known.as_(self.member, self.key)
         self.cases: Sequence[Case] = ()
         self._times = self._said = self.under_way = 0
 
@@ -165,7 +190,7 @@ class Sends(Absent):
     times = 2
     has_line = True
     kinds = kinds(Message)
-    seats: ClassVar = {"member": "m1", "former member": FORMER, "newcomer": NEWCOMER}
+    seats: ClassVar = {"member": 1, "former member": FORMER, "newcomer": NEWCOMER, "stranger": STRANGER}
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -207,12 +232,16 @@ class Sends(Absent):
         return self.under_way < MOST_UNDER_WAY and self.engine.now_us >= self._line_free_us
 
     def say(self, case: Case, said: Any) -> None:
-        shot = Shot.of(case.name, encode(said))
+        shot = Shot.of(case.name, said, self)
         self.world.result.said_bytes += len(shot)
         self._line_free_us = self.engine.now_us + len(shot) * 1_000_000 // LINE_BYTES
-        for host in self.world.honest:
+        for host in self.receivers():
             self.under_way += 1
             self.world.send(self, host.member, shot)
+
+    def receivers(self) -> list[Any]:
+        """The hosts to which it speaks."""
+        return list(self.world.honest)
 
 
 class Offers(Sends):
@@ -224,10 +253,73 @@ class Offers(Sends):
         super().say(case, CommandOffer(Raw(encode(said)), self.is_again))
 
 
+class Hides(Offers):
+    """Offers as many items as it can to all but the coordinator, so that they wait in the pools of the others."""
+
+    seats: ClassVar = {"member": 1}
+    is_one_row = True
+
+    @classmethod
+    def changes(cls, forger: Forger, kind: Any) -> list[str]:
+        return [name for name in super().changes(forger, kind) if not name or "each another" in name]
+
+    def receivers(self) -> list[Any]:
+        return [host for host in self.world.honest if not host.core.replica.is_coordinator]
+
+
+class Forges(Sends):
+    """Has the line of the first coordinator and not its key. It says each thing twice: about now, and about what is
+    long decided. All must be refused cheaply (`unsigned_limit`).
+    """
+
+    has_line = False
+    kinds = Sends.kinds | Offers.kinds
+    seats: ClassVar = {"impostor": 0}
+    is_one_row = True
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.forger, self._late = (self.forger.as_(self.member, FastKey("impostor")) for _ in range(2))
+
+    @classmethod
+    def changes(cls, forger: Forger, kind: Any) -> list[str]:
+        """Those that make it larger, or spoil a signature."""
+        said = forger.make(kind)
+        changed = forger.changes(kind, said).items()
+        return [name for name, make in changed if "wrong" in name or len(encode(make())) > len(encode(said)) + 100]
+
+    def receive(self, sender: str, message: Any) -> None:
+        if self.is_again:
+            self.forger = self._late
+        else:
+            self.forger.hear(read_message(message))
+
+    def say(self, case: Case, said: Any) -> None:
+        """Past the receiver's inbox, where it would soon have to rest: only the price is wanted here."""
+        message = CommandOffer(Raw(encode(said))) if case.kind in Offers.kinds else said
+        self.world.hosts[VICTIM].put(partial(self.price, Shot.of(case.name, message, self)))
+
+    def price(self, shot: Shot, core: Core, now_ms: int) -> None:
+        """Have a member hear a message, in no time of the simulation."""
+        work = Work()
+        with work.counted(), suppress(PeerError):
+            core.hear(self.member, shot, now_ms)
+        # Without the bytes, whose price is too coarse for this: tests/benchmarks/bench_attacks.py measures all of it.
+        checks, result = work.us / SIGNATURE_US, self.world.result
+        result.tried.add(shot.case)
+        if checks > unsigned_limit(len(shot)):
+            result.too_costly[shot.case] = f"{len(shot)} unsigned bytes cost as much as {checks:.0f} signatures"
+
+
+def unsigned_limit(size_bytes: int) -> int:
+    """What a message may cost before its signature is found good, in signature checks."""
+    return 10 if size_bytes <= 4096 else 100
+
+
 class Insider(Attacker, TimedNode):
     """Has the node of the first coordinator, too."""
 
-    seats: ClassVar = {"coordinator": "m0"}
+    seats: ClassVar = {"coordinator": 0}
 
     def boot(self) -> None:
         super().boot()
@@ -244,12 +336,16 @@ class Orders(Insider):
     def boot(self) -> None:
         super().boot()
         replica: Any = self.core.replica  # type: ignore[union-attr]  # it is up
-        make_block = replica._new_block
 
-        def new_block(commands: tuple[Command, ...], time_ms: int) -> Block:
-            return make_block((*self._more(), *commands), time_ms)  # type: ignore[no-any-return]
+        def propose(commands: tuple[Command, ...], time_ms: int) -> None:
+            replica._propose_block(self._block(replica, commands, time_ms))
 
-        replica._new_block = new_block
+        replica._propose_new_block = propose
+
+    def _block(self, replica: Any, commands: tuple[Command, ...], time_ms: int) -> Any:
+        """With the next case, if that takes effect: anything else costs it the view at once, which `Pads` tries."""
+        execution = replica._application.execute(time_ms, (*self._more(), *commands))
+        return replica._new_block(tuple(execution.effective), time_ms)
 
     def _more(self) -> list[Command]:
         found = self.next_case()
@@ -263,18 +359,39 @@ class Orders(Insider):
             return []  # everybody refuses it
 
 
+class Pads(Orders):
+    """Fills its blocks with copies of one command."""
+
+    times = 3
+    is_one_row = True
+
+    @classmethod
+    def changes(cls, forger: Forger, kind: Any) -> list[str]:
+        return [""]
+
+    def _block(self, replica: Any, commands: tuple[Command, ...], time_ms: int) -> Any:
+        copies = [command for command in self._more() for _ in range(MAX_BLOCK_BYTES * 3 // 4 // len(command.raw))]
+        return replica._new_block((*copies, *commands), time_ms)
+
+
 class Shows(Insider):
-    """Works as it should, but for what it says to one member."""
+    """Works as it should, but for what it says to one member and to the coordinator. In the second seat it follows at
+    first, and then opens a view.
+    """
 
     kinds = kinds(Message)
+    seats: ClassVar = {"coordinator": 0, "member": 1}
 
     def send(self, to: str, message: Any) -> None:
-        found = None
-        if to == VICTIM and self.cases and kind_of(message) == self.cases[0].kind:
-            found = self.next_case(message)
-        if found is not None:
-            message = Shot.of(found[0].name, encode(found[1]))
-        super().send(to, message)
+        tried, kind = self.world.result.tried, kind_of(message)
+        left = [case for case in self.cases if case.kind == kind and case.name not in tried]
+        if not left or to not in (VICTIM, self.core.replica.coordinator):  # type: ignore[union-attr]  # it is up
+            super().send(to, message)
+            return
+        # A view is changed once in a run, so there is one occasion for all that is said then.
+        for case in left if isinstance(message, TimeoutMessage | TimeoutCertificate | NewViewMessage) else left[:1]:
+            tried.add(case.name)
+            super().send(to, Shot.of(case.name, self.made(case, message), self))  # type: ignore[arg-type]  # as bytes
 
 
 class Serves(Insider):
@@ -317,7 +434,8 @@ class Loses(Absent):
     """Each member loses the first message of a kind to each other member, and their stream stays open."""
 
     kinds = kinds(Message)
-    seats: ClassVar = {"everybody": "m1"}
+    seats: ClassVar = {"everybody": 1}
+    is_one_row = True
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -352,7 +470,7 @@ class Contradicts(Sends):
         for name, kind in kinds(Message).items()
         if MESSAGES[get_origin(kind) or kind].speaker is SpokenBy.MEMBER
     }
-    seats: ClassVar = {"member": "m1"}
+    seats: ClassVar = {"member": 1}
 
     @classmethod
     def changes(cls, forger: Forger, kind: Any) -> list[str]:
@@ -403,13 +521,18 @@ def _asked() -> dict[str, Any]:
 class Asks(Absent):
     """A client asks a node for it."""
 
-    seats: ClassVar = {"client": "m1"}
+    seats: ClassVar = {"operator": 1, "executor": EXECUTOR}
+    is_one_row = True
 
     kinds = _asked()
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         super().begin(cases, times)
         self._ask()
+
+    def receive(self, sender: str, message: Any) -> None:
+        """It can read the record, so it knows what is at issue."""
+        self.forger.hear(read_message(message))
 
     def _ask(self) -> None:
         found = self.next_case()
@@ -432,59 +555,72 @@ VICTIM: Final = "m3"
 """To whom a member lies that tells others the truth."""
 
 WAYS: Final[dict[str, type[Attacker]]] = {
-    way.__name__.lower(): way for way in (Sends, Offers, Orders, Shows, Serves, Loses, Contradicts, Asks)
+    way.__name__.lower(): way
+    for way in (Sends, Offers, Hides, Forges, Orders, Pads, Shows, Serves, Loses, Contradicts, Asks)
 }
 
 
 # ------------------------------------------------------------------------------------------------------------- the rows
 
 
+def _seats(plan: Plan, first: int) -> range:
+    """As many seats in a row as may be faulty."""
+    return range(first, first + max_byzantine_faults(plan.members))
+
+
 class Battle(Fight):
-    """One attacker that tries these cases."""
+    """As many attackers as may be faulty try these cases."""
 
     def __init__(self, plan: Plan, who: str, how: str, cases: Sequence[Case]) -> None:
         way = WAYS[how]
-        seat = way.seats[who]
-        super().__init__(plan, {seat: way})
-        self.attacker: Any = self.hosts[seat]
+        super().__init__(plan, dict.fromkeys(_seats(plan, way.seats[who]), way))
+        self.faulty: list[Any] = [self.hosts[name] for name in self.attackers]
         self.cases, self.times = cases, 10**9 if plan.is_flood else way.times
 
     def send(self, host: Host, to: str, message: Any) -> None:
-        if not isinstance(self.attacker, Loses) or not self.attacker.loses(host, to, message):
+        if not isinstance(self.faulty[0], Loses) or not self.faulty[0].loses(host, to, message):
             super().send(host, to, message)
 
-    def hit(self, shot: Shot, spent_us: float) -> None:
-        super().hit(shot, spent_us)
-        self.attacker.under_way -= 1
+    def hit(self, shot: Shot, spent_us: float, signatures: int) -> None:
+        super().hit(shot, spent_us, signatures)
+        shot.attacker.under_way -= 1
+        limits = MESSAGES[type(shot.message)]
+        most = limits.quorums * self.checkers.epoch.quorum + limits.singles + ACCUSATION_CHECKS
+        if signatures > most + shot.count(b'"signer"') * isinstance(shot.message, Proposed | Block):  # its commands
+            self.result.too_costly[shot.case] = f"{signatures} signatures are checked, and the table allows {most}"
 
     def fight(self) -> FightResult:
-        result = self.run_all(partial(self.attacker.begin, self.cases, self.times), self.attacker.end)
-        result.violations += tuple(self.attacker.judge())
+        result = self.run_all(self._begin, self._end)
+        result.violations += tuple(problem for attacker in self.faulty for problem in attacker.judge())
         return result
+
+    def _begin(self) -> None:
+        for attacker in self.faulty:
+            attacker.begin(self.cases, self.times)
+
+    def _end(self) -> None:
+        for attacker in self.faulty:
+            attacker.end()
 
 
 @cache
 def rows() -> dict[str, list[Case]]:
     """All cases, by their rows. What a node refuses because of who says it is one row."""
     found: dict[str, list[Case]] = {}
-    forger = past().known
+    forger = past(MEMBERS).known
     for how, way in WAYS.items():
         for name, kind in way.kinds.items():
             changes = way.changes(forger, kind)
             for place, who in enumerate(way.seats):
-                row = f"{who} {how} {'anything' if place or way in _IN_ONE else name}"
+                row = f"{who} {how} {'anything' if place or way.is_one_row else name}"
                 found.setdefault(row, []).extend(Case(who, how, name, change) for change in changes)
     return {row: cases for row, cases in found.items() if cases}
 
 
-_IN_ONE: Final = (Loses, Asks)
-"""Ways whose kinds are one row."""
-
-
 @cache
-def usual(plan: Plan, seat: str) -> FightResult:
+def usual(plan: Plan, seat: int) -> FightResult:
     """The same while this member is silent."""
-    return Fight(plan, {seat: Absent}).run_all(lambda: None, lambda: None)
+    return Fight(plan, dict.fromkeys(_seats(plan, seat), Absent)).run_all(lambda: None, lambda: None)
 
 
 @dataclass
@@ -508,7 +644,7 @@ class RowResult:
     problem: str = ""
 
 
-MOST_GROWN_BYTES: Final = RECORD_MIB * 2**20 // len(MEMBERS) * 5 // 4
+MOST_GROWN_BYTES: Final = RECORD_MIB * 2**20 // MEMBERS * 5 // 4
 """A member's share of the record, and what the file has beside it."""
 
 MOST_KEPT: Final = 16
@@ -538,7 +674,9 @@ def examine(name: str) -> RowResult:
             plan, (_, found), cases = FLOOD, judged(FLOOD, again), again
             if found:
                 break
-        guilty = list(dict.fromkeys(case.name for case in narrowed(plan, cases))) if found else []
+        guilty = list(result.too_costly)
+        if found and not guilty:
+            guilty = list(dict.fromkeys(case.name for case in narrowed(plan, cases)))
         return RowResult(
             name,
             len(rows().get(name, [name])),
@@ -596,7 +734,7 @@ def judged(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
     """Try these cases in one run. Returns what came of it, and what is wrong."""
     who, how = cases[0].who, cases[0].how
     result, silent = Battle(plan, who, how, cases).fight(), usual(plan, WAYS[how].seats[who])
-    found = list(result.violations)
+    found = [*result.violations, *list(result.too_costly.values())[:4]]
     more_bytes = result.grown_bytes - silent.grown_bytes
     if more_bytes > MOST_GROWN_BYTES:
         found.append(f"the record of each member is {more_bytes} bytes longer, and a member may add a day's share")

@@ -120,6 +120,7 @@ DEAR: Final[dict[str, Callable[[int], bytes]]] = {
     "of numbers": partial(_object, b"1"),
     "of fractions": partial(_object, b"0.1"),
     "of exponents": partial(_object, b"1e-9"),
+    "of large numbers": partial(_object, b"1e+21"),
     "of keys": lambda size: b"{" + b",".join(b'"%05d":1' % number for number in range(size // 10)) + b"}",
     "of text": lambda size: b'{"a":"' + b"x" * size + b'"}',
     "deep": lambda size: b'{"a":' + b"[" * (size // 2) + b"]" * (size // 2) + b"}",
@@ -283,6 +284,8 @@ class Forger:
             case inspect.RawType():
                 for name, text in DEAR.items():
                     yield f" {name}", lambda text=text: Raw(text(self._text_room))  # type: ignore[misc]
+                if bytes(value).endswith(b"]"):
+                    yield " padded", lambda: Raw(bytes(value)[:-1] + b",0" * (self._text_room // 2) + b"]")
 
     def _numbers(self) -> Iterator[tuple[str, Callable[[int], int]]]:
         """Of a view, the third is the next that this member coordinates, and the fourth one far away."""
@@ -311,6 +314,8 @@ class Forger:
             for name, make in self._changes(info.item_type, value[0]):
                 yield _path("", name), lambda make=make: (make(), *value[1:])  # type: ignore[misc]
         yield " filled", lambda: self._filled(info, lambda _: item)
+        if info.max_length:
+            yield " overfull", lambda: (item,) * (self.room // (len(encode(item)) + 1))
         for name, path in _leaves(info.item_type, item):
             yield f" filled, each another {name}", lambda path=path: self._filled(info, partial(_apart, item, path))  # type: ignore[misc]
 
@@ -323,6 +328,7 @@ class Forger:
         wrong, most = bytes(64), info.max_length or self.room // 100
         yield " empty", dict
         yield " filled", lambda: value | {f"z{number}": wrong for number in range(most - len(value))}
+        yield " overfull", lambda: value | {f"z{number}": wrong for number in range(self.room // 102)}
         yield " with its own", lambda: value | {self.name: wrong}
         yield " one less", lambda: dict(list(value.items())[1:])
         yield " last one wrong", lambda: value | {max(value): wrong}

@@ -53,7 +53,7 @@ def test_a_new_kind_is_said_in_every_way_on_the_day_it_is_written(forger: Forger
         "statement.view at its next turn", "statement.block another", "rumours filled, each another view",
         "about another's", "tone long", "more nested", "more of exponents", "seen left out",
     } <= changes.keys()  # fmt: skip
-    for name, make in (item for item in changes.items() if "deep" not in item[0]):
+    for name, make in (item for item in changes.items() if not item[0].endswith(("deep", "overfull"))):
         changed = make()
         assert decode(encode(changed), Gossip) == changed, name
 
