@@ -1,8 +1,7 @@
-"""How gRPC connections are kept, between clients and nodes and among nodes: what one end does, the other has to allow.
+"""gRPC keepalive and channel options. They stand together because a server must permit what its clients do.
 
-A connection can go dead without a sign: a laptop has changed its network, or a firewall has forgotten it. Nobody closes
-it, and a new one would work at once. So whoever has dialled, and has heard nothing for `KEEPALIVE_MS`, asks whether the
-other end is there, and gives the connection up if no answer comes within `KEEPALIVE_TIMEOUT_MS`: before 10 s are over.
+A connection can die silently, for example when a firewall drops its state. So the dialling side pings after
+`KEEPALIVE_MS` of silence and reconnects if no reply comes within `KEEPALIVE_TIMEOUT_MS`: under 10 s in all.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ Options = tuple[tuple[str, int | str], ...]
 
 KEEPALIVE_MS: Final = 3_000
 KEEPALIVE_TIMEOUT_MS: Final = 5_000
-"""An answer comes behind whatever is on its way, so a shorter time would break connections on narrow lines."""
+"""A ping's reply queues behind data in flight, so a shorter timeout would break slow connections."""
 
 CONNECT_MS: Final = 5_000
-"""How long a connection may take to be made: four times to and fro. gRPC calls it a pause before the next attempt."""
+"""Connection timeout, enough for four round trips. gRPC's name for it is the minimum reconnect backoff."""
 
 
 def _keepalive(time_ms: int, timeout_ms: int) -> Options:
@@ -30,23 +29,21 @@ def _keepalive(time_ms: int, timeout_ms: int) -> Options:
         ("grpc.http2.ping_timeout_ms", timeout_ms),  # this one ends the connection; it is a minute by default
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
-        # To measure the line, gRPC would ask while an answer is on its way, and break it off if it takes long.
+        # Bandwidth probes are pings too: one stuck behind a long response would time the connection out.
         ("grpc.http2.bdp_probe", 0),
     )
 
 
 SERVER_KEEPALIVE: Final[Options] = (
-    # Nobody waits for a server to notice, and long answers may be on their way.
+    # Generous: no caller depends on a server noticing quickly, and long responses may be in flight.
     *_keepalive(10_000, 30_000),
-    # Who asks more often is disconnected.
+    # Clients that ping more often are disconnected.
     ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
 )
 
 
 def channel_options(member_id: str, max_answer_bytes: int = MAX_MESSAGE_BYTES) -> Options:
-    """The options of a channel to a member, which has to prove by its certificate that it is that one, wherever its
-    address leads.
-    """
+    """Options for a channel to a member. TLS checks the server's certificate against `member_id`, not its address."""
     return (
         *_keepalive(KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS),
         ("grpc.ssl_target_name_override", server_name(member_id)),

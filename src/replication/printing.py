@@ -1,11 +1,9 @@
-"""Text of others, made harmless for whoever reads it on a terminal, in a log or in a report.
+"""Escapes untrusted text for terminals, logs and reports.
 
-Targets, reasons, evidence, the words of a peer and the errors that quote them were written by somebody else,
-who may want a line to look like one of ours. Whatever prints text lets it through here; whatever only keeps
-or compares it leaves it as it is.
+Targets, reasons, evidence, peers' messages and errors that quote them may try to control a terminal or imitate this
+program's output. Escape text where it is printed, never where it is stored or compared.
 
-Which characters are printable follows the Unicode tables of this Python, so nodes must not agree on it:
-nothing that is signed, ordered or stored may depend on this module.
+What is printable depends on this Python's Unicode tables, so nothing signed, ordered or stored may depend on it.
 """
 
 from __future__ import annotations
@@ -18,10 +16,10 @@ from collections.abc import Callable
 from typing import Final
 
 OWN_MARK: Final = "\N{BLACK SQUARE}"
-"""Begins a line that is our verdict. It is escaped in all other text, so that nobody else can write one."""
+"""Starts a line with this program's verdict. It is escaped in all other text, so such lines cannot be forged."""
 
 _UNUSUAL: Final = re.compile(r"[^ -\[\]-~]+")
-"""Runs of what is neither plain ASCII nor safe to leave unseen; the backslash is one of them."""
+"""Runs of characters that may need escaping: the backslash, and all but printable ASCII."""
 
 _UNUSUAL_IN_JSON: Final = re.compile(r"[^\n -~]+")
 """A line feed in a JSON text stands between values, never in one; a backslash begins an escape already."""
@@ -29,7 +27,7 @@ _UNUSUAL_IN_JSON: Final = re.compile(r"[^\n -~]+")
 _NOT_THEIRS: Final = re.compile(
     f"[{OWN_MARK}\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180d\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
-"""Our own mark; letters, marks and symbols that show nothing, although Python counts them as printable."""
+"""`OWN_MARK`, and invisible characters that Python counts as printable."""
 
 
 def printable(text: str) -> str:
@@ -49,7 +47,7 @@ def quoted(path: str | os.PathLike[str]) -> str:
 
 
 def printable_json(text: str) -> str:
-    r"""A JSON text that says the same, with ``\uXXXX`` for what `printable` escapes.
+    """An equivalent JSON text in which the characters that `printable` escapes are JSON escapes.
 
     Its line feeds and escapes stay as they are.
     """

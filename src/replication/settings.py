@@ -1,4 +1,4 @@
-"""Reading TOML that a person wrote, with one error for everything that is wrong with it."""
+"""Reads hand-written TOML into validated types, with errors that name the file, the key and the legal values."""
 
 from __future__ import annotations
 
@@ -41,10 +41,7 @@ def _integers(value: object) -> Iterator[int]:
 
 
 def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[OperatorError] = OperatorError) -> T:
-    """What a document says, as a value of `kind`, which judges itself. A typo is an error, never a silent default.
-
-    Raises `error_class`: the message names `origin`, the place, and what is legal there.
-    """
+    """Parse a document into `kind`, refusing unknown keys. Raises `error_class`, naming `origin` and the key."""
     try:
         return read(parse_toml(text if isinstance(text, str) else text.decode("utf-8")), kind)
     except UnicodeDecodeError as error:

@@ -1,4 +1,4 @@
-"""The voting rules of a cluster, as its genesis file states them."""
+"""The rules of a cluster: set by its genesis file, and changed by approved proposals."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from replication.consensus.model import ProposalAction
 from replication.consensus.rules import VotingRules, commit_quorum, max_byzantine_faults
 
 KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), MEMBERSHIP})
-"""What every cluster takes proposals for."""
+"""The actions that every cluster accepts."""
 
 ALWAYS_CRITICAL: Final = frozenset({ProposalAction.RELEASE.value, MEMBERSHIP})
 """Critical in every cluster, beside terminate and escalate. What took a quorum to close is not opened by less; and who
@@ -23,14 +23,12 @@ MAX_ACTIVE_PROPOSALS: Final = 100_000
 MAX_RECORD_MIB: Final = 2**20
 
 LONGEST_LIFE_MS: Final = 7 * 24 * 3600 * 1000
-"""After this much block time an undecided proposal expires, whatever it says of itself: a week, holidays and all.
-Otherwise what nobody cares to vote on would fill its proposer's share for ever.
+"""An undecided proposal expires after one week of block time at the latest. Otherwise proposals that nobody votes on
+would use up their proposer's quota for ever.
 """
 
 SHORTEST_CHANGE_MS: Final = 60_000
-"""How long members have at least to vote on a change of members or rules, if its proposal does not say: with less,
-nobody could take back the rule that gives them less.
-"""
+"""Smallest default window or expiry for membership changes. A shorter one could leave no time to vote it away."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,34 +105,34 @@ class Rules:
 
     @property
     def voting(self) -> VotingRules:
-        """The same for the voting library."""
+        """These rules in the form that `consensus.rules` counts with."""
         shares = self.quorum_fraction, self.majority_threshold, self.supermajority_threshold
         return VotingRules(*shares, self.approval, ALWAYS_CRITICAL)
 
     @property
     def actions(self) -> frozenset[str]:
-        """What the cluster takes proposals for: the known actions, and those that its rules name. Any other
-        is refused: rules that nobody wrote for it would be the mildest there are.
+        """The accepted actions: `KNOWN_ACTIONS` and those that the rules name. Others are refused, since a misspelt
+        action would fall under the weakest rules.
         """
         return KNOWN_ACTIONS.union(self.approval.critical_actions, self.approval.actions)
 
     def share(self, member_count: int) -> int:
-        """How many open proposals each of so many members may have."""
+        """Each member's quota of open proposals."""
         return max(1, self.max_active_proposals // member_count)
 
     def window_ms(self, action: str) -> int:
-        """How long votes on an action are collected if its proposal does not say; 0 for no end."""
+        """The default voting window of an action; 0 for unlimited."""
         own = self.approval.of(action).window_ms
         return self.default_window_ms if own is None else own
 
     def expiry_ms(self, action: str) -> int:
-        """How long a proposal of an action lives if it does not say; 0 for as long as any may."""
+        """The default lifetime of a proposal for an action; 0 for `LONGEST_LIFE_MS`."""
         own = self.approval.of(action).expiry_ms
         return self.default_expiry_ms if own is None else own
 
     def require_satisfiable(self, members: Collection[str], newcomers: int = 0) -> None:
-        """Raise ValueError unless these members could approve every action if all agree, and could decide anything
-        while f of them are lost, also when the newcomers are in: or nobody could replace who is lost.
+        """Raise ValueError for rules that could lock the cluster out: every action must pass if all `members` approve,
+        and a quorum must remain with f members lost, also after the `newcomers` have joined.
         """
         n, voting = len(members), self.voting
         for count in range(n, n + newcomers + 1):

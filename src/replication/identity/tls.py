@@ -51,7 +51,7 @@ CLOCK_ALLOWANCE: Final = dt.timedelta(minutes=5)
 
 
 MAX_AUTHORITIES: Final = 4
-"""How many may be trusted at a time: two while one follows the other, and some for crashes on the way."""
+"""Authorities trusted at once: two during a rotation, and spares for rotations that were interrupted."""
 
 _E = TypeVar("_E", bound=x509.ExtensionType)
 
@@ -126,18 +126,16 @@ def issue_requested(
     return certificate_to_pem(certificate)
 
 
-# --------------------------------------------------------------------------------------- judging certificates
+# ---------------------------------------------------------------------------------------------- validating certificates
 
 
 def identity_from_certificate(certificate_pem: bytes) -> Identity:
-    """The identity in a certificate. Says nothing about who issued it, or whether it is still good. Raises
-    `CertificateMalformedError`.
-    """
+    """The identity in a certificate, without checking issuer or validity. Raises `CertificateMalformedError`."""
     return _identity(load_certificate(certificate_pem))
 
 
 def fingerprint(certificate_pem: bytes) -> bytes:
-    """SHA-256 of a certificate: by it, people and lists name one. Raises `CertificateMalformedError`."""
+    """SHA-256 of a certificate's DER encoding. Raises `CertificateMalformedError`."""
     return load_certificate(certificate_pem).fingerprint(hashes.SHA256())
 
 
@@ -150,7 +148,7 @@ def check_certificate(
     roles: Collection[Role] | None = None,
     name: str | None = None,
 ) -> Identity:
-    """Judge a certificate as TLS would, and its identity as the cluster does; return the identity.
+    """Validate a certificate's issuer, dates, extensions and identity, and return the identity.
 
     `authority_pem` are the authorities to trust; the one that issued it must be valid `now`, too. It has to be for this
     `cluster`, one of these `roles` and this `name`, where they are given.
@@ -199,8 +197,8 @@ def check_authority(authority_pem: bytes) -> None:
 
 
 def check_authorities(authority_pem: bytes) -> bytes:
-    """Judge the certificates of the authorities to trust, whatever their dates; return them without anything that stood
-    between them. Raises `CertificateMalformedError`.
+    """Validate a bundle of authorities, ignoring dates; return it as normalised PEM. Raises
+    `CertificateMalformedError`.
     """
     return b"".join(map(certificate_to_pem, load_authorities(authority_pem)))
 
@@ -229,7 +227,7 @@ def require_key_pair(cert_pem: bytes, key_pem: bytes) -> None:
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """The private key of a certificate."""
+    """Parse an unencrypted ECDSA P-256 private key. Raises `CertificateMalformedError`."""
     try:
         key = serialization.load_pem_private_key(pem, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
@@ -240,7 +238,7 @@ def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
 
 
 def requested_key(pem: bytes) -> ec.EllipticCurvePublicKey:
-    """The public key that a request, signed by it, wants certified."""
+    """The public key of a correctly self-signed PKCS #10 request. Raises `CertificateMalformedError`."""
     try:
         request = x509.load_pem_x509_csr(pem)
         key, signed = request.public_key(), request.is_signature_valid
@@ -324,7 +322,7 @@ def extension(certificate: x509.Certificate, kind: type[_E]) -> _E | None:
 
 
 def certificate_to_pem(certificate: x509.Certificate) -> bytes:
-    """Back into PEM."""
+    """The PEM encoding of a certificate."""
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
@@ -382,9 +380,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def _shape(identity: Identity) -> list[x509.ExtensionType]:
-    """What a certificate has to say for an identity, and nothing else: it is none of an authority, a node serves and
-    connects, all others only connect.
-    """
+    """The exact extensions of a leaf certificate: never a CA; server authentication for nodes only."""
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if identity.role is Role.NODE:

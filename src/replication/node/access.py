@@ -1,12 +1,11 @@
-"""Who may call what, and the one gate that every call passes.
+"""Authentication, authorisation and admission of every gRPC call.
 
-The role comes from the certificate of the connection (a SAN, see `identity.roles`), the rights from `ACCESS`:
-one row for each call that a node serves. A call without a row is refused, to everybody.
+The role comes from the connection's certificate (`identity.roles`), the permissions from `ACCESS`. A call without a row
+there is refused.
 
-`Gatekeeper` is a gRPC interceptor. In this order, and before the request is read, it checks: how many calls its caller
-begins, and how much it has under way (`shares`), the certificate (cluster, expiry, issuer, whether it is refused: a
-connection may outlive all of that), the role, and that a unary call has a deadline. It turns every exception of a
-handler into a status (`failures`), and has every call counted (`calls`).
+Before a request is read, the interceptor `Gatekeeper` checks, in this order: the caller's quotas (`fairness`); its
+certificate, on every call, since a connection can outlive expiry or revocation; its role; and that a unary call has a
+deadline. It also turns exceptions into statuses (`failures`) and counts calls (`counters`).
 """
 
 from __future__ import annotations
@@ -60,24 +59,24 @@ ACCESS: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
 """The roles that may make each call, by its full name."""
 
 OTHERS: Final = "/Other/Methods"
-"""All that are not served. What is asked for them passes the gate too: it costs as much as any call."""
+"""Stands for all unknown methods. Such calls cost as much as others, so the same quotas apply."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who is at the other end, and until when its certificate is good (seconds since the epoch)."""
+    """An authenticated caller. `certificate` is PEM; `valid_until` is its expiry in seconds since the Unix epoch."""
 
     identity: Identity
     valid_until: float
     certificate: bytes
     fingerprint: bytes
-    """SHA-256 of the certificate, which is PEM."""
+    """SHA-256 of the certificate."""
 
 
 def caller_of(context: Context) -> Caller:
-    """The caller of a call that passed the gate.
+    """The caller of a call that `Gatekeeper` admitted.
 
     Raises:
         CertificateError: the connection has no certificate of the right shape.
@@ -87,7 +86,7 @@ def caller_of(context: Context) -> Caller:
 
 @lru_cache(maxsize=4096)
 def caller_with(certificate: bytes) -> Caller:
-    """The holder of a certificate. gRPC's own list of its names mixes URIs with DNS names, which say nothing.
+    """Parse a caller from its certificate. gRPC's own list of names is unusable: it mixes URIs and DNS names.
 
     Raises:
         CertificateMalformedError: it is none, or names no identity.
@@ -100,7 +99,7 @@ def caller_with(certificate: bytes) -> Caller:
 
 @lru_cache(maxsize=4096)
 def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
-    """Until when the authority is valid that issued a certificate; None if it is none of these."""
+    """Expiry of the certificate's issuer, in seconds since the Unix epoch; None if it is not among `authorities`."""
     try:
         issuer = authority_of(certificate, authorities)
     except CertificateForeignError:
@@ -109,11 +108,10 @@ def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
 
 
 class MayVote:
-    """Who may have this member vote, of those whose role lets them ask.
+    """Restricts which callers may cast this member's vote, so that one stolen certificate cannot cast every vote.
 
-    If any operator could, one stolen certificate would cast every vote. So a node may have a list of `names`
-    (None: all operators and administrators). Whoever shows its `own` certificate of now is on its host, and
-    may always; a certificate of the same name that somebody had issued does not help.
+    `names` lists the permitted operators and administrators; None permits all. The node's `own` current certificate is
+    always permitted. It is matched by fingerprint: another certificate with the same name is not enough.
     """
 
     def __init__(self, member: str, names: Collection[str] | None, own: Callable[[], bytes]) -> None:
@@ -122,7 +120,7 @@ class MayVote:
         self._own = own
 
     def require_no_other(self, caller: Caller) -> None:
-        """Raise RefusedError (ROLE_NOT_ALLOWED) for another member: nobody speaks through this one but itself."""
+        """Raise RefusedError (ROLE_NOT_ALLOWED) if the caller has a node certificate other than this node's own."""
         if caller.identity.role is Role.NODE and not self._is_own(caller):
             raise RefusedError(
                 "ROLE_NOT_ALLOWED",
@@ -131,7 +129,7 @@ class MayVote:
             )
 
     def require(self, caller: Caller) -> None:
-        """Raise RefusedError (ROLE_NOT_ALLOWED, MAY_NOT_VOTE) unless `caller` may."""
+        """Raise RefusedError (ROLE_NOT_ALLOWED, MAY_NOT_VOTE) unless `caller` may cast this member's vote."""
         self.require_no_other(caller)
         identity = caller.identity
         if self._names is not None and identity.name not in self._names and not self._is_own(caller):
@@ -147,7 +145,7 @@ class MayVote:
 
 
 class _Room:
-    """Counts what is under way, for each identity and of all clients."""
+    """Enforces a `Share` of concurrent calls or streams, per identity and over all clients."""
 
     def __init__(self, what: str, share: Share) -> None:
         self._what = what
@@ -156,9 +154,7 @@ class _Room:
         self._total = 0
 
     def take(self, identity: Identity, context: Context) -> None:
-        """One more of `identity`, until the call is over: until its answer was read, or it was given up.
-        Raises RefusedError.
-        """
+        """Occupy a slot until the response is read or the call is cancelled. Raises RefusedError if none is free."""
         share, own, is_client = self._share, self._counts[identity.uri], identity.role is not Role.NODE
         has_room = own < share.sure or (own < share.each and self._total < share.total)
         if not (has_room if is_client else own < share.of_member):
@@ -179,10 +175,10 @@ class _Room:
 
 
 class Gatekeeper(grpc.aio.ServerInterceptor):
-    """The interceptor of one node. `trusted` says what is trusted now, and `meter` counts.
+    """The interceptor that admits calls. `trusted` returns the current authorities and refused certificates.
 
-    `callers` has who was last heard on each connection, by gRPC's name of its other end; `connections`
-    forgets those that are gone, and closes those in `unwanted`.
+    `callers` maps gRPC's peer address of each connection to its latest caller. `connections.Connections` prunes that
+    map, and closes the connections in `unwanted`.
     """
 
     def __init__(self, cluster: str, trusted: Callable[[], TransportFiles], meter: CallMeter) -> None:
@@ -205,7 +201,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any] | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """The guarded handler of a call. Each is made once: what is registered does not change."""
+        """The guarded handler of a method; cached, since the registered handlers never change."""
         method = handler_call_details.method
         guarded = self._handlers.get(method)
         if guarded is None:
@@ -216,7 +212,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         return guarded
 
     def require_good(self, caller: Caller) -> None:
-        """Raise CertificateError unless the caller's certificate is good here and now."""
+        """Raise CertificateError if the certificate is for another cluster, refused, untrusted or expired."""
         name, cluster, trusted = caller.identity.name, caller.identity.cluster, self._trusted()
         if cluster != self._cluster:
             raise CertificateForeignError(
@@ -242,7 +238,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
 
     @asynccontextmanager
     async def _entered(self, method: str, context: Context, *, stream: bool) -> AsyncIterator[Caller]:
-        """Around all that is done for a call: it is counted, its caller let in, and an error becomes its status."""
+        """Wrap one call: count it, admit its caller, and turn exceptions into a status."""
         self._require_patience(context)
         with nullcontext() if method == OTHERS else self._meter.counted(method, context, is_stream=stream):
             try:
@@ -253,7 +249,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
                 await self._refuse(context, error)
 
     def _require_patience(self, context: Context) -> None:
-        """Drop a call, and have its connection closed, if its caller has given up too many others."""
+        """Drop a call and close its connection if the caller has abandoned too many calls."""
         try:
             name = caller_of(context).identity.uri
         except CertificateError:  # for which it is refused
@@ -265,8 +261,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         _when_over(context, lambda: self._dropping.forgive(name) if context.done() else None)
 
     def _enter(self, method: str, context: Context, *, stream: bool) -> Caller:
-        """Count a call as under way, then let its caller in, if its certificate is good here and its role may; the
-        current task works for it from now on.
+        """Take the call's slots, check certificate and role, and charge the current task to the caller.
 
         Raises:
             CertificateError, RefusedError: TOO_MANY_CALLS, TOO_MANY_STREAMS, UNIMPLEMENTED, ROLE_NOT_ALLOWED.
@@ -293,10 +288,10 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         return caller
 
     def _guard(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-        """`handler` behind this gate.
+        """Wrap `handler` in the admission checks.
 
-        gRPC is told that every request is a stream. It would read others itself, before it calls anybody: one
-        viewer could have the node hold a thousand requests of 4 MiB that never end.
+        Every request is declared to gRPC as a stream. gRPC buffers a unary request before calling any handler, so one
+        viewer could make the node hold a thousand unfinished requests of 4 MiB.
         """
         inner: Any = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         parse = None if handler.request_streaming else handler.request_deserializer or bytes
@@ -352,9 +347,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         return responses
 
     async def _refuse(self, context: Context, error: Exception) -> NoReturn:
-        """End a call with an error; late, if its caller has had many. Only what counts as under way may
-        wait.
-        """
+        """Abort a call, after a delay if its caller had many refusals. Only calls that hold a slot are delayed."""
         account = CALLER.get()
         if account is not NODE:
             await asyncio.sleep(self._refusals.delay(account.name, time.monotonic()))
@@ -362,17 +355,17 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
 
 
 def _size(response: Any) -> int:
-    """Bytes of an answer: of a message, of one that is encoded already, or of none."""
+    """Size in bytes of a response: a protobuf message, encoded bytes, or None."""
     return response.ByteSize() if isinstance(response, Message) else len(response or b"")
 
 
 def _when_over(context: Context, function: Callable[[], None]) -> None:
-    """Call `function` when a call has ended, and its answer has left this node or is not wanted any more."""
+    """Call `function` once the response has been sent or the call is cancelled."""
     context.add_done_callback(lambda _: function())  # type: ignore[arg-type]  # any function will do
 
 
 async def _nothing(_request: bytes, _context: Context) -> bytes:
-    """What nobody is let in for."""
+    """Placeholder handler for unknown methods; admission refuses them before it runs."""
     return b""
 
 

@@ -1,9 +1,8 @@
-"""The transport certificate of a running node and the authorities that it trusts, renewed without a restart.
+"""Reloads a node's transport certificate and trusted authorities without a restart.
 
-The files in the home's tls/ are looked at every two seconds, after SIGHUP also if they seem unchanged. What is
-new is judged as at the start. If it is good, it is used for every handshake from then on, and the links to the
-other members are opened again with it; otherwise nothing changes, and the log says why. `access` judges callers
-by what is trusted now, however long they have been connected.
+The home's tls/ folder is polled, and read again after SIGHUP even if it seems unchanged. New files are validated as at
+start-up. Valid ones are used for all later handshakes, and connections to peers are reopened; invalid ones are logged
+and ignored. `access` checks every call against the current files, also on old connections.
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ from replication.node.fairness import Pacer
 from replication.node.home import CheckedHome, read_transport
 
 LOOK_SECONDS: Final = 2.0
-"""How often the files are looked at: four calls of stat(2)."""
+"""Polling interval; each poll costs four calls of stat(2)."""
 
 WARN_BEFORE: Final = dt.timedelta(days=14)
-"""How long before its end the certificate is complained about."""
+"""How long before its expiry the log warns about the certificate."""
 
 WARN_EVERY_SECONDS: Final = 86_400
 
@@ -38,8 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 class ShownCertificate:
-    """The certificate that the node shows. Made from an open home, whose files were judged; `files` are those of
-    now."""
+    """The certificate that the node presents. `files` always holds the latest valid set."""
 
     def __init__(self, checked: CheckedHome) -> None:
         self._checked = checked
@@ -58,7 +56,7 @@ class ShownCertificate:
         )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Credentials for connections to others, with the certificate of now."""
+        """Credentials for outgoing connections, with the current certificate."""
         files = self.files
         return grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)
 
@@ -69,17 +67,15 @@ class ShownCertificate:
 
     @property
     def expires_ms(self) -> int:
-        """When that certificate ends, in milliseconds since the Unix epoch."""
+        """Expiry of the certificate, in milliseconds since the Unix epoch."""
         return round(self._expiry().timestamp() * 1000)
 
     def look_again(self) -> None:
-        """Look at the files next time, changed or not."""
+        """Reload the files at the next poll even if they seem unchanged."""
         self._seen = []
 
     async def follow(self, renewed: Callable[[grpc.ChannelCredentials], Awaitable[None]]) -> None:
-        """Watch the files for ever, and call `renewed` when this node's certificate or the authorities are
-        others that are good.
-        """
+        """Poll until cancelled; call `renewed` after each valid change of the certificate or the authorities."""
         while True:
             self._warn()
             if self._changed():
@@ -94,7 +90,7 @@ class ShownCertificate:
         try:
             files = read_transport(self._checked.home, self._checked.genesis, self._checked.config.id)
         except OperatorError as error:
-            # Between the two renames of a renewal the pair does not fit; the next look sees it whole.
+            # A renewal takes two renames, between which key and certificate do not match; the next poll succeeds.
             _log.warning("the transport certificate is not renewed, the one before stays: %s", error)
             return False
         if files == self.files:
@@ -137,7 +133,7 @@ class ShownCertificate:
         return grpc.ssl_server_certificate_configuration([(files.key, files.certificate)], files.authorities)
 
     def _signature(self) -> list[tuple[str, int, int]]:
-        """Which files are in tls/ now: another one has another inode or time."""
+        """Name, inode and modification time of each file in tls/, to detect changes."""
         with contextlib.suppress(OSError), os.scandir(self._checked.home.tls_key.parent) as files:
             return sorted((file.name, file.inode(), file.stat().st_mtime_ns) for file in files)
         return []  # one was being replaced: the next look sees it

@@ -1,14 +1,11 @@
-"""Whose the incoming connections are, and which have to go.
+"""Evicts incoming gRPC connections, so that nobody can lock others out by opening many.
 
-gRPC takes connections by itself, and tells nobody of one before a call comes on it: whoever opens enough of
-them keeps all others out. Their sockets are among this process's open files, though, and one that is shut
-down there ends for gRPC as if its client had left. These are closed here:
+gRPC accepts connections itself and reports none before its first call. But their sockets are open files of this
+process, and shutting one down looks to gRPC like a client that left. Connections are closed:
 
-* When room gets scarce, whoever holds most connections loses its oldest ones. Those on which nobody has made
-  a call yet count as one holder together: strangers, those who only connect, and for a moment everybody. Who
-  holds few, as members, administrators and health checks do, loses none.
-* At any time, those of callers whose certificate is not good any more, or who begin many calls and wait for no
-  answers. Their streams end with them.
+* near the limit: the oldest of whoever holds most. All connections without a call count as one holder, so callers with
+  few connections (members, administrators, health checks) keep theirs;
+* at any time: those whose certificate is no longer valid, or whose caller abandons many calls.
 """
 
 from __future__ import annotations
@@ -28,22 +25,20 @@ from replication.node.access import Caller, Gatekeeper
 from replication.node.listening import STRANGERS, Capacity
 
 COUNT_SECONDS: Final = 0.1
-"""How often open files are counted. Less than a quarter of the room may be taken meanwhile: 5,000 connections
-a second where 2,048 may be open.
-"""
+"""Interval for counting open files. The spare quarter of 2,048 connections lasts that long at 5,000 a second."""
 
 REST: Final = 9
-"""How many times as long as it took to look for connections nobody looks again: a tenth of the loop's time at most."""
+"""After a scan, pause this many times its duration: scans take at most a tenth of the event loop's time."""
 
 JUDGE_SECONDS: Final = 1.0
-"""How often the certificates of callers are judged again."""
+"""Interval for checking callers' certificates again."""
 
 SURE_OF_MEMBERS: Final = 8
 """Connections of one member that are never closed to make room."""
 
 
 class Connections:
-    """The incoming connections at one port, of which there may be `room`. `gate` knows the callers."""
+    """The incoming connections at one port, limited to `room`. `gate` knows their callers."""
 
     def __init__(self, port: int, room: int, gate: Gatekeeper) -> None:
         self._port = port
@@ -51,11 +46,11 @@ class Connections:
         self._callers = gate.callers
         self._gate = gate
         self._others = 0
-        """Open files that are no incoming connections, when they were last told apart."""
+        """Number of open files that were not incoming connections at the last scan."""
         self._since: dict[str, float] = {}
 
     async def watch(self) -> None:
-        """Close what has to go, for ever."""
+        """Scan and evict until cancelled."""
         judged = time.monotonic()
         while True:
             with contextlib.suppress(TimeoutError):
@@ -80,7 +75,7 @@ class Connections:
         return True
 
     def _tidy(self, bad: Collection[str]) -> None:
-        """Some 8 us a connection. In a thread it would wait for the interpreter lock at each of them."""
+        """Close `bad` and surplus connections. About 8 us a connection; a thread would wait for the GIL at each."""
         incoming, self._others = _incoming(self._port)
         for gone in self._callers.keys() - incoming.keys():
             del self._callers[gone]
@@ -91,7 +86,7 @@ class Connections:
             _hang_up(incoming[peer], peer)
 
     def _holders(self) -> dict[str, str]:
-        """Whose the connections are that may be closed, the oldest first."""
+        """The holder of each connection that may be evicted, oldest first."""
         holders: dict[str, str] = {}
         of_members: Counter[str] = Counter()
         for peer in sorted(self._since, key=self._since.__getitem__, reverse=True):
@@ -110,9 +105,7 @@ def _open_files() -> list[str]:
 
 
 def _incoming(port: int) -> tuple[dict[str, int], int]:
-    """The connections that came to this port: gRPC's name of the other end and the file, those that were
-    opened first mostly first. And how many other files are open.
-    """
+    """The descriptors of connections to `port` by gRPC's peer address, and the number of other open files."""
     found: dict[str, int] = {}
     files = sorted(map(int, _open_files()))
     for file in files:
@@ -138,7 +131,7 @@ def _name(address: tuple[str, int]) -> str:
 
 
 def _hang_up(file: int, peer: str) -> None:
-    """Shut a connection down, unless the file is another one by now: of its own copy nobody else disposes."""
+    """Shut a connection down. The peer is checked on a duplicate, since gRPC may have reused the descriptor."""
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(file)) as connection:
         if _name(connection.getpeername()) == peer:
             connection.shutdown(socket.SHUT_RDWR)

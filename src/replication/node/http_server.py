@@ -14,7 +14,7 @@ from uvicorn.server import ServerState
 from replication.node.listening import Listener, Visit, room_for_connections
 
 STOP_SECONDS: Final = 1.0
-"""How long requests under way may take to end. Pages that are open hold a stream, which has no end of its own."""
+"""Grace period for running requests at shutdown. Event streams of open pages never end by themselves."""
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -22,7 +22,7 @@ Send = Callable[[Message], Awaitable[None]]
 
 
 def visit_of(scope: Message) -> Visit:
-    """The connection on which a request came. It is closed soon, unless the application says whose it is."""
+    """The connection of a request. It is closed soon unless the application calls `Visit.used_by`."""
     visit: Visit = scope["state"]["visit"]
     return visit
 

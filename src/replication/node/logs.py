@@ -73,6 +73,6 @@ def set_log_level(level: str) -> None:
     """Log at `level`, one of `config.LOG_LEVELS`, from now on; a restart reads the configuration again."""
     root = logging.getLogger()
     root.setLevel(level.upper())
-    # Says at info and below what is of use to the developers of these libraries only.
+    # Below warning level, these libraries log only what their own developers need.
     for noisy in ("asyncio", "grpc"):
         logging.getLogger(noisy).setLevel(max(logging.WARNING, root.level))

@@ -41,12 +41,8 @@ from replication.node.counters import CallMeter, Totals
 from replication.node.listening import Visit
 from replication.node.peers import SendQueue
 
-# ----------------------------------------------------------------------------------------------------------------------
-# What a node tells a monitoring system: Prometheus metrics, made when they are asked for.
-#
-# The work of ordering pays nothing for them: a scrape reads the state and the totals that a node keeps anyway,
-# and its cost does not grow with history. Names end in the unit, counters in `_total`, as the Prometheus
-# conventions have it.
+# Metrics are computed at scrape time from state that the node keeps anyway, so they cost ordering nothing and do not
+# grow with history. Names follow the Prometheus conventions.
 
 STATES: Final = ("approved", "rejected", "no_quorum", "expired")
 
@@ -68,7 +64,7 @@ class Snapshot:
     queues: Mapping[str, SendQueue]
     calls: CallMeter
     disk_free: int
-    """Bytes on the file system of the record."""
+    """Free bytes on the file system of the record."""
     awaited: Sequence[tuple[int, int]] = ()
 
 
@@ -133,7 +129,7 @@ def _record(found: Snapshot) -> Iterator[Metric]:
 
 
 def _awaited(awaited: Sequence[tuple[int, int]]) -> Iterator[Metric]:
-    """When what waits for this member is due. Where nothing does, there are no times."""
+    """The earliest half-time and deadline among proposals awaiting this member's vote; no sample if there are none."""
     half_times, ends = [(made_ms + end_ms) / 2000 for made_ms, end_ms in awaited], [end / 1000 for _, end in awaited]
     for name, text, times in (
         ("acp_vote_half_time", "When half of the time of one of them is gone, the earliest.", half_times),
@@ -192,10 +188,10 @@ MAX_CONNECTIONS: Final = 16
 MAX_REQUEST_BYTES: Final = 8 * 1024
 
 MAKE_SECONDS: Final = 1.0
-"""How old the text may be that somebody gets. It costs the node as much as some votes to make it."""
+"""How long the metrics text is cached. Rendering it costs as much as several votes."""
 
 MAX_BLOCKS_MISSING: Final = 50
-"""More than a busy node has under way between two heartbeats."""
+"""Lag in blocks above which a node is not ready: more than a busy cluster commits between two heartbeats."""
 
 
 def why_not_ready(status: ClusterStatus) -> str:
@@ -219,8 +215,8 @@ def _blocks_missing(status: ClusterStatus) -> int:
 
 
 class Monitoring:
-    """The pages of one node. `look` gives a snapshot, `status` what health depends on, and `names` are what it may be
-    called by who wants metrics, beside its addresses.
+    """The HTTP endpoints of one node. `look` supplies metrics and `status` health. `names` are the host names accepted
+    for /metrics, besides IP addresses.
     """
 
     def __init__(
@@ -235,7 +231,7 @@ class Monitoring:
         self._making = asyncio.Lock()
 
     def protocol(self, _visit: Visit) -> asyncio.Protocol:
-        """For a `Listener`."""
+        """The protocol factory for a `Listener`."""
         return _OneRequest(self.answer)
 
     async def answer(self, path: str, headers: Mapping[str, str]) -> tuple[HTTPStatus, str, bytes]:
@@ -258,13 +254,13 @@ class Monitoring:
         return status, "application/json", json.dumps(said).encode() + b"\n"
 
     def _why_not(self, headers: Mapping[str, str]) -> str:
-        """Why a request is refused: a web page has sent it, perhaps of a domain that was made to lead here."""
+        """Why a request is refused, or "". Blocks cross-origin requests and DNS rebinding."""
         if "origin" in headers or not self._is_own(headers.get("host", "")):
             return "metrics are not for web pages. Ask for this node's IP address, or the name that others reach it by"
         return ""
 
     def _is_own(self, host: str) -> bool:
-        """Whether a request for this host (and port) means this node. Only browsers always name one."""
+        """Whether a Host header names this node. A missing one passes: browsers always send it."""
         try:
             name = urlsplit(f"//{host}").hostname or "localhost"
             return name in self._names or bool(ipaddress.ip_address(name))
@@ -272,7 +268,7 @@ class Monitoring:
             return False
 
     async def _metrics(self) -> bytes:
-        """The same text for all who ask within a second."""
+        """The metrics text, cached for `MAKE_SECONDS`."""
         async with self._making:
             if time.monotonic() - self._made >= MAKE_SECONDS:
                 found = [*node_metrics(await self._look())]
@@ -283,7 +279,7 @@ class Monitoring:
 
 
 class _OneRequest(asyncio.Protocol):
-    """One request a connection, which takes half of the node's time that a server for everything would."""
+    """Minimal HTTP with one request per connection; half the CPU time of a full server."""
 
     def __init__(self, answer: Callable[[str, Mapping[str, str]], Awaitable[tuple[HTTPStatus, str, bytes]]]) -> None:
         self._answer = answer

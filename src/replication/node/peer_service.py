@@ -1,9 +1,8 @@
-"""What other members send, and the blocks that they fetch.
+"""The server side of peer connections: incoming messages, and requests for blocks.
 
-The gate has checked that the caller has the role node in this cluster, and the Hello that begins a stream must name the
-caller of the certificate. Whether it is a member is not asked here: who was one, or is about to be, learns from the
-replica how the epochs went. Messages are handed to the driver in order; the driver makes a stream wait that brings more
-than its share.
+`access` has checked that the caller has the role node in this cluster; a stream's Hello must match its certificate.
+Membership is not required, because former and future members must be able to learn of epoch changes. Messages reach the
+driver in order, with back-pressure on a stream that exceeds its quota.
 """
 
 from __future__ import annotations
@@ -31,22 +30,20 @@ if TYPE_CHECKING:
 Context = grpc.aio.ServicerContext[Any, Any]
 
 HELLO_SECONDS: Final = 5.0
-"""How long a caller may take to say who it is."""
+"""Time allowed for a new stream to send its Hello."""
 
 FRAMES_AT_ONCE: Final = 64
-"""Messages of one stream before others get their turn."""
+"""Messages taken from one stream before yielding to the event loop."""
 
 MESSAGES_PER_SECOND: Final = 5_000
 MESSAGE_BURST: Final = 10_000
 LONGEST_MESSAGE_SECONDS: Final = 1.0
-"""Messages that are taken from one member. Two for each decision and one for each block is what a member that works
-sends; more have to wait on the line, so that a flood of them costs a fifth of the node's time.
-"""
+"""Message rate per member, which limits a flood to about a fifth of the node's time. Further messages wait."""
 
 PAGES_PER_SECOND: Final = 20
 PAGE_BURST: Final = 40
 LONGEST_PAGE_SECONDS: Final = 2.0
-"""Pages of blocks that one member gets: 40 MiB a second, more than it can check. More have to wait."""
+"""Rate of block pages per member: 40 MiB a second, more than it can verify. Further requests wait."""
 
 
 class PeerService:
@@ -61,7 +58,7 @@ class PeerService:
         self._messages = Pacer(MESSAGES_PER_SECOND, MESSAGE_BURST, LONGEST_MESSAGE_SECONDS)
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Serve it. Requests of streams come as bytes, so that each message is judged before it is parsed."""
+        """Register the handlers. Streamed requests arrive as bytes, so that each is checked before it is parsed."""
         handlers = {
             "Exchange": grpc.stream_unary_rpc_method_handler(self.exchange, None, peer_pb2.Goodbye.SerializeToString),
             "FetchBlocks": grpc.unary_unary_rpc_method_handler(
@@ -71,7 +68,7 @@ class PeerService:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("replication.v1.PeerService", handlers),))
 
     async def stop(self) -> None:
-        """End all streams. They would go on for as long as their senders live."""
+        """Cancel all incoming streams, which never end by themselves."""
         streams = list(self._streams.values())
         for stream in streams:
             stream.cancel()
@@ -101,7 +98,7 @@ class PeerService:
         return peer_pb2.Goodbye()
 
     async def fetch_blocks(self, request: peer_pb2.FetchBlocksRequest, context: Context) -> peer_pb2.BlockPage:
-        """A page of committed blocks. It proves itself, so that any node of the cluster may have it."""
+        """A page of committed blocks with their commit certificates, for any node of the cluster."""
         first = min(request.from_height, MAX_INTEGER)  # above any height, and what SQLite can hold
 
         def page(store: Store) -> peer_pb2.BlockPage:

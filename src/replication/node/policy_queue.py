@@ -1,5 +1,5 @@
-"""Incidents that wait for a policy in a process of its own: in turn one of each proposer, so that one whose
-evidence takes long keeps nobody's votes but those on its own proposals waiting for more than a moment.
+"""Schedules incidents for the policy process, fair-queued by proposer, so that expensive evidence delays only its own
+proposer's votes.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ from replication.policy.rules import Choice, Incident, report
 __all__ = ["PolicyQueue"]
 
 RULES_AT_ONCE: Final = 8
-"""Incidents that are given to rules together: that costs one round trip. The last one waits for the others, a
-quarter of a second each at worst. Twice as many next time, if they were all judged within `QUICK_SECONDS`. A python
-policy, which may think for seconds, gets one at a time.
+"""Initial batch size for CEL rules; each incident can take a quarter of a second. The size doubles after a batch that
+took under `QUICK_SECONDS`. A Python policy, which may take seconds, gets one incident at a time.
 """
 
 MOST_AT_ONCE: Final = 256
@@ -28,9 +27,7 @@ GATHER_SECONDS: Final = 0.05
 
 
 class PolicyQueue:
-    """Asks `policy` and tells `answered` (key, choice) once for each key that is still `wanted` when its turn
-    comes.
-    """
+    """Evaluates `policy` for each key that is still `wanted` at its turn, then calls `answered(key, choice)`."""
 
     def __init__(
         self,
@@ -52,13 +49,13 @@ class PolicyQueue:
         return self._policy.cpu_seconds
 
     def ask(self, key: str, incident: Incident) -> None:
-        """Put an incident to the policy when it is its turn."""
+        """Queue an incident."""
         self._waiting.add(incident.proposer, (key, incident))
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def close(self) -> None:
-        """Ask nothing more."""
+        """Discard queued incidents and cancel the running evaluation."""
         self._waiting.clear()
         if self._task is not None:
             self._task.cancel()

@@ -1,7 +1,4 @@
-"""What a node answers, made from its record: one function for each kind of thing that can be asked for.
-
-To show another field of a proposal, add it to `api.Proposal`, to `proto/replication/v1/api.proto`, and here.
-"""
+"""Builds the responses of `api` from a node's store and state, one function for each type."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ from replication.records import Cast, Entry, Receipt, Signed, SignedBallot, Sign
 T = TypeVar("T")
 
 NEVER_MS: Final = 2**53 - 1
-"""Silence of a member that was never heard from; every JSON reader keeps it exactly."""
+"""`silent_ms` of a member that was never heard from: the largest integer that is exact in JSON."""
 
 
 def id_of(number: int) -> str:
@@ -102,9 +99,7 @@ def agreement(counts: AgreementCounts, voters: Sequence[str]) -> api.Agreement:
 
 
 def blocs(counts: AgreementCounts, voters: Sequence[str], threshold: float) -> api.Blocs:
-    """Groups that vote alike, the largest first, and whether these are all. A hundred voters can have more than an
-    answer holds.
-    """
+    """Groups that vote alike, largest first, cut off at `PAGE_BYTES`."""
     found, complete = find_blocs(counts.matrix(voters), threshold)
     sizes = accumulate(sum(map(len, bloc)) for bloc in found)
     shown = tuple(api.Bloc(tuple(bloc)) for bloc, size in zip(found, sizes, strict=True) if size <= PAGE_BYTES)
@@ -112,7 +107,7 @@ def blocs(counts: AgreementCounts, voters: Sequence[str], threshold: float) -> a
 
 
 def summary(store: Store) -> api.Summary:
-    """Counts of everything."""
+    """Counts of voters, proposals and entries."""
     state, counts = store.state, store.counts
     return api.Summary(
         voter_count=state.epoch.n,
@@ -133,7 +128,7 @@ def summary(store: Store) -> api.Summary:
 
 
 def awaited(state: State, member: str) -> list[tuple[int, int]]:
-    """When each open proposal was made on which a member has not voted, and when it ends."""
+    """Start and deadline, in milliseconds, of each open proposal on which `member` has not voted."""
     if member not in state.epoch:
         return []
     return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if member not in item.votes]
@@ -208,7 +203,7 @@ def _member_state(driver: Driver, member: Member, state: State, reachable: bool)
 
 
 def as_json(raw: bytes) -> dict[str, Any]:
-    """Canonical JSON as it is: a message carries its text, so there is nothing to read it for."""
+    """Pass canonical JSON through unparsed: the protobuf message carries it as text anyway."""
     return cast("dict[str, Any]", Raw(raw))
 
 
@@ -221,7 +216,7 @@ def _like(kind: type[T], source: object, **others: Any) -> T:
 
 
 def _data(found: Entry | None, kind: type[T]) -> T:
-    """What an entry says, which is of this kind."""
+    """The data of an entry. Raises TypeError unless it is a `kind`."""
     if found is None or not isinstance(found.data, kind):
         raise TypeError(f"this entry is no {kind.__name__}")
     return found.data

@@ -1,5 +1,6 @@
-"""One rule's condition: an expression of the Common Expression Language, compiled. What it may use is checked
-when it is loaded. What it costs nobody can tell from its text: see `policy_process`.
+"""One rule's condition, compiled from the Common Expression Language (CEL).
+
+Names and functions are checked at load time. Cost cannot be bounded from the text: `process` enforces a time limit.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ if TYPE_CHECKING:
 
 _MAX_EXPRESSION_LENGTH: Final = 4096
 VARIABLES: Final = ("action", "target", "evidence", "proposer", "critical", "voter")
-"""What expressions see of an incident. All of it is data: nothing is callable, so nothing can become a function."""
+"""The fields of an incident that expressions can use. All are plain data; none is callable."""
 
 _TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")
 _MACROS: Final = ("all", "exists", "exists_one", "map", "filter")
-"""The macros that name the element for which they run a body."""
+"""The macros that bind a loop variable."""
 
 _FUNCTIONS: Final = (
     *("bytes", "contains", "double", "duration", "endsWith", "int", "matches", "size", "startsWith", "string"),
@@ -75,7 +76,7 @@ class Expression:
 
 @contextmanager
 def _native_errors() -> Iterator[None]:
-    """Turn what the CEL engine raises into `ExpressionError`. A panic of it is no `Exception`: catch all."""
+    """Turn the CEL engine's errors into `ExpressionError`, including Rust panics, which are no `Exception`."""
     try:
         yield
     except (LookupError, KeyboardInterrupt):

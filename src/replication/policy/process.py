@@ -1,12 +1,10 @@
-"""A voter's policy in a process of its own, which can be ended.
+"""Runs a policy in a child process that can be killed.
 
-A rule or a function may take as long as its evidence likes: one regular expression over 64 KiB, ten seconds,
-with the interpreter lock held. No bound that is read off its text holds for all of them, and nothing in this
-process could stop it. So no policy runs here. What needs more than `RULES_CPU_SECONDS` of computing time
-(rules) or `THINK_SECONDS` in all has no opinion, which is never an approval; its process is ended, and the
-next incident gets a new one. Whatever a python policy kept in memory is lost then.
+Hostile evidence can make a policy slow: one regular expression over 64 KiB can hold the GIL for ten seconds. A policy
+that exceeds `RULES_CPU_SECONDS` (CEL only) or `THINK_SECONDS` casts no vote. Its process is killed and restarted for
+the next incident, so a Python policy loses its in-memory state.
 
-The two speak lines of JSON: first the policy and whether it is usable, then lists of incidents and of judgements.
+Parent and child exchange JSON lines: the policy and its load result, then lists of incidents and of judgements.
 """
 
 from __future__ import annotations
@@ -42,16 +40,16 @@ LOAD_SECONDS: Final = 30.0
 """How long the start of the interpreter and the import of the operator's module may take."""
 
 THINK_SECONDS: Final = 5.0
-"""How long a policy may take over one incident."""
+"""Wall-clock limit for one incident."""
 
 RULES_CPU_SECONDS: Final = 0.25
-"""Computing time that all rules together may need for one incident. Usual ones need some microseconds."""
+"""CPU time limit for all CEL rules on one incident. Typical rules need microseconds."""
 
 END_SECONDS: Final = 0.5
-"""How long it may take to end before it is killed."""
+"""Grace period before the child is killed."""
 
 TELL_SECONDS: Final = 0.01
-"""Judgements that were made within it are told together."""
+"""Judgements made within this time are sent in one line."""
 
 MAX_LINE_BYTES: Final = 4 * 1024 * 1024
 
@@ -66,7 +64,7 @@ class PolicyProcess:
     def __init__(self, settings: PolicySettings, home: Path, *, think_seconds: float = THINK_SECONDS) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
-        """What each rule asks, in order; none of a python policy. Known once it has started."""
+        """The condition of each CEL rule, in order; set by `start`. Empty for a Python policy."""
         file = home / (settings.file or "")
         self.name = settings.entry or str(file)
         self._source: dict[str, Any] = {"entry": settings.entry, "file": str(file), "seconds": think_seconds}
@@ -76,7 +74,7 @@ class PolicyProcess:
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
-        """Have the policy ready; nothing happens if it is.
+        """Start the child and load the policy, unless it is running.
 
         Raises:
             PolicyError: it cannot be used, or does not come back from being imported.
@@ -107,7 +105,7 @@ class PolicyProcess:
         self.rules = tuple(loaded["rules"])
 
     async def judge(self, incidents: Sequence[Incident]) -> list[Judgement]:
-        """What the policy says of each, in order. If it does not get over one, that is the last of them."""
+        """Judgements in the order of `incidents`. If one times out or crashes the child, the list ends with it."""
         found: list[Judgement] = []
         try:
             await self.start()
@@ -125,7 +123,7 @@ class PolicyProcess:
         return [*found, undecided(problem)] if problem else found
 
     async def _ask(self, incidents: Sequence[Incident]) -> tuple[list[Judgement], str]:
-        """What the process answers, and why it has not answered all."""
+        """The judgements received, and why the rest is missing ("" if none is)."""
         found: list[Judgement] = []
         try:
             self._write(incidents)
@@ -183,7 +181,7 @@ class PolicyProcess:
 def judging(
     settings: PolicySettings, home: Path, think_seconds: float = THINK_SECONDS
 ) -> Iterator[tuple[Callable[[Incident], Judgement], Sequence[str]]]:
-    """A policy for a tool, which waits for it; with what its rules ask. Raises PolicyError."""
+    """Yield a blocking function that evaluates the policy, and its rules' conditions. Raises PolicyError."""
     process = PolicyProcess(settings, home, think_seconds=think_seconds)
     with asyncio.Runner() as runner:
         runner.run(process.start())
@@ -199,11 +197,11 @@ def _ending(code: int | None) -> str:
     return f"ended its process (exit code {code})"
 
 
-# ------------------------------------------------------------------------------------------------ the process
+# ---------------------------------------------------------------------------------------------------- the child process
 
 
 def _serve() -> None:
-    """Answer until nobody asks any more."""
+    """Evaluate incidents until stdin is closed."""
     questions, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # what the operator's code prints is no answer
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -227,7 +225,7 @@ def _serve() -> None:
         judgements, told = [], time.monotonic()
         for item in json.loads(line):
             incident = Incident(**item)
-            # The kernel ends this process, whatever code it is in; the second time, if nobody else is left to.
+            # These signals kill the process even inside native code. The second covers a parent that has died.
             signal.setitimer(signal.ITIMER_PROF, RULES_CPU_SECONDS if policy.kind == "cel" else 0)
             signal.setitimer(signal.ITIMER_REAL, 2 * source["seconds"])
             judgements.append(policy.judge(incident))

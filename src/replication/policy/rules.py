@@ -9,7 +9,7 @@ had it worked.
 
 Evidence comes from the proposer and may be hostile. It enters a rule as data only: no text in it is ever
 compiled, neither as an expression nor as a regular expression. It may still make rules take long, or end the
-process: a node has them judged in another one (`policy_process`), which has the time limit.
+process: a node has them evaluated in a child (`process`), which has the time limit.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class PolicyError(OperatorError, reason="POLICY_INVALID"):
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """The ballot paper: what a policy sees of a proposal. Times in milliseconds; `target` "" is none."""
+    """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the member being asked."""
 
     proposer: str
     action: str
@@ -71,7 +71,7 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Diagnostic:
-    """Why a rule (numbered from 1), or with None the whole policy, did not do its work.
+    """Why a rule (numbered from 1), or the whole policy (None), could not be evaluated.
 
     `missing` is true when the evidence merely has no such key, which is normal in rules for several kinds of
     evidence; false for an error that the policy's author should look at.
@@ -87,7 +87,7 @@ class Diagnostic:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """What a policy says, and why: `rule` is the number of the deciding rule, None for the default."""
+    """A policy's result. `rule` is the number of the deciding rule, None for the default."""
 
     choice: Choice | None
     rule: int | None = None
@@ -95,13 +95,13 @@ class Judgement:
 
 
 def undecided(problem: str) -> Judgement:
-    """Nobody votes, as something is wrong with the whole policy."""
+    """The judgement of a policy that failed as a whole: no vote."""
     return Judgement(None, diagnostics=(Diagnostic(None, problem),))
 
 
 @dataclass(frozen=True, slots=True)
 class _RuleVote:
-    """The `default` of a file of rules, as it is written there."""
+    """The vote and reason of a rule or of the default, as written in the file."""
 
     vote: str
     reason: str = ""
@@ -146,7 +146,7 @@ class CelPolicy:
         self._rules = rules
         self._default = default
         self.rules = tuple(when.source for when, _ in rules)
-        """What each rule asks, in order; the first has the number 1."""
+        """The condition of each rule, in order."""
 
     def judge(self, incident: Incident) -> Judgement:
         """Evaluate the rules in order; see the class."""
@@ -310,7 +310,7 @@ def _fitting(reason: str) -> str:
 
 
 def report(origin: str, incident: Incident, judgement: Judgement) -> None:
-    """At most one warning for an incident, however many rules a hostile proposer manages to break."""
+    """Log a judgement's errors in at most one line, however many rules hostile evidence has broken."""
     errors = [diagnostic for diagnostic in judgement.diagnostics if not diagnostic.missing]
     if errors:
         _log.warning(

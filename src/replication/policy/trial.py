@@ -1,8 +1,4 @@
-"""Trying a policy: what it would have voted on incidents whose votes are known or expected.
-
-Pure: who judges is handed in, so that a rule set runs here and a python policy in a process of its own
-(`policy_process`).
-"""
+"""Compares what a policy would vote with known or expected votes. Pure: the caller supplies the evaluation."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ _OPPOSITE: Final = {"approve": "rejected", "reject": "approved"}
 
 @dataclass(frozen=True, slots=True)
 class TrialCase:
-    """An incident with what is known about it; None is not known.
+    """An incident with its known outcomes; None means unknown.
 
     `expected` is the vote that the policy ought to give, `voted` the one that the voter gave when it was
     asked, each may be `NO_VOTE`. `decision` is what the cluster decided.
@@ -67,7 +63,7 @@ class TrialResult:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What came of all cases: unmet expectations first, then differences, each in the order given.
+    """The results of all cases: unmet expectations first, then differences, each in the order given.
 
     `unused` has the numbers of the rules that decided none of them.
     """
@@ -87,7 +83,7 @@ class Trial:
 
     @property
     def broken(self) -> int:
-        """Cases in which something in the policy could not do its work."""
+        """Cases in which a rule or the whole policy failed."""
         return sum(bool(finding.errors) for finding in self.findings)
 
 

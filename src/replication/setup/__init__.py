@@ -1,4 +1,7 @@
-"""Nodes seen from outside: a cluster's files (`provision`), and node processes on this machine (`processes`).
+"""Setting up and maintaining hosts. No running node imports this package.
 
-For commands, drills and tests. Nothing that runs inside a node imports it.
+* `enrolment`: hosts make their own keys and join. `authorities`: the certificate authority and its rotation.
+* `provision`: a whole cluster in one folder, with `addresses` for its ports and `rules_file` for its rules.
+* `processes`: starting and stopping local nodes. `contact`: calling a node with its own certificate.
+* `backups`: saving and restoring a home.
 """

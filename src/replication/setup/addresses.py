@@ -16,9 +16,7 @@ DEFAULT_METRICS_PORT: Final = 9101
 LOOPBACK: Final = "127.0.0.1"
 
 PORT_RANGE: Final = range(20_000, 32_000)
-"""Below where Linux takes ports for outgoing connections, which could take one of ours before the node
-starts.
-"""
+"""Below Linux's ephemeral ports, so that no outgoing connection takes a chosen port before its node starts."""
 
 
 class ClusterPlanError(CallerError, reason="CLUSTER_PLAN"):
@@ -60,7 +58,7 @@ def plan_metrics(addresses: Sequence[str]) -> list[str]:
 
 
 def _next(host: str, first: int, taken: set[str]) -> str:
-    """The lowest port of a host that is not taken, from the `first` on; it is now."""
+    """Reserve in `taken`, and return, the first unused address of `host` from port `first` on."""
     address = next(address for port in count(first) if (address := f"{host}:{port}") not in taken)
     taken.add(address)
     return address
@@ -77,7 +75,7 @@ def pick_free_ports(number: int, besides: Collection[int] = ()) -> list[int]:
 
 
 def wildcard(host: str) -> str:
-    """All interfaces of a host: its name elsewhere may be no address of its own (NAT, containers)."""
+    """The wildcard address of the family of `host`. Behind NAT or in a container, `host` itself may not be bindable."""
     return "[::]" if ":" in host else "0.0.0.0"  # noqa: S104
 
 

@@ -1,19 +1,15 @@
-"""The authority for transport certificates: its folder, the homes that trust it, and how another one follows it,
-because its key may be in wrong hands, or its certificate ends.
+"""The certificate authority: its folder, the homes that trust it, and its rotation after compromise or expiry.
 
-Who judges transport certificates has a file with the authorities to trust: ``tls/ca.crt`` of a node,
-``ca.crt`` of an executor, ``ca/ca.crt`` of any other client and of the authority itself. Each host's operator
-changes it, so that no machine alone decides whom the others trust. In this order nobody is cut off:
+Each host has its own file of trusted authorities: ``tls/ca.crt`` for a node, ``ca.crt`` for an executor, ``ca/ca.crt``
+for other clients and the authority. So no single machine decides whom the others trust. To rotate without downtime:
 
-1. `rotate` makes the new authority, which is trusted beside the old one, and issues from then on.
-2. `trust` takes the file with both to every host.
-3. Every certificate is issued again (`enrolment.renew`, `renew_clients`).
-4. `rotate` with `finish` leaves only the new authority in the file, and `trust` takes it to every host.
+1. `rotate` makes a new authority, which issues from then on and is trusted beside the old one.
+2. `trust` installs the file with both on every host.
+3. Every certificate is reissued (`enrolment.renew`, `renew_clients`).
+4. `rotate` with `finish` drops the old authority, and `trust` installs that file on every host.
 
-A host refuses a file that would cut itself off. Whether the others have new certificates it cannot know.
-
-The genesis file goes on naming the first authority. It names the cluster, and no certificate is judged by it
-any more.
+A host refuses a file that would invalidate its own certificate; it cannot check those of others. The genesis file keeps
+the first authority, which then only contributes to the cluster's id.
 """
 
 from __future__ import annotations
@@ -73,12 +69,12 @@ class HomeFiles:
 
     @property
     def certificate(self) -> Path:
-        """That of the transport key."""
+        """Path of the transport certificate."""
         return self.tls_key.with_suffix(".crt")
 
     @property
     def next_key(self) -> Path:
-        """Where a transport key waits for its certificate."""
+        """Path of a new transport key that has no certificate yet."""
         return self.tls_key.with_name(f"{self.tls_key.name}.next")
 
 
@@ -115,8 +111,8 @@ class Authority:
         return self.folder / "ca" / "issued.txt"
 
     def holder(self, name: str) -> bytes | None:
-        """The signing key of who got the last certificate of that name, whatever the role: empty for somebody
-        without one, None where nobody has the name. Raises `EnrolmentError`.
+        """The Ed25519 public key listed with the latest certificate for `name`, in any role: empty if that has none,
+        None if the name is unused. Raises `EnrolmentError`.
         """
         issued = read_file(self._issued, MAX_LIST_BYTES, EnrolmentError).decode("ascii", "replace")
         for line in reversed(issued.splitlines()):
@@ -142,9 +138,7 @@ class Authority:
         return certificate
 
     def issue(self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"") -> tuple[bytes, bytes]:
-        """A new key and its certificate, for everything in one place: (certificate, private key), both PEM.
-        Raises as `certify`.
-        """
+        """Generate a key and certify it: (certificate, private key), both PEM. Raises as `certify`."""
         request, key = create_request(f"{identity.role.value} {identity.name}")
         return self.certify(request, identity, days, signing_key), key
 
@@ -169,12 +163,12 @@ def load_authority(directory: Path) -> Authority:
 
 
 def read(file: Path) -> bytes:
-    """What is in a file of enrolment. Raises `EnrolmentError`."""
+    """The contents of an enrolment file. Raises `EnrolmentError`."""
     return read_file(file, MAX_FILE_BYTES, EnrolmentError)
 
 
 def parsed(file: Path, parse: Callable[[bytes], T]) -> T:
-    """What `parse` makes of a file. Raises `EnrolmentError`, which names it."""
+    """Read a file and apply `parse`. Raises `EnrolmentError` with the file's path."""
     raw = read(file)
     with naming(file):
         return parse(raw)
@@ -182,7 +176,7 @@ def parsed(file: Path, parse: Callable[[bytes], T]) -> T:
 
 @contextlib.contextmanager
 def naming(file: Path) -> Iterator[None]:
-    """Begin the message of an error with the file."""
+    """Turn an OperatorError into an EnrolmentError that starts with the file's path."""
     try:
         yield
     except OperatorError as error:
@@ -191,7 +185,7 @@ def naming(file: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def writing(folder: Path) -> Iterator[None]:
-    """Say of what cannot be written what to do."""
+    """Turn an OSError into an EnrolmentError with advice."""
     try:
         yield
     except OSError as error:
@@ -201,12 +195,10 @@ def writing(folder: Path) -> Iterator[None]:
 
 
 def rotate(directory: Path, *, finish: bool = False) -> Path:
-    """Let a new authority follow that of `directory`, or with `finish` trust only the one that issues now; the file to
-    take to every host.
+    """Start a rotation of the authority, or `finish` it; return the file to install on every host.
 
-    After a crash it can be done again: what was made before is trusted too, until it is finished. Raises OperatorError:
-    there is no cluster yet, too many authorities are trusted, or the folder's own clients have certificates of another
-    than the one that is to be left.
+    Safe to repeat after a crash. Raises OperatorError if there is no cluster, too many authorities are trusted, or
+    finishing would invalidate the folder's own client certificates.
     """
     before = load_authority(directory)
     genesis = load_genesis(directory / "genesis.json")
@@ -227,8 +219,8 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
 
 
 def trust(home: Path, file: Path) -> list[str]:
-    """Have the node, executor or client of `home` trust the authorities in `file` and no others; their fingerprints,
-    for people to compare: whoever changed the file on its way may issue any certificate.
+    """Make `home` trust exactly the authorities in `file`. Returns their fingerprints, which people must compare: an
+    attacker who changed the file in transit could issue any certificate.
 
     A running node takes them up within seconds. Raises OperatorError: `file` holds no authorities, or `home` has a
     certificate that none of them issued.
@@ -248,8 +240,8 @@ def fingerprints(authorities: bytes) -> list[str]:
 
 
 def renew_clients(directory: Path, days: float) -> list[str]:
-    """Issue the clients' certificates in an authority's own folder again, with new keys; whose they are. Raises
-    OperatorError: there is no cluster yet, or the folder cannot be written.
+    """Reissue, with new keys, the client certificates in the authority's folder; return their names. Raises
+    OperatorError if there is no cluster or the folder is not writable.
     """
     authority = load_authority(directory)
     genesis = load_genesis(directory / "genesis.json")
@@ -261,7 +253,7 @@ def renew_clients(directory: Path, days: float) -> list[str]:
 
 
 def first_expiry(home: Path) -> dt.datetime:
-    """When the first of a home's own certificates ends; never if it has none. Raises `EnrolmentError`,
+    """The earliest expiry of a home's certificates, or `datetime.max`. Raises `EnrolmentError`,
     `CertificateMalformedError`.
     """
     ends = (load_certificate(read(file)).not_valid_after_utc for file in _certificates(home, _role(home)))
@@ -269,7 +261,7 @@ def first_expiry(home: Path) -> dt.datetime:
 
 
 def _role(home: Path) -> Role:
-    """What the home is one of; a client of any role stands for all that are no nodes or executors."""
+    """The kind of home, by its layout. ADMIN stands for any other client."""
     for role in (Role.NODE, Role.EXECUTOR, Role.ADMIN):
         if files_of(home, role).authorities.exists():
             return role

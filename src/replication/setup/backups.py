@@ -63,7 +63,7 @@ Pairs = Iterator[tuple[bytes, bytes]]
 
 
 class BackupError(OperatorError, reason="BACKUP_REFUSED"):
-    """A backup cannot be made, or is not whole, or does not prove what it says; nothing was changed."""
+    """A backup cannot be made, is incomplete, or fails verification; nothing was changed."""
 
 
 class _Head(Form, frozen=True, tag="backup"):
@@ -76,7 +76,7 @@ class _Head(Form, frozen=True, tag="backup"):
 
 @dataclass(frozen=True, slots=True)
 class RestoredHome:
-    """What a backup was, when it was made, and whether the home's own files were taken from it.
+    """The result of a restore. `is_whole` says that keys and settings came from the backup too.
 
     The other nodes look for this one at `address`. `lacking` says what is to be put right before it can start.
     """
@@ -151,7 +151,7 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredHo
 
 
 def elsewhere(config: NodeConfig) -> list[str]:
-    """What a node needs and no backup has, since it is not in the home."""
+    """Warnings about files that the node needs but backups lack, because they are outside the home."""
     policy = config.policy
     if policy.kind == "manual" or (policy.file is not None and _is_inside(policy.file)):
         return []
@@ -185,7 +185,7 @@ def _unsealed(
 
 
 def _restore(file: Path, stream: BinaryIO, genesis: Genesis, height: int, home: NodeHome, files: dict[str, str]) -> str:
-    """Make record and home; where the record says that the member is, if it is one."""
+    """Write the record and the missing files; return the member's address on record, or ""."""
     if home.genesis.exists() and load_genesis(home.genesis).raw != genesis.raw:
         raise BackupError(f"{home.path} is of another cluster than {file}. Nothing was changed.")
     place = next(filter(Path.exists, (home.data, home.path)), home.path.parent)
@@ -205,9 +205,7 @@ def _restore(file: Path, stream: BinaryIO, genesis: Genesis, height: int, home: 
 
 
 def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target: Path) -> Epoch:
-    """Have a replica that is no member take every block as it would from a peer, and write them to a new record at
-    `target`; the epoch at its end.
-    """
+    """Verify and execute every block with a non-member replica, into a new store at `target`; return the last epoch."""
     Store.create(target, genesis, SignedState(0, secrets.token_hex(32)))
     with contextlib.closing(Store.open(target, genesis)) as store:
         application = VotingApplication(store.state)

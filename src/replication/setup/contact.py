@@ -1,4 +1,4 @@
-"""A connection to the running node of a home, from beside it, with the node's own certificate."""
+"""Connects to the running node of a home from the same host, with the node's own certificate."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _EVERY_ADDRESS: Final = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}  # noqa: S104  #
 
 
 def own_address(checked: HomeAccess) -> str:
-    """HOST:PORT where the node of a home is reached from beside it."""
+    """HOST:PORT at which the node is reached from its own host."""
     host, port = split_address(checked.config.listen)
     return f"{_EVERY_ADDRESS[host]}:{port}" if host in _EVERY_ADDRESS else checked.config.listen
 
@@ -32,7 +32,7 @@ def own_channel(checked: HomeAccess) -> Iterator[grpc.Channel]:
 
 
 def ask_health(checked: HomeAccess, service: str, timeout_seconds: float) -> str:
-    """What the node says of a service by the gRPC health protocol: SERVING, or why not."""
+    """The gRPC health status of `service`, such as SERVING, or the status code of the failed call."""
     with own_channel(checked) as channel:
         request = health_pb2.HealthCheckRequest(service=service)
         try:

@@ -1,4 +1,4 @@
-"""Enrolment on disk: each host makes its own keys, and only public files travel (`identity.enrolment`).
+"""Enrolment on disk: each host makes its own keys, and only public files are exchanged (`identity.enrolment`).
 
     AUTHORITY/ca/ca.crt, ca.key (0600)      the authority for transport certificates (see `authorities`)
     AUTHORITY/ca/issued.txt                 each certificate that it issued: its SHA-256, and whose it is
@@ -91,7 +91,7 @@ BY_HAND: Final = PolicySettings()
 
 @dataclass(frozen=True, slots=True)
 class Enrolled:
-    """What `finish` made of a home: whether the genesis file has the member, and whether it was a renewal."""
+    """The result of `finish`: whether the genesis file lists the member, and whether this was a renewal."""
 
     identity: Identity
     is_member: bool
@@ -107,8 +107,8 @@ def require_empty(folder: Path) -> None:
 
 
 def invite(directory: Path, name: str) -> Path:
-    """Make the authority of a cluster to be in `directory`, empty or missing; the invitation's path. Raises
-    OperatorError: the folder is not empty or cannot be written.
+    """Create a new cluster's authority in `directory` and return the invitation's path. Raises OperatorError if the
+    folder is not empty or not writable.
     """
     require_empty(directory)
     with writing(directory):
@@ -180,7 +180,7 @@ def _asked(home: Path) -> JoinRequest:
 
 
 def read_request(file: Path) -> JoinRequest:
-    """The request in a file, judged; messages name the file. Raises as `parse_request`."""
+    """Read and verify a join request. Raises EnrolmentError with the file's path."""
     return parsed(file, parse_request)
 
 
@@ -260,7 +260,7 @@ def _bundle(genesis: Genesis, authority: Authority, item: JoinRequest, days: flo
 
 
 def _granted(file: Path, role: Role, invitation: Invitation) -> JoinRequest:
-    """The request in a file, if it answers this invitation and asks for the role that it is to get."""
+    """Read a request. Raises EnrolmentError unless it answers `invitation` and asks for `role`."""
     item = read_request(file)
     if item.nonce != invitation.nonce:
         raise EnrolmentError(f"{file} was made with another cluster's invitation. Make it again with that of this one.")
@@ -300,8 +300,8 @@ def renew_by(directory: Path, home: Path, *, days: float = LEAF_DAYS) -> Enrolle
 
 
 def renew_ending(directory: Path, homes: Sequence[Path], within_days: float = 30.0) -> list[Path]:
-    """Renew the certificates that end within so many days, or have ended, of a cluster that is all on this machine: of
-    its `homes`, and of the clients in its folder; where that was done. Raises OperatorError, as `renew_by`.
+    """Renew a local cluster's node and client certificates that expire within `within_days`; return the folders
+    changed. Raises as `renew_by`.
     """
     last = dt.datetime.now(dt.UTC) + dt.timedelta(days=within_days)
     due = [home for home in (*homes, directory) if first_expiry(home) < last]
@@ -338,7 +338,7 @@ def finish(
         require_key_pair(certificate, read_private(key))
     if genesis_file.exists() and load_genesis(genesis_file).raw != genesis.raw:
         raise EnrolmentError(f"{file} is of another cluster than {home}. Nothing was changed.")
-    # Under the name of a member with another key it is to replace that one, which the record decides.
+    # A member's name with another key is a replacement, and only the record can make that a member.
     is_member = asked.role is Role.NODE and genesis.epoch.key(asked.name) == asked.public_key
     settings: dict[str, Any] = {} if metrics is None else {"monitoring": MonitoringSettings(metrics)}
     if may_vote is not None:
@@ -359,7 +359,7 @@ def finish(
                 shutil.copyfile(policy.file, paths.policy)
             paths.data.mkdir(mode=0o700, exist_ok=True)
             paths.ledger.unlink(missing_ok=True)  # of a try that did not come to its end; no node ran on it
-            # With the home, not by the node: a node that finds no record knows that its disk was lost.
+            # Created here, not at first start, so that a node without a store knows that its disk was lost.
             Store.create(paths.ledger, genesis)
     if asked.role is Role.NODE and (is_new or settings):
         write_config(paths.config, config)  # last: with it, the home is complete
@@ -367,7 +367,7 @@ def finish(
 
 
 def _new_config(home: NodeHome, asked: JoinRequest, policy: PolicySettings, *, joins: bool) -> NodeConfig:
-    """The configuration of a new node, whose policy is judged. Whoever imports a python policy is the node."""
+    """The configuration of a new node. CEL rules are validated; a Python policy is first imported by the node."""
     if home.lock.exists():
         raise EnrolmentError(
             f"{home.path} has been used, and has no config.toml. A new record would forget what this member has "
@@ -382,11 +382,11 @@ def _new_config(home: NodeHome, asked: JoinRequest, policy: PolicySettings, *, j
 
 
 def _require_answer(home: Path, asked: JoinRequest, genesis: Genesis, certificate: bytes) -> Identity:
-    """The bundle answers the request that was made here, by the authority that was invited by; whom it certifies."""
+    """Check that a bundle answers this home's request and comes from a trusted authority; return its identity."""
     if genesis.nonce != asked.nonce:
         raise EnrolmentError("it is of another cluster than the invitation was. Nothing was changed.")
     authorities = check_authorities(read(files_of(home, asked.role).authorities))
-    # Who was invited by a genesis file has it; there, another authority may have followed that file's.
+    # A host invited by genesis file may trust a newer authority than the one in that file.
     known = (home / "genesis.json").exists()
     if not known and genesis.ca_certificate.split() != authorities.split():
         raise EnrolmentError("its authority is not that of the invitation. Do not use it; ask who made it.")
@@ -417,5 +417,5 @@ def _require_answer(home: Path, asked: JoinRequest, genesis: Genesis, certificat
 
 
 def _natural(name: str) -> list[Any]:
-    """Names with numbers in the order in which people count."""
+    """Sort key that puts node-2 before node-10."""
     return [int(word) if word.isdecimal() else word for word in re.split("([0-9]+)", name)]

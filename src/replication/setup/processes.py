@@ -1,5 +1,4 @@
-"""Processes of a local cluster, its nodes and who keeps its gate: start them, find out whether they run, stop them by
-pid.
+"""Starts, finds and stops the processes of a cluster on this machine.
 
 A pid in a file proves nothing, since pids are used again after a while. Before a process is signalled, its
 command line in /proc has to name the node's home.
@@ -64,9 +63,7 @@ def _names(command_line: bytes, pid: int, home: Path) -> bool:
 
 
 def _has_ended(pid: int, home: Path) -> bool:
-    """Whether the node is gone. One that is about to end has lost its command line already, and still
-    counts; a zombie does not.
-    """
+    """Whether the node has exited. An exiting process, whose command line is already empty, has not; a zombie has."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[0]
     except (OSError, IndexError):

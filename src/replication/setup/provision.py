@@ -114,7 +114,7 @@ def provision_cluster(
 
 
 def _timing_on_one_machine(nodes: int) -> Timing:
-    """Many nodes share a few processors: they look silent sooner, and what all tell all costs more than it is worth."""
+    """Longer timeouts and rarer retransmissions for large clusters whose nodes share a few processors."""
     usual, crowd = Timing(), max(1, nodes // 8)
     return replace(usual, idle_timeout_ms=crowd * usual.idle_timeout_ms, repeat_ms=crowd * usual.repeat_ms)
 
@@ -127,7 +127,7 @@ def _enrol(
     executors: Sequence[str],
     rules: Rules,
 ) -> Genesis:
-    """All steps of enrolment, for every host. What would have travelled does not stay."""
+    """Run all steps of enrolment for every host, then delete the invitation and the bundles."""
     invitation, bundles = invite(directory, name), directory / "bundles"
     homes = {id: directory / id for id in members} | {id: directory / "executors" / id for id in executors}
     asked = {

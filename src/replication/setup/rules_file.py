@@ -22,7 +22,7 @@ from replication.setup.provision import DEFAULT_RULES
 
 
 def read_rules(path: Path | None) -> Rules:
-    """The rules in a file; those of a new cluster where the file is silent, or there is none.
+    """The rules in a file, with `DEFAULT_RULES` for omitted keys or if `path` is None.
 
     Raises OperatorError that names the key, and what is wrong.
     """
