@@ -113,7 +113,7 @@ class Bench:
             self.now_ms += 1
             for name in self.nodes:
                 self.turn(name)
-                keys._made_here.clear()  # each node would be a process of its own
+                keys._valid.clear()  # each node would be a process of its own
 
 
 def main() -> None:

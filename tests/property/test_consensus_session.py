@@ -82,7 +82,8 @@ class SessionMachine(RuleBasedStateMachine):
         critical = proposal.action in ("terminate", "escalate")
         share = Fraction(in_favour, in_favour + against)
         approved = share >= (Fraction(2, 3) if critical else Fraction(1, 2))
-        return "approved" if approved and in_favour > against and len(approving) > faulty else "rejected"
+        needed = {1: 1, 2: 2, 3: 2, 4: 3, 5: 4}[n] if critical else faulty + 1
+        return "approved" if approved and in_favour > against and len(approving) >= needed else "rejected"
 
     def pick(self, number: int) -> tuple[str, ModelProposal]:
         index = len(self.proposals) - 1 - number % len(self.proposals)  # the newest first: they are open

@@ -94,7 +94,7 @@ class Scenario:
     have rejoined. `restores`: (when a backup is made, when it is put back, whose) of correct members with
     nothing else going on: their peers must keep them from signing. `ways_ms`, `syncs_ms`: how far each member is from
     where all lines meet, and what its disk takes for a sync beside `sync_us`; for ever. `paced`: so many proposals must
-    then be decided, twice, as fast as lines and disks allow.
+    then be decided, twice, as fast as lines and disks allow. `is_unanimous`: every policy approves everything.
     """
 
     seed: int
@@ -122,6 +122,7 @@ class Scenario:
     ways_ms: tuple[int, ...] = ()
     syncs_ms: tuple[int, ...] = ()
     paced: int = 0
+    is_unanimous: bool = False
 
     def describe(self) -> str:
         """All parameters that differ from a calm run, in a few lines."""

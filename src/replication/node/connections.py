@@ -54,7 +54,8 @@ class Connections:
         judged = time.monotonic()
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._gate.has_unwanted.wait(), COUNT_SECONDS)
+                async with asyncio.timeout(COUNT_SECONDS):
+                    await self._gate.has_unwanted.wait()
             began, bad = time.perf_counter(), self._gate.unwanted.copy()
             if time.monotonic() - judged >= JUDGE_SECONDS:
                 judged = time.monotonic()
@@ -65,7 +66,9 @@ class Connections:
                     self._tidy(bad)
             self._gate.unwanted.clear()
             self._gate.has_unwanted.clear()
-            await asyncio.sleep(REST * (time.perf_counter() - began))
+            rest = REST * (time.perf_counter() - began)
+            if bad or rest > COUNT_SECONDS:  # otherwise the wait above is rest enough, and an idle node wakes once
+                await asyncio.sleep(rest)
 
     def _is_good(self, caller: Caller) -> bool:
         try:

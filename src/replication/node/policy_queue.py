@@ -22,9 +22,6 @@ took under `QUICK_SECONDS`. A Python policy, which may take seconds, gets one in
 MOST_AT_ONCE: Final = 256
 QUICK_SECONDS: Final = 0.05
 
-GATHER_SECONDS: Final = 0.05
-"""How long answers wait for others that the policy is about to give: votes that are cast together share a ballot."""
-
 
 class PolicyQueue:
     """Evaluates `policy` for each key that is still `wanted` at its turn, then calls `answered(key, choice)`."""
@@ -40,7 +37,6 @@ class PolicyQueue:
         self._answered = answered
         self._at_once = RULES_AT_ONCE
         self._waiting: Turns[str, tuple[str, Incident]] = Turns()
-        self._answers: list[tuple[str, Choice | None]] = []
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -69,17 +65,9 @@ class PolicyQueue:
             for (proposer, (key, incident)), judgement in zip(asked, judgements, strict=False):
                 self._waiting.charge(proposer, (clock() - began) / len(judgements))
                 report(self._policy.name, incident, judgement)
-                if not self._answers:
-                    asyncio.get_running_loop().call_later(GATHER_SECONDS, self._tell)
-                self._answers.append((key, judgement.choice))
+                self._answered(key, judgement.choice)
             is_quick = clock() - began <= QUICK_SECONDS
             self._at_once = min(2 * self._at_once, MOST_AT_ONCE) if is_quick else RULES_AT_ONCE
-        self._tell()
-
-    def _tell(self) -> None:
-        answers, self._answers = self._answers, []
-        for answer in answers:
-            self._answered(*answer)
 
     def _next(self) -> list[tuple[str, tuple[str, Incident]]]:
         found: list[tuple[str, tuple[str, Incident]]] = []

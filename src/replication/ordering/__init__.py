@@ -28,6 +28,7 @@ disk or network. Each input is a call with the time, and `replica.Output` says w
 * `signing`: the only place that signs statements, and what it remembers.
 * `pacemaker`: how long to be patient, and when enough members complain. `blame`: who contradicted itself.
 * `pool`: commands that wait. `sources`: whom to ask for missing blocks. `limits`: bounds, each with its reason.
+* `rhythm`: how long members and coordinator collect what goes into one block.
 * `application`: commands, and all that a replica knows of what they do.
 
 Not here: voting rules (`replication.ledger`), and the loop that drives a replica (`replication.node`).

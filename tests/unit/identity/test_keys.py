@@ -165,8 +165,10 @@ def test_signatures_made_here_are_recognised_and_nothing_else_is() -> None:
     assert not verify(other, signature, b"message")
     for number in range(5_000):
         key.sign(number.to_bytes(4, "big"))
-    assert len(vars(keys)["_made_here"]) <= 4096
+    assert len(vars(keys)["_valid"]) <= 4096
     assert verify(key.public_key, signature, b"message"), "also when it was forgotten"
+    for _ in range(2):
+        assert not verify(key.public_key, signature, b"massage"), "what was verified is no better known"
 
 
 @pytest.mark.parametrize("case", SPECCHECK, ids=lambda case: f"{case['number']}: {case['about']}")

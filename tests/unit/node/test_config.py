@@ -37,7 +37,6 @@ kind = "cel"
 file = "policy.cel.toml"
 [timing]
 idle_timeout_ms = 1000
-gather_ms = 0
 repeat_ms = 100
 [log]
 level = "debug"
@@ -52,7 +51,7 @@ def test_full() -> None:
         id="node-1",
         listen="127.0.0.1:7001",
         policy=PolicySettings("cel", file="policy.cel.toml"),
-        timing=Timing(1000, 0, 100),
+        timing=Timing(1000, 100),
         log=LogSettings("debug"),
         peers={"node-2": "voter-2.example.net:7002", "node.3": "[2001:db8::1]:7003"},
         may_vote=("alice", "pager.2"),
@@ -63,7 +62,7 @@ def test_defaults() -> None:
     config = parse_config(HEAD, "x")
     assert config == NodeConfig("node-1", "127.0.0.1:7001")
     assert config.policy == PolicySettings("manual", None, None)
-    assert dataclasses.astuple(config.timing) == (800, 50, 200)
+    assert dataclasses.astuple(config.timing) == (800, 200)
     assert (config.log, dict(config.peers)) == (LogSettings("info", "text"), {})
 
 
@@ -111,7 +110,7 @@ def test_frozen() -> None:
         (HEAD + "[policy]\nkind = 'python'\n", 'entry = None is not legal: a policy of kind "python" needs it'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'module'\n", 'it must be "package.module:callable"'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'a..b:c'\n", 'it must be "package.module:callable"'),
-        (HEAD + "[timing]\nrepeat = 200\n", "`timing.repeat` is not known; known are gather_ms"),
+        (HEAD + "[timing]\nrepeat = 200\n", "`timing.repeat` is not known; known are idle_timeout_ms"),
         (HEAD + "[log]\nlevel = 'verbose'\n", "level = 'verbose' is not legal: it must be one of debug, info"),
         (HEAD + "[log]\nlevel = 'INFO'\n", "at `log`"),
         (HEAD + "[log]\nformat = 'xml'\n", "it must be one of text, json"),
@@ -278,7 +277,7 @@ def test_an_illegal_configuration_cannot_be_made() -> None:
         lambda: NodeConfig("node-1", "a"),
         lambda: PolicySettings("cel"),
         lambda: PolicySettings("cel", file="\ud800"),
-        lambda: Timing(gather_ms=-1),
+        lambda: Timing(repeat_ms=-1),
         lambda: LogSettings("loud"),
         lambda: MonitoringSettings("9101"),
         lambda: NodeConfig("node-1", "a:1", peers={"node-1": "a:2"}),
