@@ -61,7 +61,7 @@ def test_votes_that_do_not_fit_into_one_ballot_come_in_several() -> None:
     voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
     for _ in range(2):
         proposals = (book.proposal(target=f"agent-{number}") for number in range(250))
-        voter.seen(read_command(encode(book.batch(*proposals))))
+        voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
     for proposal in voter.questions:
         voter.chosen(proposal.digest, VoteValue.APPROVE, "x" * 1_000, book.now_ms)
     sizes = []
@@ -99,7 +99,7 @@ def test_a_changed_vote_counts_under_a_new_key_too() -> None:
 def many_seen(book: Book, voter: Voter, who: str, count: int) -> None:
     """A member shows proposals that are not on record, and the policy approves of what it is asked about."""
     batch = book.batch(*(book.proposal(by=who, target=f"agent-{number}") for number in range(count)))
-    voter.seen(read_command(encode(batch)))
+    voter.seen(read_command(encode(batch)), book.now_ms)
     for proposal in voter.questions:
         voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
     voter.questions.clear()
@@ -144,7 +144,7 @@ def test_what_the_record_knows_better_is_not_said_again() -> None:
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, reject="m2"))
     voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
-    voter.seen(read_command(encode(book.batch(proposal))))
+    voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
     voter._known[proposal.digest] = _Position("m1", proposal.created_ms, is_open=True)
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
     ballot = voter.ballot()
@@ -160,12 +160,12 @@ def test_an_early_vote_goes_again_only_when_its_proposal_is_open() -> None:
     voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
     held_back, real = book.batch(book.proposal()), book.batch(book.proposal(by="m3"))
     for batch in (held_back, real):
-        voter.seen(read_command(encode(batch)))
+        voter.seen(read_command(encode(batch)), book.now_ms)
         voter.chosen(batch.proposals[0].digest, VoteValue.APPROVE, "", book.now_ms)
     ballot = voter.ballot()
     assert ballot is not None
     voter.committed(book.block(real, ballot.body))
-    voter.seen(read_command(encode(held_back)))
+    voter.seen(read_command(encode(held_back)), book.now_ms)
     assert voter.ballot() is None
     voter.committed(book.block(held_back))
     assert voter.ballot() is not None

@@ -83,6 +83,17 @@ def test_one_client_waits_for_nobody_and_a_silent_member_is_waited_for_once(monk
     assert max(later[1:]) < grace
 
 
+def test_what_came_during_a_block_is_taken_up_right_after_it() -> None:
+    world = SmallWorld(is_unanimous=True)
+    world.host(3).stop()  # its late COMMIT would wake the coordinator
+    for count in (2, 4, 6):
+        world.propose(1)
+        world.until(lambda: world.core(0).replica.is_busy)
+        world.propose(2)
+        world.pass_ms(110)
+        assert world.core(0).application.state.proposals == count
+
+
 def test_after_a_long_rest_a_decision_takes_one_block() -> None:
     world = SmallWorld()
     world.decide()
