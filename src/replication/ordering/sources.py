@@ -78,7 +78,7 @@ class Sources:
         helped, or had never said that it is ahead.
         """
         source = self._sources[peer]
-        # Who comes late, or was left alone, has no claim to the time that the others had meanwhile.
+        # A peer that is new or has rested starts level with the others, and cannot save up turns.
         self._turn_ms = max(self._turn_ms, source.spent_ms)
         source.spent_ms = self._turn_ms + max(1, took_ms)
         if helped:
