@@ -32,10 +32,10 @@ from replication.client.errors import UsageError
 
 EX_TEMPFAIL: Final = 75
 MAX_OUTPUT_BYTES: Final = 64 * 1024
-"""Of what a command prints or a webhook answers; a receipt takes its first KiB."""
+"""Limit on the output kept from a command or webhook; a receipt holds only its beginning."""
 
 LAST_WORDS_SECONDS: Final = 1.0
-"""After everything was killed, its output ends at once, unless a child has left the session."""
+"""How long to wait for output to close after the kill; a child that left the session may keep it open."""
 
 _SUCCEEDED: Final = frozenset({200, 201, 204})
 
@@ -135,7 +135,7 @@ def send_webhook(url: str, timeout_seconds: float) -> Act:
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *_arguments: object) -> None:
-        """Leave the redirect as the answer."""
+        """Do not follow the redirect."""
 
 
 class _Process(asyncio.SubprocessProtocol):
@@ -158,7 +158,7 @@ class _Process(asyncio.SubprocessProtocol):
         self.output = (self.output + data)[:MAX_OUTPUT_BYTES]
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        """Nobody holds its output any more, or its input."""
+        """Note when all writers have closed the command's stdout."""
         if fd == 1:
             self._silent.set()
 
@@ -173,7 +173,7 @@ class _Process(asyncio.SubprocessProtocol):
         await self._exited.wait()
 
     async def end(self) -> None:
-        """End it, and all that it has started in its session; take in what they have printed."""
+        """Kill the command's process group and collect its remaining output."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._transport.get_pid(), signal.SIGKILL)
         await self._exited.wait()

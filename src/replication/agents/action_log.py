@@ -1,8 +1,7 @@
-"""What an executor has begun and ended: an append-only file, synced before each next step.
+"""An executor's journal of attempts: append-only JSON lines, each synced before the next step.
 
-One JSON object a line. A line that was cut off by a crash is dropped; a damaged one in the middle is an error, since
-what it said is not known any more. When the log is opened, it is written anew without what is over: a success that the
-record holds.
+A last line cut off by a crash is dropped; damage elsewhere is an error. Opening the journal compacts it by removing
+successes whose receipts are on record.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class Attempt(Struct, frozen=True):
 
 
 class _LogLine(Struct, frozen=True):
-    """A line. After `again`, the attempts before it no longer count. The last three say how the attempt has ended."""
+    """One step of an attempt. `again` discards earlier attempts; the last three fields belong to `ended`."""
 
     digest: str
     state: Literal["begun", "ended", "delivered", "again"]
@@ -62,7 +61,7 @@ class ActionLog:
         with ExitStack() as opened:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                # A file of its own: the log itself is replaced.
+                # A separate lock file, because compaction replaces the journal.
                 lock = os.open(path.with_name(f"{path.name}.lock"), os.O_RDWR | os.O_CREAT, 0o600)
                 opened.callback(os.close, lock)
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -82,7 +81,7 @@ class ActionLog:
         self._opened.close()
 
     def attempts(self, digest: str) -> tuple[Attempt, ...]:
-        """The attempts on a decision, oldest first. The last may be one that a crash ended: it does not count."""
+        """The finished attempts on a decision, oldest first. Those interrupted by a crash do not count."""
         return tuple(attempt for attempt in self._attempts.get(digest, ()) if attempt.ended_ms)
 
     def undelivered(self) -> list[tuple[str, Attempt]]:
@@ -96,11 +95,11 @@ class ActionLog:
         self._note(_LogLine(digest, "ended", outcome, detail, ended_ms))
 
     def delivered(self, digest: str) -> None:
-        """The record has the receipt of the last attempt."""
+        """Note that the receipt of the last attempt is on record."""
         self._note(_LogLine(digest, "delivered"))
 
     def again(self, digest: str) -> None:
-        """The attempts on a decision no longer count: somebody wants it tried again."""
+        """Discard the attempts on a decision, so that it is tried again."""
         self._note(_LogLine(digest, "again"))
 
     def _note(self, step: _LogLine) -> None:
@@ -126,7 +125,7 @@ class ActionLog:
             del self._attempts[step.digest]
 
     def _replayed(self, data: bytes) -> bytes:
-        """Take in what a file says. Gives the lines that still matter."""
+        """Apply a journal's lines, and return those that are still needed."""
         lines = []
         for number, line in enumerate(data.rpartition(b"\n")[0].splitlines(), 1):  # the last one was cut off by a crash
             try:

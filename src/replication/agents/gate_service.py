@@ -26,7 +26,7 @@ from replication.node.listening import ListenError, listen_at
 from replication.printing import printable
 
 REST_SECONDS: Final = 3600
-"""Longer than any gateway keeps a connection: if we closed first, a request on its way would be refused."""
+"""Keep-alive timeout, longer than any gateway's: closing first could fail a request in flight."""
 
 MAX_TOLD: Final = 10_000
 """Agents whose refusal is remembered, so that the log has a line when it begins and not one for each request."""
@@ -112,7 +112,7 @@ async def serve(gate: Gate, header: str, listen: str, health: str | None = None)
 
 
 def _unix_listener(path: Path) -> socket.socket:
-    """Whoever reaches the socket may ask, as at a port. What an earlier service has left there is removed."""
+    """Listen on a Unix socket that anyone who can reach it may use, replacing a stale one. Raises ListenError."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         with socket.socket(socket.AF_UNIX) as probe:

@@ -1,9 +1,8 @@
-"""A language model that speaks for one member: it proposes, reads, votes and asks why, over the Model Context Protocol.
+"""An MCP server through which a language model proposes, reads and votes for one member.
 
-What a record holds was written by others, who may want the model to obey it. So an answer has all such text in one
-place, `written_by_others`, with an escape for each character that is not seen. No tool does anything that a record
-says. A vote names the digest, the action and the agent that were read, so that a confused model cannot vote on
-something else.
+Text on record may be a prompt injection. So each result keeps all untrusted text under `written_by_others`, with
+invisible characters escaped, and no tool acts on it. A vote must repeat the digest, action and agent, so that a
+confused model cannot vote on something else.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ Action = Annotated[
 Agent = Annotated[str, Field(description="The id of the agent, exactly as written; * means every agent.")]
 
 FOR_PEOPLE: Final = "Who is a member, and by which rules is voted, is for people. Tell your operator what you think."
-"""A rule that asks for a person could be voted away by those whom it is to hold."""
+"""Models may not touch membership or rules: they could vote away a rule that requires a person."""
 
 
 @dataclass(frozen=True)
@@ -104,7 +103,7 @@ class Explanation:
 
 
 class Monitor:
-    """The tools of one member. `connection` says how to reach its node, with the certificate of now."""
+    """The tools of one member. `connection` is called for each use, so that renewed certificates take effect."""
 
     def __init__(self, connection: Callable[[], ClusterHandle]) -> None:
         self._connection = connection

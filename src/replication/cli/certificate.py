@@ -75,7 +75,7 @@ def certificate(
 
 
 def _envelope(text: str) -> str:
-    """The certificate of the block as DSSE has it, and beside it what leads from there to the decision."""
+    """The commit certificate as a DSSE envelope, with the tally entry and its inclusion path added."""
     found = decode(text.encode(), DecisionCertificate)
     decision = {name: getattr(found, name) for name in ("tally", "index", "size", "path")}
     return encode({**found.commit.dsse, **decision}).decode()
@@ -139,7 +139,7 @@ def load_epochs(path: Path, trusted: Genesis) -> Succession:
 
 
 def read_lines(path: Path) -> Iterator[bytes]:
-    """The lines of a file, or of stdin for ``-``; one that is longer than any of a record comes in pieces."""
+    """The non-empty lines of a file, or of stdin for ``-``. A line over `MAX_LINE_BYTES` comes in pieces."""
     with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as stream:
         while line := stream.readline(MAX_LINE_BYTES + 2):
             if as_written(line):
@@ -147,7 +147,7 @@ def read_lines(path: Path) -> Iterator[bytes]:
 
 
 def joined(pieces: Iterable[bytes], limit: int) -> bytes:
-    """All of them in one, or only enough to be more than `limit` bytes."""
+    """Concatenate `pieces`, stopping as soon as the result exceeds `limit` bytes."""
     whole = bytearray()
     for piece in pieces:
         whole += piece

@@ -29,16 +29,16 @@ from replication.setup.provision import GATEKEEPER, local_homes, node_homes, par
 from replication.setup.rules_file import read_rules
 
 WATCH_SECONDS = 0.5
-"""How often the foreground looks whether a node has ended."""
+"""Interval at which `acp up` checks whether a node has exited."""
 
 OF_ONE_NODE = {
     *("counters", "why_silent", "suspected", "can_progress", "version"),
     *("clock_ms", "clock_skew_ms", "certificate_expires_ms"),
 }
-"""What is left out of the status of the cluster."""
+"""Fields of `ClusterStatus` that describe only the answering node; `acp status --json` omits them."""
 
 SURVEY_SECONDS = 2.0
-"""How long a member may take to speak for itself before another member's view of it is shown."""
+"""How long to wait for a member's own status before showing another member's view of it."""
 
 
 def init(
@@ -167,7 +167,7 @@ def _invitation(directory: Path, status: ClusterStatus, started: int, detach: bo
 
 
 def _keep_running(cluster: LocalCluster, runner: StoppableRunner) -> None:
-    """Stay until told to stop, or no node is left. One that ends by itself is reported; the others go on without it."""
+    """Wait for a signal or for the last node to exit. Nodes that exit are reported, not restarted."""
     reported: set[Path] = set()
     try:
         while not all(map(is_executor, cluster.pids())):
@@ -201,7 +201,7 @@ def status(options: Connection) -> Answer:
     with replace(options, node=None).open() as client:
         answers = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
         if options.node is not None or not answers:
-            # One ordinary call, for its retries and for the words about why nobody answers.
+            # Unlike a survey, an ordinary call retries, and raises an error that says why nobody answers.
             answer = client.status(node=options.node)
             answers = {**answers, answer.node_id: answer}
         try:

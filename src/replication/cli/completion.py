@@ -1,6 +1,4 @@
-"""What a shell offers for the values of arguments: the members and proposals of the cluster that the
-command line names. Offers nothing rather than complaining. (typer leaves out what does not begin as what is typed.)
-"""
+"""Shell completion of member and proposal ids. On any error it offers nothing. Typer filters by prefix."""
 
 from __future__ import annotations
 
@@ -48,7 +46,7 @@ def proposal_ids(ctx: typer.Context) -> list[str]:
 
 
 def _connection(ctx: typer.Context) -> Connection:
-    """What the command line says so far of the connection, and what holds without it."""
+    """The connection options typed so far, with defaults filled in."""
     from replication.cli.options import Connection
 
     known = {item.name: ctx.params.get(item.name) for item in fields(Connection)}
@@ -57,5 +55,5 @@ def _connection(ctx: typer.Context) -> Connection:
 
 
 def _harmless(words: Iterable[str]) -> list[str]:
-    """What a shell may offer; not what would drive the terminal, since a genesis file may be anybody's."""
+    """The words without control characters, sorted. A genesis file may come from anywhere."""
     return sorted(word for word in words if printable(word) == word)

@@ -93,7 +93,7 @@ def _policies(examples: Path) -> dict[str, PolicySettings]:
 
 
 def report(outcomes: list[Rehearsed], checks: list[Check], seconds: float) -> Answer:
-    """What it all came to."""
+    """The demonstration's result; the exit code is 0 only if every check passed."""
     passed = all(check.passed for check in checks)
     failed = [f"FAILED  {one.incident.name}: {problem}" for one in outcomes for problem in one.problems]
     latency = median([one.latency_ms for one in outcomes if not one.incident.takes_time] or [0])

@@ -48,7 +48,7 @@ def doctor(options: Connection) -> Answer:
 
 
 def examine(handle: ClusterHandle, seconds: float) -> Observations:
-    """Ask all nodes how they are, for `seconds` each time; what does not answer is looked at from outside."""
+    """Survey all nodes with a timeout of `seconds` per call, and probe the ports of those that do not answer."""
     asked_ms = time.time_ns() // 1_000_000
     membership = summary = None
     changes_ms: list[int] = []
@@ -85,9 +85,7 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
 
 
 def _hashes(client: Client, answers: Mapping[str, ClusterStatus], seconds: float) -> dict[int, dict[str, str]]:
-    """Where longer records would end if they were as short as others, by length and node; see
-    `diagnosis.Observations`. All nodes are asked at once, one entry after another, for `seconds` in all.
-    """
+    """Fetch `Observations.hashes`. Nodes are asked in parallel, each for at most `seconds` in all."""
     hashes: dict[int, dict[str, str]] = defaultdict(dict)
 
     def ask(node: str, sizes: list[int]) -> None:
@@ -108,7 +106,7 @@ def _hashes(client: Client, answers: Mapping[str, ClusterStatus], seconds: float
 
 
 def _why_silent(endpoint: Endpoint) -> str:
-    """What a node without an answer does when it is spoken to without TLS."""
+    """Diagnose a node that does not answer, by sending it a plaintext HTTP/2 preface."""
     host, _, port = endpoint.address.rpartition(":")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), PLAIN_SECONDS) as connection:
@@ -131,7 +129,7 @@ def _expiry_ms(pem: bytes) -> int:
 
 
 def _homes(directory: Path | None) -> Iterator[Finding]:
-    """Files of a home, or of a folder with homes: who may read private keys, and the room on the disk."""
+    """Check key permissions and free disk space in a home, or in a folder of homes."""
     if directory is None:
         return
     for key in sorted([*directory.rglob("*.key"), *directory.rglob("signing.pem")]):

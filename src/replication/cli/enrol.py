@@ -128,7 +128,7 @@ def renew(
 
 
 def _finished(home: Path, done: enrolment.Enrolled) -> Answer:
-    """What a home has become, and what to do next."""
+    """The answer after a bundle was installed, with the next step."""
     if done.renewed:
         is_node = done.identity.role is Role.NODE
         then = "A running node takes it up within seconds" if is_node else "Start again whatever runs with the old one"

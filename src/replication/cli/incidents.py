@@ -1,6 +1,4 @@
-"""Incidents for the demonstration and for policies that are tried: what is proposed, and what must come of it. One JSON
-object a line.
-"""
+"""Example incidents with their expected outcomes, for `acp demo` and `acp policy`. One JSON object per line."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ Vote = Literal["approve", "reject", "abstain", "none"]
 
 
 class Expected(Struct, frozen=True):
-    """What the whole cluster makes of a proposal."""
+    """The expected outcome of a proposal in the whole cluster."""
 
     decision: Decision
     status: ProposalStatus
@@ -35,8 +33,8 @@ class Expected(Struct, frozen=True):
 
 
 class IncidentCase(Struct, frozen=True, kw_only=True):
-    """One line. `expect` says what must come of it: in the whole cluster, or the vote of whoever is asked. `votes` are
-    those that voters must cast, by name. `execute` is for the demonstration, which needs an outcome of the cluster.
+    """One incident. `expect` is the cluster's outcome, or the vote of the policy under test. `votes` are expected votes
+    by member. `execute` has the demonstration record a receipt.
     """
 
     name: str
@@ -62,7 +60,7 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
 
     @property
     def takes_time(self) -> bool:
-        """Whether it may be decided only when its time is up."""
+        """Whether it has a window or expiry that the demonstration may have to wait for."""
         return bool(self.window_seconds or self.expiry_seconds)
 
 
@@ -83,7 +81,7 @@ def load_incidents(path: Path) -> list[IncidentCase]:
 
 
 def _incident(line: str, place: str) -> IncidentCase:
-    """Evidence is as it arrives at a voter: 1.0 has become 1."""
+    """Parse one line. Evidence is canonicalised as for a real voter, so 1.0 becomes 1."""
     data = {"name": place, **json_object(line, "it")}
     if isinstance(data.get("evidence"), dict):
         raw = canonical_json(copy_evidence(data["evidence"]))

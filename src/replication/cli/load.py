@@ -83,7 +83,7 @@ async def measure(handle: ClusterHandle, *, clients: int, seconds: float, spread
         cost |= {
             "client_cpu_seconds": own_cpu,
             "cpu_seconds": sum(processes) + own_cpu,
-            # On hosts of their own, that is the limit.
+            # With one host per node, the busiest process limits throughput.
             "busiest_cpu_seconds": max(processes, default=0.0),
         }
         picture = await wait_until_settled(observer, SETTLE_SECONDS, len(after))

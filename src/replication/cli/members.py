@@ -37,7 +37,7 @@ MemberArgument = Annotated[str, typer.Argument(metavar="ID", help="The member or
 
 
 def list_members(client: Client) -> Answer:
-    """List the members and executors of now. --json has their keys."""
+    """List the current members and executors. --json includes their keys."""
     found = client.members()
     rows: list[tuple[object, ...]] = [
         (one.id, one.address, one.weight, f"faulty: see entry {one.evidence}" if one.faulty else "member")
@@ -71,7 +71,7 @@ def add(
 
 
 def remove(client: Client, member_id: MemberArgument, window: WindowOption = None, wait: WaitOption = False) -> Answer:
-    """Propose to remove a member, an executor, or who was approved as a member and has not joined yet."""
+    """Propose to remove a member, an executor, or an approved member that has not joined yet."""
     return _change(client, member_id, Remove(member_id), window, wait)
 
 
@@ -85,7 +85,7 @@ def replace(
     window: WindowOption = None,
     wait: WaitOption = False,
 ) -> Answer:
-    """Propose that whoever asks takes a member's seat, or that the member has moved. The seat keeps its weight."""
+    """Propose to give a member's seat to the node of REQUEST, or to change its address. The weight stays."""
     if (request is None) == (not address):
         raise CallerError("Name either the REQUEST of who takes the seat, or with --address where the member is now.")
     newcomer = None if request is None else _asked(request, Role.NODE)[0]
@@ -171,7 +171,7 @@ def _seat(client: Client, member_id: str) -> Member:
 
 
 def _asked(file: Path, *roles: Role) -> tuple[Member, Role]:
-    """Who asks to join, and as what. Raises `CallerError` for another role, `OperatorError` for a bad file."""
+    """The member and role in a join request. Raises `CallerError` for another role, `OperatorError` for a bad file."""
     asked = read_request(file)
     if asked.role not in roles:
         raise CallerError(f"{file} is the request of {asked.role.value} {asked.name}, not of a {' or '.join(roles)}.")

@@ -126,7 +126,7 @@ def restore(
 
 
 def _passphrase(file: Path | None, *, new: bool) -> str:
-    """From a file that is private, or from the person at the terminal."""
+    """Read the passphrase from a private file, or prompt for it. Raises `CallerError` without a terminal."""
     if file is not None:
         require_safe_way(file)
         return read_private(file).decode("utf-8-sig", "replace").rstrip("\r\n")

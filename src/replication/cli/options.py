@@ -1,4 +1,4 @@
-"""What commands share: options that are declared once, and the way from a function to a command.
+"""Options shared by commands, and the adapter that turns a function into a command.
 
 A command that speaks to a cluster is written as ``def verb(client: Client, ...) -> Answer``, or with ``options:
 Connection`` where it has to know how the cluster is reached. `as_command` gives it the options of a connection, and
@@ -35,7 +35,7 @@ CLIENT_ROUNDS: Final = 3
 """How often a command tries all nodes before it says that none answers: about half a second for a stopped cluster."""
 
 MARKS: Final = {"config.toml": "home", "executor.crt": "home", "clients": "directory"}
-"""What homes and cluster folders can be known by, and the option that each is for."""
+"""Files that identify a home or a cluster folder, and the `Connection` field that it belongs in."""
 
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 """Ten years; longer is a mistake in the unit."""
@@ -64,7 +64,7 @@ YesOption = Annotated[
 
 
 def _whole_id(given: str | None) -> str | None:
-    """``5`` and ``prop-5`` mean prop-0005. What else is no id is refused by the client, with the reason."""
+    """Expand ``5`` and ``prop-5`` to prop-0005. Anything else is left for the client to refuse."""
     found = re.fullmatch(r"(?:prop-)?([0-9]{1,15})", given or "", re.ASCII)
     return f"prop-{int(found[1]):04d}" if found else given
 
@@ -108,10 +108,8 @@ class Connection:
         return replace(self, **place_here())
 
     def handle(self) -> ClusterHandle:
-        """The connection that these options describe: to one node alone if it is named. Raises what
-        `replication.client.resolve` raises.
-
-        Where a member that came later is, the others are asked.
+        """The connection that these options describe. With --node it reaches only that member, whose address is looked
+        up in the cluster if needed. Raises as `replication.client.resolve`.
         """
         from replication.client import Client, resolve
 
@@ -140,7 +138,7 @@ class Connection:
 
 
 def typed(ctx: typer.Context) -> str:
-    """The options of a connection as they were typed: a command that is suggested needs them too."""
+    """The connection options on this command line, shell-quoted, to append to suggested commands."""
     words = []
     for option in ctx.command.params:
         name = option.name or ""
@@ -152,7 +150,9 @@ def typed(ctx: typer.Context) -> str:
 
 
 def place_here() -> dict[str, Any]:
-    """The home or cluster folder that the working directory is, or that is the only one in it; none of other users."""
+    """The `Connection` field for the working directory if it is a home or cluster folder, or contains exactly one.
+    Folders of other users are ignored.
+    """
     found = []
     with suppress(OSError):  # what cannot be read is not ours
         for folder in (Path(), *sorted(Path().iterdir())):
@@ -203,8 +203,10 @@ def load_trusted(genesis: Path | None, directory: Path | None) -> Genesis:
 
 
 def as_command(function: Callable[..., Any]) -> Callable[..., int]:
-    """What typer makes a command of: `function` with the fields of `Connection` in the place of `options` or `client`,
-    and with --json if it has an `Answer`, which is printed. What prints while it runs declares `as_json` itself.
+    """Adapt `function` for typer.
+
+    A first parameter `options` or `client` is replaced by the fields of `Connection`. A returned `Answer` is printed,
+    and adds the option --json. A function that prints while it runs declares `as_json` itself.
     """
     signature = inspect.signature(function, eval_str=True)
     own, shared = list(signature.parameters.values()), list[inspect.Parameter]()
@@ -235,7 +237,7 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
 
 
 def _described(item: inspect.Parameter) -> inspect.Parameter:
-    """With an option of typer where there is but a help text. What is false can only be set by it."""
+    """Turn a bare help text in an annotation into a `typer.Option`. Booleans get no --no- form."""
     kind, *notes = get_args(item.annotation) if get_origin(item.annotation) is Annotated else [None]
     if not notes or not isinstance(notes[0], str):
         return item
@@ -244,7 +246,7 @@ def _described(item: inspect.Parameter) -> inspect.Parameter:
 
 
 def to_milliseconds(seconds: float | None, option: str) -> int | None:
-    """Seconds of the command line as the wire's whole milliseconds; None stays None. Raises `CallerError`."""
+    """Convert an option in seconds to whole milliseconds; None stays None. Raises `CallerError` if out of range."""
     if seconds is None:
         return None
     if not 0 <= seconds <= MAX_SECONDS:

@@ -1,8 +1,8 @@
-"""What commands print: data on stdout, for people as tables or for programs as JSON; all else on stderr.
+"""All terminal output: data on stdout, as tables or JSON, and everything else on stderr.
 
-A command gives an `Answer`, and `print_answers` prints it. Nothing else in this package writes to the terminal (a lint
-rule says so), and nothing gets past `printable` here. So a command may print what others wrote as it is. Where such
-text shares a line with words of ours it stands last, or it could go on in our name.
+A command returns an `Answer`, which `print_answers` prints. A lint rule forbids other output in this package, and all
+text is escaped here by `printable`, so commands may pass untrusted text as it is. Put such text last on its line, so
+that it cannot pass for a continuation of ours.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ PLAIN_WIDTH: Final = 160
 
 
 class Answer:
-    """What a command has found or done: a `document` for programs (--json); for people the lines and tables `shown`,
-    and what is `said` beside them on stderr. `code` is the exit code.
+    """A command's result. `document` is printed with --json; otherwise `shown` goes to stdout and `said` to stderr.
+    `code` is the exit code.
     """
 
     def __init__(self, document: object, *shown: RenderableType, said: str | Iterable[str] = (), code: int = 0) -> None:
@@ -51,7 +51,7 @@ class Answer:
 
 
 def print_answers(found: Answer | Iterator[Answer] | None, *, as_json: bool) -> int:
-    """Print what a command gives, and return the exit code. Of one that goes on giving, each document is a line."""
+    """Print a command's result and return the exit code. A stream of answers prints one JSON document per line."""
     code = 0
     for answer in [found] if isinstance(found, Answer) else found or ():
         if as_json:
@@ -72,7 +72,7 @@ def print_exactly(lines: Iterable[str]) -> None:
     """Print lines of canonical JSON byte for byte, since only so do they verify; escaped on a terminal."""
     for line in lines:
         if is_seen():
-            # Canonical JSON has no line feed. What has one is something else that a node has sent.
+            # Canonical JSON has no line feed, so one here came from a misbehaving node.
             sys.stdout.write(printable_json(line).replace("\n", "\\n") + "\n")
         else:
             sys.stdout.buffer.write(f"{line}\n".encode())
@@ -80,8 +80,8 @@ def print_exactly(lines: Iterable[str]) -> None:
 
 
 def show(*shown: RenderableType, stream: TextIO | None = None) -> None:
-    """Print lines and tables, on stdout unless told otherwise. At a terminal a long line is wrapped between words. One
-    that is indented is to be copied, and stays whole.
+    """Print lines and tables, by default on stdout. On a terminal, long lines wrap between words; indented lines are
+    commands to copy and never wrap.
     """
     stream = stream or sys.stdout
     width = get_terminal_size().columns if stream.isatty() else sys.maxsize
@@ -96,12 +96,12 @@ def show(*shown: RenderableType, stream: TextIO | None = None) -> None:
 
 
 def note(*lines: str) -> None:
-    """Say something to the person at the terminal; never data."""
+    """Print messages on stderr."""
     show(*lines, stream=sys.stderr)
 
 
 def escape_what_cannot_be_shown() -> None:
-    """Have stdout take any text, as stderr does: where its encoding lacks a character, there stands an escape."""
+    """Make stdout escape characters that its encoding lacks, as stderr does, instead of raising."""
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
@@ -111,17 +111,17 @@ def _is_utf8() -> bool:
 
 
 def is_seen() -> bool:
-    """Whether what is printed goes to a terminal."""
+    """Whether stdout is a terminal."""
     return sys.stdout.isatty()
 
 
 def is_terminal() -> bool:
-    """Whether a person can be asked: what is typed comes from a terminal, and what is asked is seen there."""
+    """Whether stdin and stderr are terminals, so that a prompt is possible."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def confirm(question: str, *shown: RenderableType) -> None:
-    """Show a person what it is about, and end here unless the answer is yes."""
+    """Print `shown` and ask `question`. Raises KeyboardInterrupt unless the answer is yes."""
     show(*shown, stream=sys.stderr)
     sys.stderr.write(f"{printable(question)} [y/N] ")
     sys.stderr.flush()
@@ -130,7 +130,7 @@ def confirm(question: str, *shown: RenderableType) -> None:
 
 
 def working(title: str) -> Status:
-    """A line on stderr that says how work is going, as a context manager; nothing where that is no terminal."""
+    """A context manager that shows a progress line on stderr, if that is a terminal."""
     return _console(sys.stderr).status(styled(title))
 
 
@@ -142,17 +142,15 @@ def _console(stream: TextIO) -> Console:
 
 
 def verdict(words: str) -> Text:
-    """A line that no text of others can imitate, whatever it holds and wherever it is wrapped. The verdict must be in
-    our own words.
-    """
+    """A line marked with `OWN_MARK`, which untrusted text cannot imitate. `words` must not contain such text."""
     from rich.text import Text
 
     return Text(f"{OWN_MARK} {printable(words)}", no_wrap=True, overflow="ignore")
 
 
 def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Sheet:
-    """A table; cells that name a decision, vote or status are coloured. A column whose name begins with ``>`` stands
-    on the right. One without anything in it is left out, and so is a whole table that has a title and no rows.
+    """A table that colours decisions, votes and statuses. A column named ``>…`` is right-aligned. Empty columns are
+    omitted, as is a titled table without rows.
     """
     cells = [[styled(cell) for cell in row] for row in rows]
     used = [number for number in range(len(columns)) if not cells or any(row[number].plain for row in cells)]
@@ -160,9 +158,7 @@ def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) 
 
 
 class Sheet:
-    """Rows under headings, in which no word is ever broken. Where they do not fit, each row stands in lines of its own,
-    one for each column.
-    """
+    """A table that never breaks a word. If it cannot fit, each row is printed as a list of names and values."""
 
     def __init__(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> None:
         self._title, self._columns, self._rows = title, columns, rows
@@ -224,7 +220,7 @@ def styled(cell: object) -> Text:
 
 
 def pairs(facts: Mapping[str, object]) -> Table:
-    """Names and values, one a line. Names may be those of a document for programs."""
+    """Names and values, one pair per line. Underscores in names become spaces."""
     from rich.table import Table
 
     grid = Table.grid(padding=(0, GAP))

@@ -30,7 +30,7 @@ from replication.policy.settings import PolicySettings
 from replication.policy.trial import NO_VOTE, TrialCase, TrialResult, try_policy
 
 NOBODY = "voter"
-"""As whom a policy votes when nobody is named."""
+"""The voter id given to a policy when none is named."""
 
 
 def policy(
@@ -106,8 +106,8 @@ def policy(
 
 
 def _subject(file: Path | None, entry: str | None, home: Path | None) -> tuple[PolicySettings, str, VotingRules]:
-    """The policy, the node that runs it (empty if none does yet), and what is critical there. Raises `OperatorError`
-    for a home without a usable configuration or genesis file, or where people vote.
+    """The policy's settings, the id of its node ("" without a home), and the voting rules. Raises `OperatorError` for
+    an unusable home or a manual policy.
     """
     if home is None:
         chosen = PolicySettings("python", entry=entry) if entry else PolicySettings("cel", file=str(file))
@@ -167,9 +167,7 @@ def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: boo
 
 
 def _judged(finding: TrialResult, *, has_rules: bool) -> dict[str, Any]:
-    """What the policy said in one case, and what was expected. What decided is a rule's number, "default", or None when
-    nothing did or a python policy has no rules.
-    """
+    """One result as a JSON object. ``rule`` is the deciding rule's number, "default", or None."""
     case, judgement = finding.case, finding.judgement
     return {
         "name": case.name,

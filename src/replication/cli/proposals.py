@@ -1,4 +1,4 @@
-"""What there is to decide: `acp inbox`, `show` and `proposals`; and deciding it: `acp propose`, `vote` and `close`."""
+"""Commands that read proposals (`inbox`, `show`, `proposals`) and decide them (`propose`, `vote`, `close`)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from replication.limits import MAX_EVIDENCE_BYTES
 
 POLL_SECONDS: Final = 1.0
 LATE_MS: Final = 10_000
-"""After a vote should have closed, it is waited for so much longer."""
+"""How long --wait continues past a proposal's deadline."""
 
 
 def inbox(
@@ -78,7 +78,7 @@ def proposals(
 
 
 def _listed(proposal: ProposalInfo) -> dict[str, object]:
-    """What a list has of a proposal, for programs. The rest is left out: no votes would mean that nobody voted."""
+    """A listed proposal for --json. Fields that lists do not carry are omitted, lest they be read as empty."""
     left_out = {"evidence", "tally", "receipts", *(("votes", "missing") if proposal.decided else ())}
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in left_out}
 
@@ -115,7 +115,7 @@ def propose(
     """
     content = parse_evidence(evidence) if evidence else None
     times = {"window_ms": to_milliseconds(window, "--window"), "expiry_ms": to_milliseconds(expiry, "--expiry")}
-    # Asked for before: what fails afterwards would look as if there were no proposal.
+    # Read before the write: an error afterwards would suggest that the proposal was not made.
     membership = client.members()
     proposal = ask(client, action, target, content, wait=wait, request_id=request_id, **times)
     return Answer(proposal, said=views.news(f"{proposal.id} is proposed", proposal, membership))
@@ -165,7 +165,7 @@ def vote(
     of those who may have it vote from elsewhere.
     """
     voter = client.handle.single().member_id
-    # Asked for before the vote: what fails after it would look as if there were none.
+    # Read before the write: an error afterwards would suggest that the vote was not cast.
     membership = client.members()
     if not yes:
         about = client.get_proposal(proposal_id)

@@ -38,7 +38,7 @@ class Rehearsed:
 
 
 class Check(NamedTuple):
-    """One thing that must hold, whether it does, and the facts."""
+    """The result of one check."""
 
     passed: bool
     name: str
@@ -56,8 +56,8 @@ class Rehearsal:
         self._verified = 0
 
     async def run(self, incidents: Sequence[IncidentCase]) -> tuple[list[Rehearsed], list[Check]]:
-        """Decide all incidents, then check the record. Those that wait for their time to be up run beside the others,
-        which come one after another.
+        """Decide all incidents, then check the record. Those with a window or expiry run concurrently, the rest in
+        turn.
         """
         for folder in ("certificates", "exports"):
             (self._directory / folder).mkdir()

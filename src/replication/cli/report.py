@@ -31,10 +31,10 @@ from replication.report.story import STATES, Story, tell
 from replication.verify import verify_export
 
 MAX_BACKGROUND = 10_000
-"""Entries of a type that are read of the part that is left out: a node may show any number."""
+"""Limit on entries of one type read from before the reported range, since a lying node could send any number."""
 
 MAX_OPEN = 50
-"""Open proposals that are asked for what they lack, one call each."""
+"""Limit on open proposals whose missing votes are fetched, at one call each."""
 
 
 def report(
@@ -87,7 +87,7 @@ def _online(options: Connection, last: int) -> Subject:
 
 
 def _offline(exported: Path, genesis: Path | None, options: Connection, last: int) -> Subject:
-    """Raises `VerificationError`, `OperatorError`, `UsageError`."""
+    """The report's subject from a verified export. Raises `VerificationError`, `OperatorError`, `UsageError`."""
     trusted = load_trusted(genesis, options.directory)
     entries = ExportedEntries(last)
     found = verify_export(entries.watch(read_lines(exported)), trusted)
@@ -166,7 +166,7 @@ def _bloc(story: Story, members: Sequence[str]) -> str:
 
 
 def _document(subject: Subject) -> dict[str, object]:
-    """Everything, for programs."""
+    """The report for --json."""
     story, live = subject.story, subject.live
     return {
         "name": subject.name,

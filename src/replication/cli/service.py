@@ -1,4 +1,4 @@
-"""What serves people and models that speak for a member: `acp console`, `acp notify` and `acp mcp`."""
+"""Long-running services for the people and models behind a member: `acp console`, `notify` and `mcp`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Ctrl-C and SIGTERM, for commands that run until they are stopped, or have started something that must be.
+"""Orderly handling of Ctrl-C and SIGTERM.
 
-Python would raise `KeyboardInterrupt` wherever it is. In a callback of gRPC that is swallowed, or ends the process at
-once; where a node is being started or stopped, it leaves the others running.
+By default `KeyboardInterrupt` is raised at an arbitrary point. In a gRPC callback it is swallowed or aborts the
+process; while nodes are being started or stopped, it leaves some running.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ T = TypeVar("T")
 
 
 class StoppableRunner:
-    """Runs one coroutine after another. A signal cancels the one that runs, so that it ends in good order, and `run`
-    raises `KeyboardInterrupt`, as it does for all that follow. What is done between two runs is done whole.
+    """Runs coroutines one at a time. A signal cancels the current one and makes this and every later `run` raise
+    `KeyboardInterrupt`. Code between two runs is never interrupted.
     """
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class StoppableRunner:
             self._task.cancel()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """What the coroutine returns."""
+        """Run `work` and return its result. Raises `KeyboardInterrupt` after a signal."""
 
         async def stoppable() -> T:
             self._task = asyncio.current_task()

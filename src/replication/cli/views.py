@@ -1,7 +1,4 @@
-"""How a proposal looks at the terminal, wherever one is shown. For a new fact in `acp show` add a line to `facts`.
-
-Programs (--json) get each field of `replication.api.Proposal`, so there a new one appears by itself.
-"""
+"""The terminal layout of proposals. --json prints all fields of `api.ProposalInfo` and needs nothing here."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from replication.report.entries import change_text
 
 
 def facts(proposal: ProposalInfo, membership: Membership) -> dict[str, object]:
-    """What is known of a proposal, by the name that it has on the screen. What is empty is left out."""
+    """The lines of `acp show`, by label. Empty values are not printed."""
     tally, is_open = proposal.tally, not proposal.decided
     return {
         "proposal": proposal.id,
@@ -41,7 +38,7 @@ def facts(proposal: ProposalInfo, membership: Membership) -> dict[str, object]:
 
 
 def whole(proposal: ProposalInfo, membership: Membership) -> list[RenderableType]:
-    """All about one proposal: the facts, then each voter, then who said that it was carried out."""
+    """The full view of a proposal: facts, votes and receipts."""
     silent = [one.id for one in membership.members if proposal.vote_of(one.id) is None]
     votes = [(vote.voter_id, vote.value.value, ago(vote.voted_ms), vote.reason) for vote in proposal.votes]
     votes += [(name, "did not vote" if proposal.decided else "waiting", "", "") for name in silent]
@@ -57,7 +54,7 @@ def whole(proposal: ProposalInfo, membership: Membership) -> list[RenderableType
 
 
 def news(done: str, proposal: ProposalInfo, membership: Membership) -> list[str]:
-    """What was done, about what, and how the proposal stands now."""
+    """The two lines printed after a write: what was `done`, and the proposal's state."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
     stands = standing.outlook(proposal, now_ms(), membership) or decided
     receipt = standing.carried_out(proposal, membership)
@@ -68,13 +65,13 @@ def news(done: str, proposal: ProposalInfo, membership: Membership) -> list[str]
 
 
 def waiting(proposal: ProposalInfo) -> tuple[object, ...]:
-    """A row of the inbox: which one, how long it waits, and what for."""
+    """A row of `acp inbox`: id, time left, and what is needed."""
     what = [f"{proposal.action} {proposal.target}", f"{_votes(proposal)} {standing.needs(proposal.missing)}"]
     return proposal.id, standing.duration(standing.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
 
 
 def listed(proposal: ProposalInfo) -> tuple[object, ...]:
-    """A row of a list."""
+    """A row of `acp proposals`."""
     result = standing.result(proposal)
     if proposal.decided:
         return proposal.id, proposal.action, proposal.target, result, "", ago(proposal.decided_ms)
@@ -100,7 +97,7 @@ def _votes(proposal: ProposalInfo) -> str:
 
 
 def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
-    """The count in one line, and what it takes."""
+    """The tally and the requirements for approval, in one line."""
     critical = ", as the action is critical" if tally.is_critical else ""
     share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "more than half"
     return (
@@ -112,7 +109,7 @@ def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> 
 
 
 def _set_aside(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
-    """That the rules took the proposer for abstaining, if more did than said so or are proven faulty."""
+    """A note that the rules counted the proposer as abstaining, if the tally shows that; else empty."""
     faulty = {member.id for member in membership.members if member.faulty}
     abstaining = sum(vote.value is VoteValue.ABSTAIN or vote.voter_id in faulty for vote in proposal.votes)
     if tally.abstain_count <= abstaining:
@@ -121,7 +118,7 @@ def _set_aside(proposal: ProposalInfo, tally: TallyInfo, membership: Membership)
 
 
 def _change(proposal: ProposalInfo) -> str:
-    """What a change of members or rules is about, in words; empty for other proposals, and for what is none."""
+    """A membership proposal's change in words; empty for other or malformed proposals."""
     if proposal.action != MEMBERSHIP:
         return ""
     try:

@@ -1,5 +1,4 @@
-"""The asyncio client: one method for each thing one can ask a cluster, values instead of messages, exceptions instead
-of statuses.
+"""The asyncio client: one method per call, with typed values and exceptions.
 
     async with AsyncClient(open_folder("cluster")) as client:
         proposal = await client.propose("quarantine", "agent-7", {"score": 0.97}, wait_for_decision=True)
@@ -64,20 +63,20 @@ EXPORT_TIMEOUT_SECONDS: Final = 600.0
 SURVEY_TIMEOUT_SECONDS: Final = 2.0
 
 LOOK_SECONDS: Final = 1.0
-"""How long it may take to find out what became of a proposal whose decision did not come in time."""
+"""Timeout of the last query for a proposal whose decision did not come in time."""
 
 GRACE_MS: Final = 10_000
-"""How long after its end a vote may take to be counted: clocks differ, and a coordinator may have to go."""
+"""How long to wait for a tally past the deadline, to allow for clock skew and a view change."""
 
 CONTACT_SECONDS: Final = 2.5
-"""After so long a silence nodes do not take each other for reachable any more."""
+"""Silence after which nodes consider each other unreachable."""
 
 ASK_AGAIN_SECONDS: Final = 0.2
 
 
 class How(TypedDict, total=False):
-    """How to ask. `timeout_seconds` is the time for the whole call with all its retries; that of the client, unless the
-    method says otherwise. `node` is the id of the member to ask; without it that is the first that answers.
+    """Options of every call. `timeout_seconds` covers all retries and defaults to the client's. `node` is the id of the
+    only member to ask; by default any member may answer.
     """
 
     timeout_seconds: float
@@ -86,9 +85,7 @@ class How(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A decision's certificate as text, and what it proves: None where no genesis file was at hand to verify it
-    with.
-    """
+    """A decision certificate. `report` is what it proves; None if there was no genesis file to verify it with."""
 
     text: str
     report: CertificateReport | None = None
@@ -100,7 +97,7 @@ class Certificate:
 
 
 def new_request_id() -> str:
-    """A request id that nobody else chose."""
+    """A random request id of 128 bits."""
     return secrets.token_hex(16)
 
 
@@ -118,7 +115,7 @@ class AsyncClient:
         self._timeout_seconds = timeout_seconds
         self._transport = Transport(handle, rounds=rounds)
         self._known: Succession | None = None
-        """The epochs that certificates have proven: later ones are judged by them."""
+        """The epochs verified so far, against which later certificates are checked."""
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -170,7 +167,7 @@ class AsyncClient:
         it is committed. `timeout_seconds` is for all of that; None is that of the client, or with `wait_for_decision`
         as long as the vote is open.
 
-        Raises `InvalidRequestError`, `ConflictError` (the request id stands for other content),
+        Raises `InvalidArgumentError`, `ConflictError` (the request id stands for other content),
         `ResourceExhaustedError` (too many open proposals), or another `RemoteError`.
         """
         try:
@@ -188,7 +185,7 @@ class AsyncClient:
         try:
             return await self._propose(request, seconds, node)
         except DeadlineExceededError as error:
-            # Say at least which proposal it is, and how long it is open.
+            # Look it up once more, so that the error can name the proposal and its deadline.
             try:
                 proposal = await self._propose(look, LOOK_SECONDS, node)
             except RemoteError:
@@ -198,7 +195,9 @@ class AsyncClient:
             raise UndecidedError(proposal.id, proposal.ends_ms) from error
 
     async def _decision(self, proposal: ProposalInfo, request: api.ProposeRequest, node: str | None) -> ProposalInfo:
-        """The proposal once it is decided, whatever becomes of nodes and lines while its vote is open."""
+        """Wait for the decision, retrying through outages. Raises `UndecidedError` after the deadline plus
+        `GRACE_MS`.
+        """
         while not proposal.decided:
             try:
                 proposal = await self._propose(request, self._timeout_seconds, node)
@@ -209,7 +208,7 @@ class AsyncClient:
         return proposal
 
     async def _propose(self, request: api.ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
-        """Have a proposal ordered. An error says what a caller has to know about a write without an answer."""
+        """Send a proposal and check that the response matches it. A timeout's message names the id to retry with."""
         try:
             found = await self._ask(request, seconds, node)
         except (DeadlineExceededError, UnavailableError) as error:
@@ -234,7 +233,7 @@ class AsyncClient:
         request: api.CastVoteRequest | api.CloseProposalRequest | api.RecordExecutionRequest | api.GetProposalRequest,
         **how: Unpack[How],
     ) -> ProposalInfo:
-        """Ask something about one proposal: an answer about another is none."""
+        """Send a request about one proposal. Raises `ResponseError` if the response is about another."""
         found = await self._ask(request, **how)
         if found.id != request.proposal_id:
             raise ResponseError(f"the node answered with {found.id}, not {request.proposal_id}")
@@ -284,7 +283,7 @@ class AsyncClient:
         return await self._ask_about(request, **how)
 
     async def report_execution(self, receipt: Signed, **how: Unpack[How]) -> ProposalInfo:
-        """Bring a receipt that its executor has signed. Repeating it changes nothing, so any node will do.
+        """Submit a receipt signed by an executor. It is idempotent, so any node may take it.
 
         Raises `ConflictError` when the epoch is over (sign again), the proposal is not approved, or it was carried out
         already.
@@ -359,8 +358,8 @@ class AsyncClient:
     async def certificate(
         self, proposal_id: str, *, known: Succession | None = None, **how: Unpack[How]
     ) -> Certificate:
-        """The certificate of a decision. With a genesis file at hand it is verified before it is returned, by the
-        epochs that are `known`, which learn from it. Without, these are all that this client has seen proven.
+        """Fetch a decision's certificate, and verify it if the handle has a genesis file. It is checked against the
+        epochs in `known` (default: all that this client has verified), and extends them.
 
         Raises `NotFoundError`, `ConflictError` (not decided yet), or, if the node lied, the verifier's error or
         `ResponseError` (a proof of something else).
@@ -374,8 +373,8 @@ class AsyncClient:
         return Certificate(text, report)
 
     async def epoch(self, **how: Unpack[How]) -> Epoch:
-        """The members, executors and rules of now, which a node has to prove from the genesis file on. Raises
-        `UsageError` without that file, and the verifier's error if the node lied.
+        """The current members, executors and rules, verified from the genesis file. Raises `UsageError` without that
+        file, and `VerificationError` if the node lied.
         """
         known = self._succession()
         await self.follow_epochs(known, **how)
@@ -388,9 +387,7 @@ class AsyncClient:
         return self._known
 
     async def follow_epochs(self, known: Succession, **how: Unpack[How]) -> None:
-        """Have `known` learn of the epochs since from a node, which has to prove them. Raises the verifier's error if
-        it lied.
-        """
+        """Fetch and verify the epoch changes that `known` lacks, and add them to it. Raises `VerificationError`."""
         while True:
             first = known.latest.number
             answer = await self._ask(api.ListEpochsRequest(first), **how)
@@ -451,19 +448,17 @@ class AsyncClient:
         return (await self._ask(request, timeout_seconds, node)).previous
 
     async def endpoint_of(self, member_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
-        """Where a member is; one that came later is asked for. Raises `UnknownMemberError`."""
+        """A member's endpoint, looked up in the cluster if unknown. Raises `UnknownMemberError`."""
         return (await self._transport.endpoints_of(member_id, timeout_seconds))[0]
 
     async def survey(
         self, *, timeout_seconds: float = SURVEY_TIMEOUT_SECONDS, up_to_date: bool = False
     ) -> dict[str, ClusterStatus]:
-        """Ask every endpoint for its status at once, then the members that they name beside them; the answers by the id
-        of the node that gave them.
+        """The status of every reachable node, by id: the known endpoints, then further members that they name.
 
-        Whoever does not answer in time is left out; with no answer at all the result is empty. `survey.merge` makes one
-        picture of it. With `up_to_date` those who answered are asked again while they take a member that did not for
-        reachable and have heard nothing from it since: it may have just died. That takes `CONTACT_SECONDS` more at
-        most. Raises only for credentials that are bad here.
+        Nodes that do not answer in time are omitted; `survey.merge` combines the rest. With `up_to_date`, nodes are
+        asked again, for up to `CONTACT_SECONDS` more, while they call a silent member reachable on stale information.
+        Raises only `CertificateError`, for invalid local credentials.
         """
         began = time.monotonic()
         self.handle.check()
@@ -489,7 +484,7 @@ class AsyncClient:
             status: ClusterStatus = await self._transport.ask_once(endpoint, api.GetStatusRequest(), timeout_seconds)
         except (RemoteError, ResponseError):
             return None
-        # Between the question and its answer any time could be the right one.
+        # Any time between request and response is consistent with zero skew.
         nearest_ms = min(max(status.clock_ms, began_ms), time.time_ns() // 1_000_000)
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)
 
@@ -500,7 +495,7 @@ def content(about: api.ProposeRequest | ProposalInfo | CertificateReport) -> tup
 
 
 def _checked(request: T) -> T:
-    """The request as the node will read it. Raises UsageError."""
+    """Validate a request as the node will. Raises UsageError."""
     try:
         return api.checked(request)
     except api.FieldError as error:

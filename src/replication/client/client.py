@@ -32,7 +32,7 @@ STOP_SECONDS: Final = 5.0
 def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    """The same method, which waits for the answer."""
+    """Make a blocking method from a coroutine method."""
 
     @functools.wraps(method)
     def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -44,7 +44,7 @@ def _blocking(
 def _iterating(
     method: Callable[Concatenate[AsyncClient, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Client, P], Iterator[T]]:
-    """The same method, whose items are waited for."""
+    """Make a blocking iterator from an asynchronous one."""
 
     @functools.wraps(method)
     def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -113,7 +113,7 @@ class Client:
         self._thread.join(STOP_SECONDS)
 
     async def _work(self, loop: Future[asyncio.AbstractEventLoop]) -> None:
-        """Have calls carried out in this loop, until the client is closed."""
+        """Keep the event loop running until the client is closed."""
         async with self._client:
             loop.set_result(asyncio.get_running_loop())
             await self._closing.wait()
@@ -144,7 +144,7 @@ class Client:
             try:
                 yield item
             except BaseException:
-                # Nobody wants the rest. Where an item could not be fetched, also for Ctrl-C, the iterator ends itself.
+                # The consumer stopped early. (After a failed or interrupted fetch the iterator closes itself.)
                 aclose = getattr(items, "aclose", None)
                 if aclose is not None and not self._closed:
                     self._run(aclose())

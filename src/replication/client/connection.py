@@ -29,7 +29,7 @@ from replication.identity.tls import check_certificate, require_key_pair
 from replication.printing import quoted
 
 ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR)
-"""Of clients, the first of which a folder has a certificate counts where no role is named."""
+"""Client roles, in the order in which a folder's certificates are chosen when no role is named."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class ClusterHandle:
         return replace(self, endpoints=(self.endpoint_of(member_id),), may_learn=False)
 
     def single(self) -> Endpoint:
-        """The one member that can be meant. Raises `UsageError` for several: nobody speaks for another by accident."""
+        """The only endpoint. Raises `UsageError` if there are several, so that no vote goes to an arbitrary member."""
         if len(self.endpoints) > 1:
             names = ", ".join(endpoint.member_id for endpoint in self.endpoints)
             raise UsageError(

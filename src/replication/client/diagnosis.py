@@ -1,7 +1,6 @@
-"""What is wrong with a cluster, from what its nodes say of themselves: findings, each with what to do about it.
+"""The findings of `acp doctor`, each with advice.
 
-Pure: the caller asks the nodes (`AsyncClient.survey`), looks at files, and passes what it found. One node's answer is
-one node's word; where nodes disagree, that is a finding.
+Pure: the caller surveys the nodes and passes in `Observations`. No single node is trusted; disagreement is a finding.
 """
 
 from __future__ import annotations
@@ -17,12 +16,12 @@ from replication.api import ClusterStatus, Membership, MemberState, Summary
 from replication.client.survey import ClusterPicture, merge
 
 CLOCK_BOUND_MS: Final = 1_000
-"""Half of what hosts without a time service drift in a day or two; NTP keeps milliseconds."""
+"""Clock skew that draws a warning. NTP keeps hosts within milliseconds."""
 
 EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
 
 MANY_CHANGES: Final = 10
-"""Changes of the coordinator within an hour that are worth a look."""
+"""View changes within an hour that draw a warning."""
 
 HOUR_MS: Final = 3600 * 1000
 
@@ -44,11 +43,12 @@ _critical, _warning = partial(Finding, "critical"), partial(Finding, "warning")
 
 @dataclass(frozen=True, slots=True)
 class Observations:
-    """What was found out: the answers by node; what the attempt came to for nodes without an answer; and, in
-    milliseconds of this host since the Unix epoch, `asked_ms`, when they were asked. `changes_ms` are the block times
-    at which a coordinator was replaced, as far as they were looked at. `hashes` are those of the last entry when a
-    node's record is cut to a length that another one states (see `shorter_lengths`), by length and node; empty where
-    the node did not show the entry.
+    """The input of `diagnose`. Times are milliseconds since the Unix epoch.
+
+    * `answers`, `failures`: each node's status, or why there is none, as of `asked_ms` on this host.
+    * `changes_ms`: block times of recent view changes.
+    * `hashes`: by length and node, the head of that prefix of the node's record (see `shorter_lengths`); empty if the
+      node did not return it.
     """
 
     answers: Mapping[str, ClusterStatus]
@@ -63,8 +63,8 @@ class Observations:
 
 
 def shorter_lengths(answers: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
-    """The lengths of others' records that are shorter than a node's own: it is asked where its record ended then. All
-    of them, not only the shortest: a liar that states a record of one entry must hide nothing.
+    """For each node, the shorter record lengths that others report: the prefixes to compare. Using only the shortest
+    would let a liar that claims a single entry hide a divergence.
     """
     sizes = {node: own.audit_size for node, own in _own_states(answers).items()}
     return {node: sorted({other for other in sizes.values() if 0 < other < size}) for node, size in sizes.items()}
@@ -158,7 +158,7 @@ def _own_states(answers: Mapping[str, ClusterStatus]) -> dict[str, MemberState]:
 
 
 def _records(found: Observations) -> Iterator[Finding]:
-    """Whether all records are one, as far as they go. Each two nodes that differ are told of once."""
+    """Findings for records that diverge on a common prefix, once per pair of nodes."""
     ends: dict[int, dict[str, str]] = defaultdict(dict)
     for node, own in _own_states(found.answers).items():
         ends[own.audit_size][node] = own.audit_head
@@ -213,7 +213,7 @@ def _certificates(found: Observations) -> Iterator[Finding]:
 
 
 def _members(found: Observations) -> Iterator[Finding]:
-    """What the record says of members."""
+    """Findings for newcomers that have not joined and members proven faulty."""
     if found.membership is None:
         return
     for newcomer in found.membership.newcomers:

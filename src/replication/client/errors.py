@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from replication.client.connection import Endpoint
 
 MAX_TIME_MS: Final = 253_402_300_799_999
-"""The end of the year 9999, after which no calendar helps."""
+"""The end of the year 9999, the latest time that can be formatted."""
 
 
 _HANDSHAKE: Final = re.compile(
@@ -129,7 +129,7 @@ class ResponseError(PeerError, reason="BAD_RESPONSE"):
 
 
 class UsageError(CallerError, reason="USAGE"):
-    """What was asked makes no sense before any node is asked."""
+    """The request was refused locally, before any node was asked."""
 
 
 class UnknownMemberError(UsageError, reason="UNKNOWN_MEMBER"):
@@ -152,7 +152,7 @@ _PLAIN_TEXTS: Final = {
     "CANCELLED": "the call was cancelled",
     "UNIMPLEMENTED": "the node does not know this call; its version differs from this client's",
 }
-"""Said where gRPC itself ended the call, whose own words ("Deadline Exceeded") tell a person nothing."""
+"""Messages for statuses that gRPC generates itself, in place of its terse ones."""
 
 
 def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) -> RemoteError:

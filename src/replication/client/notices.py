@@ -1,9 +1,9 @@
-"""What people are told, and in which words: what waits for a vote, what became of it, what was never carried out.
+"""Which notifications are due, and their wording.
 
-Pure. What is due follows from what is on record now and what was said before. So nothing is queued: what a service
-could not take is worked out again later, and by then it may say something else, or nothing.
+Pure. What is due is derived from the current record and from what was already sent. Nothing is queued, so a delivery
+that failed is never retried with stale content.
 
-A notice has a link and a command, and no button: who may vote is decided by keys, and a chat service has none.
+A notice carries a link and a command but no voting button: voting needs a key, which a chat service lacks.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ from replication.client.standing import carried_out, outlook, why
 from replication.printing import printable, printable_json
 
 MAX_SHOWN: Final = 10
-"""Notices in one message. More are counted: nobody reads them in a chat."""
+"""Notices spelled out in one message; the rest are only counted."""
 
 MAX_EVIDENCE: Final = 600
-"""Characters of it in a notice; `acp show` has all."""
+"""Characters of evidence in a notice."""
 
 _AT, _COLON, _SLASH = "@\N{FULLWIDTH COMMERCIAL AT}", ":\N{FULLWIDTH COLON}", "/\N{FULLWIDTH SOLIDUS}"
 _DOT: Final = ".\N{FULLWIDTH FULL STOP}\N{IDEOGRAPHIC FULL STOP}\N{HALFWIDTH IDEOGRAPHIC FULL STOP}\N{ONE DOT LEADER}"
-"""RFC 3490 has names of hosts split at all but the last, and who normalises text makes a plain dot of that."""
+"""Characters that separate host name labels (RFC 3490), and one that Unicode normalisation turns into a dot."""
 
 _OBEYED: Final = re.compile(
     rf"[{_AT}<]|(?<=[\]{_AT}<])\(|[{_COLON}](?=[{_SLASH}]{{2}})|(?<=\w)[{_DOT}](?=[^\W\d]|\d+[{_DOT}])"
 )
-"""What begins a mention or a link somewhere, a bare `evil.example` and an IP address among them."""
+"""Characters that start a mention or link in some chat service, including dots in host names and IP addresses."""
 
 
 class Occasion(StrEnum):
-    """What people can be told."""
+    """The events that can be notified, least urgent first."""
 
     WAITS = "waits"
     """A proposal waits for a vote that no policy has cast."""
     HALF_TIME = "half-time"
     """Half of its time is gone, and the vote is still missing."""
     DECIDED = "decided"
-    """What people were told of is decided."""
+    """A proposal that was notified as waiting is decided."""
     NOT_CARRIED_OUT = "not-carried-out"
     """It was approved, and no executor has reported success."""
     CANNOT_DECIDE = "cannot-decide"
@@ -69,7 +69,7 @@ class Settings(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One thing to tell. `problem` says why the cluster cannot decide; all other events are about a proposal."""
+    """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for all others."""
 
     event: Occasion
     proposal: ProposalInfo | None = None
@@ -78,8 +78,8 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Speaker:
-    """In whose name notices speak: for the vote of one `member`, or for all if it is empty. `options` are what its
-    commands need to reach the cluster.
+    """Selects and words the notices about the vote of `member`, or of all members if that is empty. `options` are
+    appended to suggested commands.
     """
 
     settings: Settings
@@ -87,7 +87,7 @@ class Speaker:
     options: str = ""
 
     def due(self, proposal: ProposalInfo, is_undone: bool, told: Collection[str], now_ms: int) -> Occasion | None:
-        """What is to be said about a proposal now. `is_undone`: it is approved, and still to be carried out."""
+        """The next event to send about a proposal, given those already `told`. `is_undone`: it awaits its receipt."""
         settings, waited = self.settings, {Occasion.WAITS, Occasion.HALF_TIME}.intersection(told)
         if proposal.decided:
             is_late = now_ms >= proposal.decided_ms + 1000 * settings.executor_seconds
@@ -102,7 +102,7 @@ class Speaker:
         return next((event for event in wanted if event not in told), None)
 
     def message(self, notices: Sequence[Notice], membership: Membership | None, now_ms: int) -> tuple[str, str]:
-        """Title and text of one message. Text of others stands on a line of its own, or last."""
+        """Title and body of one message. Untrusted text is on a line of its own, or last on its line."""
         parts = [(self._headline(notice), self._details(notice, membership, now_ms)) for notice in notices[:MAX_SHOWN]]
         if len(notices) == 1:
             return parts[0][0], "\n".join(parts[0][1])
@@ -148,7 +148,7 @@ class Speaker:
 
 
 def harmless(text: str) -> str:
-    """Text of others in which no chat service or mail reader finds a line, mention or link: ``evil[.]example``."""
+    """Defang untrusted text, so that it creates no line break, mention or link: ``evil[.]example``."""
     return _disarmed(printable(text))
 
 

@@ -31,20 +31,20 @@ from replication.errors import OperatorError, ReplicationError
 from replication.identity.private_files import write_private
 
 LOOK_SECONDS: Final = 1.0
-"""Between two looks at the record. Their cost grows with what is open, and not with history."""
+"""Polling interval. A poll costs O(open proposals), whatever the history."""
 
 PAUSE_SECONDS: Final = 5.0
-"""Between two messages to a service, so that a burst becomes one; doubled while it takes none."""
+"""Minimum interval between messages to one service, which merges bursts; doubled after each failure."""
 
 MAX_PAUSE_SECONDS: Final = 300.0
 
 SEND_SECONDS: Final = 30.0
 
 TROUBLE_SECONDS: Final = 60.0
-"""A node that restarts, or a coordinator that is replaced, is no reason to wake anybody."""
+"""How long an outage must last to be notified; restarts and view changes are shorter."""
 
 CLUSTER: Final = "cluster"
-"""Stands for the cluster where ids of proposals stand otherwise."""
+"""Key in `NoticeService.told` for events that concern no proposal."""
 
 _SEVERITY: Final = {
     Occasion.DECIDED: "info",
@@ -59,19 +59,19 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class NoticeService:
-    """One address that people read. `key` stands for it in the file; its address is a secret and never shown."""
+    """One destination. Its URL is a secret, so logs use `name` and the state file uses the digest `key`."""
 
     name: str
     key: str
     send: Callable[..., Awaitable[object]]
-    """Takes `title`, `body` and `notify_type` (info, warning or failure); what it gives is true if they went out."""
+    """Takes `title`, `body` and `notify_type` (info, warning or failure); returns true if the message was delivered."""
     told: dict[str, list[str]] = field(default_factory=dict)
-    """Events by what they are about."""
+    """The events already sent, by proposal id."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Situation:
-    """What a node has on record that people may have to hear of. `undone` are ids: still to be carried out."""
+    """The result of one poll. `undone` holds the ids of approved proposals still to be carried out."""
 
     proposals: Mapping[str, ProposalInfo]
     undone: frozenset[str]
@@ -98,8 +98,8 @@ def services(settings: Settings) -> list[NoticeService]:
 
 
 class Notifier:
-    """Tells `services` what `speaker` finds due, as the nodes of `client` have it. `state` is the file that remembers
-    what was said. Raises OperatorError for one that is damaged.
+    """Sends the notices that `speaker` finds due to `services`. The file `state` records what was sent. Raises
+    OperatorError if it is damaged.
     """
 
     def __init__(self, client: AsyncClient, speaker: Speaker, services: Sequence[NoticeService], state: Path) -> None:
@@ -111,7 +111,7 @@ class Notifier:
         """None while no node answers."""
         self._trouble = ""
         self._well_at = time.monotonic()
-        """When the cluster could decide, as far as is known."""
+        """When the cluster was last seen able to decide, in monotonic seconds."""
         if state.exists():
             try:
                 told = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str]]])
@@ -121,10 +121,12 @@ class Notifier:
                 service.told = told.get(service.key, {})
 
     async def run(self) -> None:
-        """Work until cancelled. Raises CertificateError when the certificate has run out: a start reads the new one."""
+        """Run until cancelled. Raises CertificateError when the certificate expires, so that a restart loads a new
+        one.
+        """
         await asyncio.gather(self._look(), *map(self._serve, self._services))
 
-    # What is on record.
+    # ---------------------------------------------------------------------------------------------------------- polling
 
     async def _look(self) -> None:
         while True:
@@ -153,10 +155,10 @@ class Notifier:
             found[about] = await self._client.get_proposal(about)
         return _Situation(found, undone, membership)
 
-    # What people hear.
+    # ---------------------------------------------------------------------------------------------------------- sending
 
     async def _serve(self, service: NoticeService) -> None:
-        """Tell one service whatever is due, as long as it takes."""
+        """Deliver notices to one service until cancelled, with exponential backoff."""
         pause = PAUSE_SECONDS
         while True:
             notices = self._due(service)
@@ -190,7 +192,7 @@ class Notifier:
         return notices
 
     async def _tell(self, service: NoticeService, notices: list[Notice]) -> bool:
-        """Have a service take one message with all that is due, and remember it; whether it did."""
+        """Send `notices` as one message and record that; return whether it was delivered."""
         severity = max((_SEVERITY[notice.event] for notice in notices), key=list(_SEVERITY.values()).index)
         shown = [await self._detailed(notice) for notice in notices[:MAX_SHOWN]] + notices[MAX_SHOWN:]
         membership = None if self._view is None else self._view.membership
@@ -209,7 +211,7 @@ class Notifier:
         return True
 
     async def _detailed(self, notice: Notice) -> Notice:
-        """With the evidence and the receipts, which lists leave out."""
+        """The notice with its proposal's evidence and receipts, which lists omit."""
         if notice.proposal is not None:
             with suppress(ReplicationError):
                 found = await self._client.get_proposal(notice.proposal.id)

@@ -83,7 +83,7 @@ def connect(folder: str | Path, role: str = "") -> ClusterSession:
 
 
 class ClusterSession(VotingSession):
-    """What `ConsensusProtocol` is in one process; its docstrings hold here too.
+    """A cluster with the interface of `ConsensusProtocol`, whose docstrings apply here too.
 
     `handle` is a connection as `client.resolve` makes it; on a monitor's own host, with the certificate of its node.
     Use it as a context manager, or end it with `disconnect`.
@@ -97,7 +97,7 @@ class ClusterSession(VotingSession):
         self._log: list[AuditEntry] = []
         self._decided: dict[str, Proposal] = {}
         self._contents: dict[str, tuple[str, ...]] = {}
-        """What each id stands for, as the caller was told first."""
+        """The content first seen for each id, to detect a node that later claims another."""
 
     def __enter__(self) -> ClusterSession:
         return self
@@ -110,7 +110,7 @@ class ClusterSession(VotingSession):
 
     @property
     def voter_ids(self) -> list[str]:
-        """The members of now, in their order."""
+        """The current members, in coordinator order."""
         return list(self.client.epoch().ids)
 
     @property
@@ -190,7 +190,7 @@ class ClusterSession(VotingSession):
             return False
         return True
 
-    # -- looking back
+    # ---------------------------------------------------------------------------------------------------------- queries
 
     def get_proposal(self, proposal_id: str) -> Proposal | None:
         found = self._find(proposal_id)
@@ -226,7 +226,7 @@ class ClusterSession(VotingSession):
         names = ("total_proposals", "open", "approved", "rejected", "executed", "expired", "audit_entries")
         return {name: getattr(found, name) for name in names}
 
-    # -- means
+    # ---------------------------------------------------------------------------------------------------------- helpers
 
     def _require_voter(self, voter_id: str) -> None:
         if voter_id not in self.client.epoch():
@@ -256,7 +256,7 @@ class ClusterSession(VotingSession):
             )
 
     def _listed(self, item: api.ProposalInfo) -> Proposal:
-        """An item of a list with all that lists leave out."""
+        """The full proposal for a list item; cached once it is decided."""
         known = self._decided.get(item.id)
         if known is not None:
             known.status = item.status
@@ -268,7 +268,7 @@ class ClusterSession(VotingSession):
 
 
 def _soon(is_so: Callable[[], object], limit_seconds: float) -> bool:
-    """Wait until something is so; whether it is within the limit."""
+    """Poll `is_so` for up to `limit_seconds`; return whether it became true."""
     give_up = time.monotonic() + limit_seconds
     while not is_so():
         if time.monotonic() > give_up:
@@ -279,7 +279,7 @@ def _soon(is_so: Callable[[], object], limit_seconds: float) -> bool:
 
 @contextmanager
 def _refusals() -> Iterator[None]:
-    """Raise what is refused as the library does."""
+    """Translate the cluster's refusals into the exceptions of `replication.consensus`."""
     try:
         yield
     except UsageError as error:

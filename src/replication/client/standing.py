@@ -1,4 +1,4 @@
-"""How a proposal stands, in words: what is missing, what may still change, whether anybody carried it out.
+"""The wording of a proposal's state: what is missing, what may still change, whether it was carried out.
 
 Pure. Numbers of a tally alone mislead: three votes of three needed can still be no decision, and an approval is not yet
 done.
@@ -23,7 +23,7 @@ def waiting_for(member: str, proposals: Iterable[ProposalInfo]) -> list[Proposal
 
 
 def deadline(proposal: ProposalInfo) -> tuple[int, str]:
-    """When an open proposal ends whoever has voted, and what happens then, in words."""
+    """A proposal's deadline in milliseconds, and what happens then, in words."""
     return proposal.ends_ms, "it expires" if proposal.ends_ms == proposal.expires_ms else "the vote closes"
 
 
@@ -106,7 +106,7 @@ def is_carried_out(proposal: ProposalInfo) -> bool | None:
 
 
 def said_by(name: str, membership: Membership | None) -> str:
-    """Whose word a receipt is. A member can only pass on what somebody told it."""
+    """The signer of a receipt, with a caveat if it is not a current executor."""
     if membership is None or any(one.id == name for one in membership.executors):
         return name
     is_member = any(member.id == name for member in membership.members)
@@ -114,17 +114,17 @@ def said_by(name: str, membership: Membership | None) -> str:
 
 
 def ago(at_ms: int, now_ms: int) -> str:
-    """How long ago something was, such as "4 min ago". Clocks differ: what seems to come is now."""
+    """How long ago something was, such as "4 min ago". A future time, from clock skew, is "just now"."""
     return f"{rough(now_ms - at_ms)} ago" if now_ms - at_ms >= 1000 else "just now"
 
 
 def rough(milliseconds: int) -> str:
-    """A time in its largest unit."""
+    """A duration in its largest unit."""
     return " ".join(duration(milliseconds).split()[:2])
 
 
 def duration(milliseconds: int) -> str:
-    """A time to come in its two largest units, such as "41 s" or "8 min 12 s"; none for one that is past."""
+    """A duration in its two largest units, such as "8 min 12 s"; "0 s" if it is negative."""
     seconds = max(0, milliseconds) // 1000
     units = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
     parts: list[str] = []

@@ -1,9 +1,7 @@
-"""What every member says about itself, put together into one picture of the cluster.
+"""Combines the status of all members into one picture, and waits for a cluster to be ready or settled.
 
-A node knows its own height and head exactly, and those of the others only from their last heartbeat. So each member is
-asked for its own values; where it does not answer, what another node heard from it last is used instead.
-
-So one can also wait: until the cluster is ready for work, and until its nodes have one and the same record.
+A node knows the others' heights only from heartbeats. So each member's own values are used if it answers, and otherwise
+the newest that another node has heard from it.
 """
 
 from __future__ import annotations
@@ -22,9 +20,7 @@ from replication.errors import OperatorError
 
 START_SECONDS: Final = 60.0
 SIGNING_SECONDS: Final = 5.0
-"""A node that has just started signs once it has heard from others what it signed before. Who signs nothing for longer
-has another reason, which is not waited for.
-"""
+"""How long to wait for connected nodes to start signing. Their start-up check against peers takes less."""
 
 _POLL_SECONDS: Final = 0.05
 
@@ -98,7 +94,7 @@ def merge(answers: Mapping[str, ClusterStatus], *, preferred: str | None = None)
 
 
 def _state_of(member: MemberState, answers: Mapping[str, ClusterStatus]) -> MemberState:
-    """A member's own words if it answered, else the newest that any other heard from it."""
+    """A member's own report if it answered, else the newest that another node has of it."""
     own = answers.get(member.id)
     if own is not None:
         return own.member(member.id) or member
@@ -140,7 +136,7 @@ async def wait_until_settled(client: AsyncClient, seconds: float, answering: int
 
 
 async def _looks(client: AsyncClient, seconds: float) -> AsyncIterator[ClusterPicture | None]:
-    """The cluster as it is, again and again for so long; None when nobody answers."""
+    """Survey the cluster repeatedly for `seconds`; yields None when no node answers."""
     give_up = time.monotonic() + seconds
     while time.monotonic() < give_up:
         answers = await client.survey(timeout_seconds=1.0)

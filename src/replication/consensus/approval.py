@@ -1,4 +1,4 @@
-"""Rules that make approval harder than the arithmetic alone: who must agree, who does not count, what must be said.
+"""Additional conditions for approval: required groups, required reasons, and exclusion of the proposer.
 
 They only ever add to what `rules` demands. For an action (or for all) they can ask for the supermajority or a higher
 share, for approvals of a group of voters, for a reason with each vote, and that the proposer does not count; and they
@@ -21,7 +21,7 @@ MEMBERSHIP: Final = "membership"
 
 MAX_GROUPS: Final = 32
 MAX_ACTIONS: Final = 256
-"""More would be a mistake, and every open proposal looks at its groups."""
+"""Bounds on the size of the rules; every poll evaluates its groups."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class Missing:
 
 @dataclass(frozen=True, slots=True)
 class ActionRules:
-    """What is different for one action. None is: as for all others.
+    """Overrides for one action; None keeps the general rule.
 
     `threshold`: share of the non-abstaining weight that must approve, not below the one that the action
     would have otherwise. `requires`: approvals by group, beside those that every action needs. `window_ms`
@@ -116,7 +116,7 @@ class ApprovalRules:
                 )
 
     def of(self, action: str) -> ActionRules:
-        """What is different for an action."""
+        """The overrides for an action; empty ones if it has none."""
         return self.actions.get(action, _NOTHING_SPECIAL)
 
     def needs_reason(self, action: str) -> bool:

@@ -15,8 +15,8 @@ import rfc8785
 from replication.consensus.errors import CanonicalJSONError, InvalidEvidenceError
 
 MAX_DEPTH: Final = 64
-"""Deepest nesting of containers. A fixed bound, since Python's own depends on how deep the caller stands, and all nodes
-must agree on what is acceptable.
+"""Deepest nesting of containers. Fixed, because Python's recursion limit depends on the caller's stack, and all nodes
+must accept the same values.
 """
 
 MAX_EVIDENCE_DEPTH: Final = 32
@@ -29,7 +29,7 @@ _LONGEST_DOUBLE: Final = 22  # digits and a sign; from 1e21 on doubles are writt
 _CONTAINERS: Final = (dict, list, tuple)
 _PLAIN_FLOAT_MIN: Final = 1e-5
 _PLAIN_FLOAT_MAX: Final = 1e16
-"""Between these, both write the shortest digits and no exponent."""
+"""In this range msgspec and RFC 8785 both write the shortest digits, without an exponent."""
 
 _TINY_FLOAT_MAX: Final = 1e-6
 """Below this, both write an exponent."""
@@ -85,8 +85,8 @@ def parse_canonical(raw: bytes, max_depth: int = MAX_DEPTH) -> Any:
 
 
 def read_integer(text: str) -> int | float:
-    """What an integer in JSON stands for. Beyond 2**53 - 1 only the form in which a double is written is one; others
-    stay integers, which have no canonical form.
+    """Parse a JSON integer. Beyond 2**53 - 1 it becomes a float if it is that float's canonical form; otherwise it
+    stays an int, which `canonical_json` refuses.
     """
     value = int(text)
     if abs(value) > MAX_SAFE_INTEGER and len(text) <= _LONGEST_DOUBLE and canonical_json(float(text)) == text.encode():
@@ -146,7 +146,7 @@ def copy_evidence(evidence: object) -> dict[str, Any]:
 
 
 def _built_in(value: Any) -> str | int | float:
-    """A number or text of a subclass (of numpy, say) as what canonical JSON takes it for."""
+    """Convert a subclass of str, int or float (from numpy, say) to the built-in type."""
     if isinstance(value, str):
         return str.__str__(value)
     return float(value) if isinstance(value, float) else int(value)

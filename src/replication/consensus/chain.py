@@ -32,7 +32,7 @@ def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str
 
 
 class AuditChain:
-    """The entries, which whoever holds the list can edit, and what they must look like."""
+    """A mutable list of entries, with its expected length and head kept apart to detect edits."""
 
     __slots__ = ("_checked", "_end", "entries")
 

@@ -62,7 +62,7 @@ class VoteValue(StrEnum, metaclass=_AbstainByDefault):
 
 
 VOTE_VALUES: Final = {str(value): value for value in VoteValue}
-"""What a text means as a vote. A look-up is many times faster than a call of the enumeration."""
+"""Vote values by their text. A look-up is many times faster than calling the enumeration."""
 
 
 class Decision(StrEnum):

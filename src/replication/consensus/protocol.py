@@ -154,7 +154,7 @@ class ConsensusProtocol(VotingSession):
             proposer_id,
             action=action,
             target=target,
-            # A copy of its own: the proposal's is in the reach of whoever holds the proposal.
+            # A separate copy: callers can modify the proposal's evidence.
             evidence=None if evidence is None else copy_evidence(evidence),
             is_critical=proposal.is_critical,
             expires_at=expires_at,
@@ -237,7 +237,7 @@ class ConsensusProtocol(VotingSession):
         proposal.status = ProposalStatus.EXECUTED
         return True
 
-    # -- looking back
+    # ---------------------------------------------------------------------------------------------------------- queries
 
     def get_proposal(self, proposal_id: str) -> Proposal | None:
         """Return the live record of a proposal, or None if there is none with this id."""

@@ -184,7 +184,7 @@ def _weight(voter_id: str, weight: object) -> Fraction:
 
 
 class Terms(NamedTuple):
-    """What an approval takes, which is the same for all proposals of a kind."""
+    """The conditions for approval, shared by all proposals of one action."""
 
     is_critical: bool
     """Whether the supermajority threshold applies, and a quorum of heads has to approve."""
@@ -197,9 +197,9 @@ class Terms(NamedTuple):
     numerator: int
     denominator: int
     groups: tuple[GroupRule, ...]
-    """Whose approvals are needed beside."""
+    """The groups whose approvals are also required."""
     needs_reason: bool
-    """Whether who approves or rejects says why."""
+    """Whether an approving or rejecting vote must give a reason."""
 
 
 @lru_cache(maxsize=1024)
@@ -221,7 +221,7 @@ def _terms(electorate: Electorate, rules: VotingRules, action: str, is_for_all: 
 
 
 class VoteCounts(NamedTuple):
-    """How many voters said what."""
+    """The number of votes of each value."""
 
     approve: int
     reject: int
@@ -243,7 +243,7 @@ class Poll:
     ) -> None:
         self.terms = _terms(electorate, rules, action, target == EVERY_TARGET)
         self.votes: dict[str, VoteValue] = {}
-        """By voter, in the order of their first; to be changed by `cast` only."""
+        """The latest vote by voter, in the order of first votes. Change it only through `cast`."""
         self._electorate = electorate
         self._heads = {_APPROVE: 0, _REJECT: 0, _ABSTAIN: 0}
         self._weights = self._heads.copy()  # in units of 1 / electorate.scale
@@ -279,7 +279,7 @@ class Poll:
         return VoteCounts(*self._heads.values())
 
     def weight(self, value: VoteValue) -> Fraction | int:
-        """The exact weight of the voters who say this."""
+        """The exact total weight of the votes with this value."""
         scaled, scale = self._weights[value], self._electorate.scale
         return scaled if scale == 1 else Fraction(scaled, scale)
 
@@ -337,8 +337,8 @@ class Poll:
         return len(weights) + 1
 
     def _approves(self, heads: int = 0, in_favour: int = 0, against: int = 0) -> bool:
-        """Whether the votes approve, with so many more approving heads and so much more weight for and against: the
-        share, more for than against, and enough heads.
+        """Whether threshold, strict majority and head count are met, after adding `heads` approvals and the scaled
+        weights `in_favour` and `against`.
         """
         terms = self.terms
         approve, reject = self._weights[_APPROVE] + in_favour, self._weights[_REJECT] + against
@@ -349,11 +349,11 @@ class Poll:
         )
 
     def _groups_agree(self, outstanding: VoteValue | None = None) -> bool:
-        """Whether enough of each group approve, if who has not voted said `outstanding`."""
+        """Whether every group requirement is met, counting missing votes as `outstanding`."""
         return all(self._approvals_of(rule, outstanding) >= rule.approvals for rule in self.terms.groups)
 
     def _approvals_of(self, rule: GroupRule, outstanding: VoteValue | None = None) -> int:
-        """Approvals in a group. Who has left gives none."""
+        """The approvals in a group; former members do not count."""
         there = (voter for voter in rule.voters if voter in self._electorate.scaled)
         return sum(self.votes.get(voter, outstanding) is _APPROVE for voter in there)
 

@@ -1,8 +1,7 @@
-"""What there is to decide and how the cluster is, as one member tells it; and the votes that were handed in here.
+"""The console's cache of the cluster's state, as one member reports it, and of the votes submitted here.
 
-A vote goes to the node that casts it, and it may take long until it is on record: as long as the cluster cannot decide.
-So each is handed over by a task of its own, and the page tells what is known: that it was signed, that it was refused,
-or nothing yet.
+A vote stays uncommitted for as long as there is no quorum. So each is submitted by its own task, and the page shows
+whether it is pending, signed or refused.
 """
 
 from __future__ import annotations
@@ -23,34 +22,34 @@ from replication.errors import ReplicationError
 from replication.identity.rules import Rules
 
 LATELY: Final = 8
-"""Decisions that are shown after they were made."""
+"""Number of recent decisions shown."""
 
 RECENT_ENTRIES: Final = 500
 """How far back in the record they are looked for at the start."""
 
 SURVEY_SECONDS: Final = 2.0
 PAUSE_SECONDS: Final = 0.1
-"""Between two looks: a busy cluster makes hundreds of entries a second, and nobody reads that fast."""
+"""Minimum interval between refreshes; a busy cluster commits hundreds of entries a second."""
 
 RETRY_SECONDS: Final = 1.0
 
 AGAIN_SECONDS: Final = 0.2
 
 PATIENCE_SECONDS: Final = 2.0
-"""How long whoever votes waits for the answer. Normally it is there in some milliseconds."""
+"""How long a form submission waits for the vote's outcome, which usually takes milliseconds."""
 
 SIGNED: Final = frozenset({"NO_QUORUM_OF_NODES"})
-"""With these a node says that it has signed, and keeps the vote until it can be ordered."""
+"""Error reasons which mean that the vote is signed, and will be ordered when possible."""
 
 BARRED: Final = frozenset({"MAY_NOT_VOTE", "ROLE_NOT_ALLOWED"})
-"""With these it says that whoever asks may not have it vote, now or later."""
+"""Error reasons which mean that this certificate may never cast the member's vote."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class Handed:
-    """A vote that was handed in. `problem` says why it is not cast, or not known to be."""
+    """A submitted vote. `problem` says why it failed or its outcome is unknown."""
 
     value: VoteValue
     is_signed: bool = False
@@ -68,7 +67,7 @@ class Board:
         self.unconfirmed = 0
         self.membership: Membership | None = None
         self.rules = Rules()
-        """Of now. Without a genesis file they are not known, and the usual ones are shown."""
+        """The current rules; the defaults if there is no genesis file to verify them with."""
         self._rules_of = -1
         self.picture: ClusterPicture | None = None
         self.trouble = "It was not asked yet."
@@ -80,11 +79,11 @@ class Board:
         self._handed: dict[str, Handed] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._news = asyncio.Event()
-        """Set once, at the next change; after that another one stands here."""
+        """Set at the next change, and then replaced by a new event."""
 
     @contextlib.asynccontextmanager
     async def kept(self) -> AsyncIterator[None]:
-        """Follows the record and the health of all nodes meanwhile."""
+        """Follow the record and the nodes' health while the context is open."""
         tasks = {asyncio.create_task(work) for work in (self._follow(), self._read_again(), self._survey())}
         try:
             yield
@@ -95,7 +94,7 @@ class Board:
                 _, tasks = await asyncio.wait(tasks, timeout=AGAIN_SECONDS)
 
     async def changes(self, patience_seconds: float) -> AsyncIterator[None]:
-        """Comes at once, after each change, and when there was none for so long."""
+        """Yield at once, after each change, and after `patience_seconds` without one."""
         while True:
             news = self._news
             yield
@@ -104,13 +103,13 @@ class Board:
                     await news.wait()
 
     def tell(self) -> None:
-        """Something has changed."""
+        """Wake all readers of `changes`."""
         self._news.set()
         self._news = asyncio.Event()
 
     def shown(self, start: int) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
-        """A page of what is open, from a place on: what waits for this member, then what it has voted on, each the most
-        urgent first; and how many there are that wait for it.
+        """One page of open proposals from index `start`, most urgent first: those awaiting this member's vote, those it
+        has voted on, and the total number of the former.
         """
         mine = waiting_for(self.member, self.open)
         done = sorted((one for one in self.open if one.vote_of(self.member) is not None), key=lambda one: one.ends_ms)
@@ -118,11 +117,11 @@ class Board:
         return mine[start:end], done[max(start - len(mine), 0) : max(end - len(mine), 0)], len(mine)
 
     def handed(self, proposal_id: str) -> Handed | None:
-        """The last vote on a proposal that was handed in here."""
+        """The last vote submitted here on a proposal, or None."""
         return self._handed.get(proposal_id)
 
     async def hand_in(self, proposal_id: str, value: VoteValue, reason: str) -> None:
-        """Have a vote cast. Returns when its outcome is known, or after a while."""
+        """Submit a vote. Returns when its outcome is known, or after `PATIENCE_SECONDS`."""
         vote = self._handed[proposal_id] = Handed(value)
         task = asyncio.create_task(self._cast(proposal_id, vote, reason))
         self._tasks.add(task)
@@ -140,7 +139,7 @@ class Board:
         self.tell()
 
     async def _follow(self) -> None:
-        """Take note of each entry that is committed. The stream ends when the node does, and begins again with it."""
+        """Mark the cache stale at each committed entry, reconnecting when the stream ends."""
         while True:
             try:
                 size = (await self.client.audit_head()).audit_size
@@ -185,7 +184,7 @@ class Board:
             self.tell()
 
     async def _survey(self) -> None:
-        """Ask all nodes how they are. Only what pages show of it counts as a change."""
+        """Poll the status of all nodes; signal a change only if the pages would show it."""
         while True:
             try:
                 answers = await self.client.survey(timeout_seconds=SURVEY_SECONDS)

@@ -1,6 +1,6 @@
-"""Who may come in. A link works once and opens a session, which the browser keeps as a cookie.
+"""Console authentication. A link works once and opens a session, which the browser keeps as a cookie.
 
-Only hashes are kept, in private files, one a person or device. Whoever deletes the file ends the session at once.
+Only hashes of the secrets are stored, in one private file per person or device. Deleting it ends the session at once.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DEVICE_SECONDS: Final = 90 * 24 * 3600
 
 
 class Pass(Part, frozen=True):
-    """What opens the door for one person or device, until when (in seconds): a link, or the session after it."""
+    """A link or session: the SHA-256 of its `secret`, and its expiry in seconds since the Unix epoch."""
 
     secret: str
     is_link: bool
@@ -30,27 +30,27 @@ class Pass(Part, frozen=True):
 
 
 class Entrance:
-    """Links and sessions by the name of who has them, in `folder`. `seconds` is how long a session lasts."""
+    """Links and sessions, stored in `folder` by their holder's name. `seconds` is the lifetime of a session."""
 
     def __init__(self, folder: Path, seconds: int = SESSION_SECONDS) -> None:
         self._folder = folder
         self.seconds = seconds
 
     def invite(self, name: str) -> str:
-        """The secret of a new link. Whatever this name had before does not work any more."""
+        """Create a link and return its secret. Any earlier link or session of `name` becomes invalid."""
         return self._give(name, LINK_SECONDS, is_link=True)
 
     def enter(self, secret: str) -> str | None:
-        """Turn a link into a session, once; None if it is not one."""
+        """Exchange a link's secret for a session's, once; None if the link is invalid or expired."""
         name = self._find(secret, is_link=True)
         return None if name is None else self._give(name, self.seconds, is_link=False)
 
     def who(self, secret: str) -> str | None:
-        """Whose session this is."""
+        """The holder of a valid session, or None."""
         return self._find(secret, is_link=False)
 
     def revoke(self, name: str) -> bool:
-        """Let nobody of this name in any more; False if there was none."""
+        """Delete the link or session of `name`; return whether there was one."""
         was_there = self._file(name).exists()
         self._file(name).unlink(missing_ok=True)
         return was_there
@@ -67,7 +67,7 @@ class Entrance:
         return secret
 
     def _find(self, secret: str, *, is_link: bool) -> str | None:
-        # Guessing a hash bit by bit by the time of the comparison would not lead to the secret.
+        # No constant-time comparison is needed: timing could leak only the hash, not the secret.
         wanted = _hash(secret)
         for file in self._folder.glob("*.pass"):
             try:
@@ -80,7 +80,7 @@ class Entrance:
 
 
 def form_key(session: str) -> str:
-    """What a form has to bring along: no other page can know it, though browsers send the cookie with its requests."""
+    """The CSRF token of a session."""
     return _hash(f"form {session}")
 
 

@@ -1,8 +1,7 @@
-"""What every request has to pass, and what every answer tells the browser.
+"""Request checks and security headers of the console.
 
-A browser sends a site's cookie whoever made it send the request. So a request has to name the address of this
-console (or a stranger's domain that leads here could read the pages), one that changes something has to come from its
-own pages, and forms bring a key along (`entrance.form_key`).
+A request must name the console's own host, against DNS rebinding. One that changes state must also come from the
+console's origin, against cross-site request forgery; forms carry a token as well (`entrance.form_key`).
 """
 
 from __future__ import annotations
@@ -17,28 +16,28 @@ MAX_BODY_BYTES: Final = 16 * 1024
 """A reason of 1,024 characters takes up to 12 bytes each in a form."""
 
 HEADERS: Final = {
-    # Scripts, styles and answers from here alone; nothing written in a page runs.
+    # Same-origin resources only, and no inline scripts or styles.
     "content-security-policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     "x-frame-options": "DENY",
     "x-content-type-options": "nosniff",
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
-    # Not no-referrer: with it browsers leave out of our own forms where they come from.
+    # Not no-referrer: browsers would then send our own forms with the Origin "null".
     "referrer-policy": "same-origin",
     "cache-control": "no-store",
 }
 
 
 class Guard:
-    """Lets requests through to `site` that are meant for what is below `url`."""
+    """ASGI middleware that passes requests for addresses below `url` to `site`, and refuses others with 403."""
 
     def __init__(self, site: ASGIApp, url: str) -> None:
         self._site = site
         self._url = url
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request."""
+        """Handle one request."""
         if scope["type"] != "http":
             await self._site(scope, receive, send)
             return
@@ -59,7 +58,7 @@ class Guard:
 
 
 def _limited(receive: Receive) -> Receive:
-    """The body as far as it may go; what is longer ends as if the browser had gone away."""
+    """Limit the request body to `MAX_BODY_BYTES`; a longer one looks like a disconnect."""
     size = 0
 
     async def read() -> Message:

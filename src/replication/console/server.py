@@ -31,11 +31,10 @@ class Address:
 
 
 def address_of_its_own(port: int = 0) -> Address:
-    """A place on this host for one console alone, at a free port if none is given.
+    """A random loopback address and secret path for one console, at a free port if none is given.
 
-    Browsers send cookies to all ports of a host, and so to whatever an agent serves there. Hence each console has a
-    host of its own in 127.0.0.0/8. Who listens at 0.0.0.0 is there too: so it also has a path that nobody else can
-    know, and its cookie is for that path.
+    Browsers send cookies to all ports of a host, including any that an agent serves. A host of its own in 127.0.0.0/8
+    prevents that, except for servers bound to 0.0.0.0; scoping the cookie to a secret path covers those.
     """
     host = ".".join(("127", *(str(1 + secrets.randbelow(254)) for _ in range(3))))
     listen = f"{host}:{port or pick_free_ports(1)[0]}"
@@ -56,7 +55,7 @@ async def serve(handle: ClusterHandle, entrance: Entrance, address: Address, rea
 @contextlib.asynccontextmanager
 async def site(handle: ClusterHandle, entrance: Entrance, url: str) -> AsyncIterator[Guard]:
     """The application for a server, with its board kept up to date as long as it is open."""
-    # It asks once: pages should say at once that the node does not answer, or that it cannot order a vote now.
+    # No retries: pages should show at once that the node is down or cannot order a vote.
     async with AsyncClient(handle, rounds=1) as client:
         board = Board(client)
         async with board.kept():

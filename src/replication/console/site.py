@@ -26,7 +26,7 @@ from replication.node.http_server import visit_of
 from replication.report.html import templates
 
 REFRESH_SECONDS: Final = 15.0
-"""After so long without news a page is sent all the same: "2 min ago" grows old, and a browser that left is noticed."""
+"""Interval for resending an unchanged page, to update relative times and detect closed browsers."""
 
 
 class Site:
@@ -37,13 +37,13 @@ class Site:
         self._entrance = entrance
         self._is_secure = url.startswith("https:")
         self._place = urlsplit(url).path
-        # Who may set cookies for this host too cannot put one in the place of a name that it does not know.
+        # A secret cookie name keeps other servers on this host from overwriting the cookie.
         self._cookie = "__Host-acp" if self._is_secure else f"acp{self._place.replace('/', '-')}"
         self._pages = templates("replication.console")
         self._pages.globals.update(words=words, standing=standing, place=self._place)
 
     def application(self) -> Starlette:
-        """For the server."""
+        """The ASGI application with all routes."""
         looks: list[str | tuple[str, str]] = [("replication.console", "static"), ("replication.report", "static")]
         routes = [
             Route("/", self.page),
@@ -59,7 +59,7 @@ class Site:
     # ---------------------------------------------------------------------------------------------------------- pages
 
     async def page(self, request: Request) -> Response:
-        """What there is to decide, and what was decided lately; or one proposal, and the form to vote on it."""
+        """The overview, or one proposal with its voting form."""
         session = self._session(request)
         return HTMLResponse(await self._page(request.path_params.get("name", ""), session))
 
@@ -81,7 +81,7 @@ class Site:
         return StreamingResponse(stream(), media_type="text/event-stream")
 
     async def problem(self, _request: Request, error: Exception) -> Response:
-        """What went wrong, in words."""
+        """The error page."""
         status = error.status_code if isinstance(error, HTTPException) else 500
         detail = error.detail if isinstance(error, HTTPException) else ""
         return HTMLResponse(self._render("problem.html", detail=detail, status=status), status)
@@ -89,7 +89,7 @@ class Site:
     # --------------------------------------------------------------------------------------------------------- voting
 
     async def vote(self, request: Request) -> Response:
-        """Hand in a vote, and show what becomes of it."""
+        """Submit the form's vote and redirect to the proposal."""
         session, name = self._session(request), request.path_params["name"]
         form = await _form(request)
         if form.get("key") != form_key(session):
@@ -107,11 +107,11 @@ class Site:
         await self._board.hand_in(proposal.id, value, form.get("reason", "").strip())
         return RedirectResponse(f"{self._place}/proposals/{proposal.id}", 303)
 
-    # ------------------------------------------------------------------------------------------------------- the door
+    # ------------------------------------------------------------------------------------------------------- signing in
 
     async def door(self, request: Request) -> Response:
-        """A link was opened. That alone uses nothing up: chat programs open links too, to show what is behind them. It
-        would not sign in either: a cookie that is strict is not sent along after a click somewhere else.
+        """Show the sign-in form without using up the link, since chat programs fetch links for previews. A
+        SameSite=Strict cookie also needs a request that starts on this site.
         """
         return HTMLResponse(self._render("enter.html", secret=request.query_params.get("link", "")))
 

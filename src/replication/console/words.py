@@ -15,7 +15,7 @@ from replication.report.html import OUTCOMES, SAID
 
 @dataclass(frozen=True, slots=True)
 class VoterRow:
-    """What one voter has said, or why it has said nothing."""
+    """One voter's vote, or why there is none."""
 
     voter: str
     word: str
@@ -34,12 +34,12 @@ class Step:
 
 
 def is_grave(proposal: ProposalInfo, rules: Rules) -> bool:
-    """Whether an approval wants to be confirmed: of what the rules call critical."""
+    """Whether an approval needs an extra confirmation, as it does for critical actions."""
     return rules.voting.is_critical(proposal.action, proposal.target)
 
 
 def rows(proposal: ProposalInfo, membership: Membership | None, picture: ClusterPicture | None) -> list[VoterRow]:
-    """A row for each member, and for each who has voted and left."""
+    """A row for each member, and for each former member that voted."""
     members = [] if membership is None else [member.id for member in membership.members]
     voted = {vote.voter_id: vote for vote in proposal.votes}
     found = []
@@ -65,7 +65,7 @@ def _silent(voter: str, picture: ClusterPicture | None) -> VoterRow:
 
 
 def steps(proposal: ProposalInfo, member: str, handed: Handed | None, membership: Membership | None) -> Iterator[Step]:
-    """What has become of this member's vote: each fact once it is one. Nothing if it has not voted."""
+    """The progress of this member's vote: signed, ordered, decided, carried out. Empty if it has not voted."""
     vote = proposal.vote_of(member)
     if vote is None and (handed is None or handed.problem):
         return

@@ -1,6 +1,4 @@
-"""What all pages are made of: text of strangers that stays text, outcomes, evidence; and the frame of those that are
-one file, which loads nothing and runs nothing.
-"""
+"""HTML building blocks that escape untrusted text, and the frame of self-contained pages."""
 
 from __future__ import annotations
 
@@ -24,17 +22,17 @@ if TYPE_CHECKING:
     from jinja2 import Environment
 
 POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
-"""For the browser: whatever got into the page, it runs nothing and asks nobody."""
+"""Content Security Policy: even injected markup could run nothing and load nothing."""
 
 
 OUTCOMES: Final = {"approved": "good", "rejected": "bad", "open": "open"}
-"""The colour of what a proposal came to or a voter said, on every page; all else is odd."""
+"""CSS class of an outcome or vote; all others get "odd"."""
 
 SAID: Final = {"approve": "approved", "reject": "rejected", "abstain": "abstained"}
-"""What a voter did."""
+"""Vote values in the past tense."""
 
 SHORT_JSON: Final = 60
-"""Characters that are read more easily on one line."""
+"""JSON of up to this many characters is shown on one line."""
 
 
 class Markup(markupsafe.Markup):
@@ -44,20 +42,20 @@ class Markup(markupsafe.Markup):
 
 
 def text(value: object) -> Markup:
-    """A value as it stands in a page; "-" for None."""
+    """A value as escaped HTML; "-" for None."""
     if isinstance(value, Markup):
         return value
     return Markup.escape(printable("-" if value is None else str(value)))
 
 
 def titled(cluster: str) -> str:
-    """The title of a page about a cluster. Many have no name of their own."""
+    """The page title, with the cluster's name unless that is the default."""
     return f"Agent Consensus: {cluster}" if cluster not in ("", "agent-consensus") else "Agent Consensus"
 
 
 @cache
 def style() -> str:
-    """How all pages look."""
+    """The shared style sheet."""
     return files("replication.report").joinpath("static/style.css").read_text(encoding="utf-8")
 
 
@@ -78,12 +76,12 @@ def templates(package: str) -> Environment:
 
 
 def join(parts: Iterable[object], between: str = "") -> Markup:
-    """Several one after another."""
+    """Escape and concatenate `parts`."""
     return Markup(text(between).join(map(text, parts)))
 
 
 def document(title: str, body: Iterable[Markup]) -> str:
-    """The whole page."""
+    """A complete HTML document with inline styles."""
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
         f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">'
@@ -169,7 +167,7 @@ def _value(value: Any) -> str:
 
 
 def moment(at_ms: float, form: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
-    """A time since the Unix epoch; what no calendar has, in milliseconds."""
+    """Format milliseconds since the Unix epoch in UTC; out-of-range values stay numbers."""
     try:
         return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC).strftime(form)
     except (OverflowError, ValueError, OSError):
@@ -177,7 +175,7 @@ def moment(at_ms: float, form: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
 
 
 def milliseconds(value: float | None) -> str | None:
-    """A duration, None where there is none."""
+    """Format a duration in ms, s or min; None stays None."""
     if value is None:
         return None
     if value < 1000:

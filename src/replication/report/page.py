@@ -15,10 +15,10 @@ from replication.report.html import OUTCOMES, Markup, document, milliseconds, mo
 from replication.report.story import BLOC_THRESHOLD, ProposalHistory, Story
 
 MAX_ROWS: Final = 500
-"""Proposals that are told of one by one: the newest. All count in the figures."""
+"""The number of newest proposals that are listed. The figures count all."""
 
 ENOUGH_TO_DRAW: Final = 20
-"""Decisions below which a drawing shows less than the list."""
+"""Minimum number of decisions for a chart."""
 
 BARS: Final = 80
 
@@ -33,9 +33,7 @@ class Live:
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What the page is about. `source` says in a sentence whose words these are; `missing` what open proposals lack, by
-    their id.
-    """
+    """The input of a report. `source` says where the facts come from; `missing` is what open proposals lack, by id."""
 
     name: str
     cluster_id: str
@@ -48,7 +46,7 @@ class Subject:
 
 
 def render(subject: Subject) -> str:
-    """The page."""
+    """The report as an HTML document."""
     story, late = subject.story, {case.id for case in subject.story.unconfirmed}
     settled = [case for case in story.cases if case.state != "open" and case.id not in late]
     title = titled(subject.name)
@@ -75,9 +73,7 @@ def render(subject: Subject) -> str:
 
 
 def _bars(decided: Sequence[ProposalHistory]) -> list[dict[str, float]]:
-    """Decisions over time, in parts of equal length: how high each colour of an outcome stands, in percent. Nothing
-    where the list tells more than a drawing.
-    """
+    """A histogram of decisions over time: for each bar, the height in percent by CSS class. Empty for few decisions."""
     times = [case.decided_ms or 0 for case in decided]
     if len(times) < ENOUGH_TO_DRAW:
         return []

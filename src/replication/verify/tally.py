@@ -29,7 +29,7 @@ _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 
 
 def signers_needed(members: int) -> int:
-    """How many of the members make a certificate: any two such groups share more than can be faulty."""
+    """The commit quorum: the smallest size at which any two sets of members share more than f."""
     return next(size for size in range(members + 1) if 2 * size - members > (members - 1) // 3)
 
 
@@ -62,9 +62,7 @@ def deadline(proposal: SignedProposal, proposed_ms: int) -> tuple[int, str]:
 
 @dataclass(frozen=True)
 class Count:
-    """Votes (voter to what counts) of one proposal in an epoch, measured against the rules for its action and
-    target.
-    """
+    """One proposal's effective votes by voter, evaluated under an epoch's rules."""
 
     epoch: Epoch
     action: str
@@ -75,8 +73,8 @@ class Count:
     def of(
         cls, epoch: Epoch, action: str, target: str, proposer: str, signed: Mapping[str, str], excluded: Container[str]
     ) -> Count:
-        """Count signed votes. Those of the excluded are abstentions, and so is a proposer's that does not count; on a
-        change of the epoch everybody's does.
+        """Count signed votes. Excluded voters abstain; so does the proposer if the rules say so, except on
+        membership.
         """
         votes = {voter: "abstain" if voter in excluded else value for voter, value in signed.items()}
         if not epoch.rules.approval.proposer_counts and proposer in epoch and action != "membership":
@@ -84,11 +82,11 @@ class Count:
         return cls(epoch, action, target, votes)
 
     def heads(self, value: str) -> int:
-        """How many voters say this."""
+        """The number of votes with this value."""
         return sum(vote == value for vote in self.votes.values())
 
     def weight(self, value: str) -> int:
-        """What they weigh."""
+        """The total weight of the votes with this value."""
         return sum(member.weight for member in self.epoch.members if self.votes.get(member.id) == value)
 
     @property
@@ -112,7 +110,7 @@ class Count:
 
     @property
     def quorum(self) -> int:
-        """How many have to take part."""
+        """The number of voters who must approve or reject."""
         needed = len(self.epoch.members) * self.epoch.rules.quorum_fraction
         return max(-(-needed.numerator // needed.denominator), 2 * self.faulty + 1)
 
