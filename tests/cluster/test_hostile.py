@@ -9,13 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
+import grpc
 import pytest
-from tests.support.floods import FLOODS, OF_MEMBERS, flooding, memory_bytes
+from tests.support.floods import FLOODS, ROWS, flooding, memory_bytes
+from tests.support.odd_requests import odd_requests
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
+from replication.api import CALLS
 from replication.client import AsyncClient, Client, open_folder
 from replication.identity.roles import Identity, Role
 from replication.node import fairness
@@ -37,6 +42,7 @@ ANSWERS: dict[str, tuple[set[str], set[str]]] = {
     "oversize": ({"RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"}, {"RESOURCE_EXHAUSTED"}),
     "malformed": ({"INVALID_ARGUMENT", "DEADLINE_EXCEEDED"}, {"INVALID_ARGUMENT"}),
     "propose": ({"OK", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED"}, {"OK", "INVALID_ARGUMENT"}),
+    "evidence": ({"INVALID_ARGUMENT", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"}, {"INVALID_ARGUMENT"}),
     "watch": ({"STREAM", "RESOURCE_EXHAUSTED", "CANCELLED", "UNAVAILABLE"}, {"STREAM", "RESOURCE_EXHAUSTED"}),
     "strangers": ({"OPENED", "CLOSED_BY_NODE"}, {"OPENED"}),
     "handshakes": ({"OPENED", "CLOSED_BY_NODE"}, {"OPENED"}),
@@ -53,6 +59,7 @@ ANSWERS: dict[str, tuple[set[str], set[str]]] = {
     "garbage": ({"SENT", "INVALID_ARGUMENT", "INTERNAL"}, {"SENT", "INVALID_ARGUMENT"}),
     "witnesses": ({"SENT"}, {"SENT"}),
     "empties": ({"SENT"}, {"SENT"}),
+    "table": ({"SENT", *ROWS}, {*ROWS}),  # last, since its REJOIN ends the epoch for which the others sign
 }
 
 
@@ -78,11 +85,40 @@ def decide(client: Client, count: int, evidence: str = "") -> None:
         assert proposal.approved
 
 
+def status_of(channel: grpc.Channel, path: str, request: bytes, seconds: float) -> str:
+    """How a call ends whose answers are all read. On the wire every call is a stream."""
+    method: Any = channel.unary_stream(path)
+    try:
+        list(method(request, timeout=seconds))
+    except grpc.RpcError as error:
+        return str(error.code().name)
+    return "OK"
+
+
+@pytest.mark.parametrize("role", Role)
+def test_every_call_with_extreme_values_in_every_field(attacked: Cluster, role: Role) -> None:
+    """By every role; that of a node is a former member's. Streams are ended by their deadline while they are sent."""
+    pid, seen = attacked.pid("node-1"), Counter[str]()
+    with attacked.channel(attacked.issue(role, "mallory")) as channel:
+        grpc.channel_ready_future(channel).result(WAIT_SECONDS)
+        for call in CALLS.values():
+            for name, request in odd_requests(call):
+                status = status_of(channel, call.path, request, 0.05 if call.is_stream else WAIT_SECONDS)
+                assert status not in ("INTERNAL", "UNKNOWN", "DATA_LOSS", "UNAVAILABLE"), name
+                assert call.is_stream or status != "DEADLINE_EXCEEDED", name
+                seen[status] += 1
+                if role not in call.roles:
+                    break  # refused before the request is read
+    print(f"{role}: {dict(seen)}")
+    attacked.decide(node="node-1")
+    assert attacked.pid("node-1") == pid
+
+
 def test_every_flood_is_judged() -> None:
     assert ANSWERS.keys() == FLOODS.keys()
 
 
-@pytest.mark.parametrize("kind", [*sorted(FLOODS.keys() - OF_MEMBERS), *sorted(OF_MEMBERS)])
+@pytest.mark.parametrize("kind", ANSWERS)
 def test_a_flood_is_survived(attacked: Cluster, kind: str) -> None:
     pid = attacked.pid("node-1")
     before = memory_bytes(pid)

@@ -149,9 +149,9 @@ class Forger:
         self._now: dict[tuple[str, type], Any] = {}
         self._count = itertools.count(1)
 
-    def as_(self, name: str, key: Signer) -> Forger:
-        """Somebody else who has heard the same."""
-        other = Forger(name, key, self._members)
+    def as_(self, name: str, key: Signer, members: tuple[str, ...] = ()) -> Forger:
+        """Somebody else who has heard the same; among other `members`, if they are given."""
+        other = Forger(name, key, members or self._members)
         other._newest, other._now = dict(self._newest), dict(self._now)
         return other
 

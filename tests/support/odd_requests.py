@@ -1,0 +1,65 @@
+"""Requests with an extreme value in each field, generated from the protobuf descriptors of `api.CALLS`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import sha256
+from math import inf, nan
+from typing import Any, Final
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+from acp_lab.simulation.forge import DEAR, MOST_EVIDENCE
+from replication.api import Call
+
+USUAL: Final = {
+    "action": "restrict",
+    "target": "agent-1",
+    "proposal_id": "prop-0001",
+    "voter_id": "node-1",
+    "value": "approve",
+    "outcome": "failed",
+    "level": "info",
+}
+"""For the other fields, so that a request gets as far as it can."""
+
+LARGEST_BYTES: Final = 4_000_000
+
+_TEXTS: Final = {"empty": "", "odd": "\0\n\u202e\U0010ffff'%s", "long": "9" * 5_000, "largest": "x" * LARGEST_BYTES}
+_JSON: Final = {name: make(MOST_EVIDENCE) for name, make in DEAR.items()} | {"largest": DEAR["nested"](LARGEST_BYTES)}
+_NUMBERS: Final[dict[int, tuple[float, ...]]] = {
+    FieldDescriptor.CPPTYPE_BOOL: (True,),
+    FieldDescriptor.CPPTYPE_INT32: (-1, 1, 2**31 - 1),
+    FieldDescriptor.CPPTYPE_UINT32: (1, 2**32 - 1),
+    FieldDescriptor.CPPTYPE_INT64: (-1, 1, 2**53 - 1, 2**63 - 1),
+    FieldDescriptor.CPPTYPE_UINT64: (1, 2**53 - 1, 2**64 - 1),
+    FieldDescriptor.CPPTYPE_DOUBLE: (-1.0, 5e-324, 1.0, inf, nan),
+}
+
+
+def odd_requests(call: Call) -> Iterator[tuple[str, bytes]]:
+    """The usual request of a call, and then each with one field changed: by name, serialised."""
+    described: Any = call.request_message.DESCRIPTOR
+    for name, changed in (("as usual", {}), *_changes(described)):
+        usual = USUAL | {"request_id": sha256(name.encode()).hexdigest()}
+        fields = {key: value for key, value in usual.items() if key in described.fields_by_name}
+        yield f"{call.method}, {name}", call.request_message(**fields | changed).SerializeToString()
+
+
+def _changes(message: Descriptor) -> Iterator[tuple[str, dict[str, Any]]]:
+    for field in message.fields:
+        values = _values(field)
+        for name, value in values.items():
+            yield f"{field.name} {name}", {field.name: [value] if field.is_repeated else value}
+        if field.is_repeated:
+            yield f"{field.name} many", {field.name: [min(values.values(), key=lambda one: len(str(one)))] * 50_000}
+
+
+def _values(field: FieldDescriptor) -> dict[str, Any]:
+    if field.message_type is not None:
+        return dict(_changes(field.message_type))
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        return _JSON
+    if field.type == FieldDescriptor.TYPE_STRING:
+        return {name: text.decode() for name, text in _JSON.items()} if field.name.endswith("_json") else _TEXTS
+    return {str(number): number for number in _NUMBERS[field.cpp_type]}
