@@ -193,6 +193,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
         self._calls = _Room("calls", fairness.CALLS)
         self._streams = _Room("streams", fairness.STREAMS)
+        self._time = fairness.HandlerTime()
         self._dropping = Pacer(fairness.DROPPED_PER_SECOND, fairness.DROPPED_BURST)
         self._refusals = Pacer(fairness.REFUSALS_PER_SECOND, fairness.REFUSAL_BURST, fairness.LONGEST_REFUSAL_SECONDS)
 
@@ -314,6 +315,9 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         *,
         stream: bool,
     ) -> Any:
+        async def answer(request: Any, context: Context) -> Any:
+            return await inner(_parsed(request, parse), context)
+
         async def behaviour(requests: Any, context: Context) -> Any:
             async with self._entered(method, context, stream=stream):
                 if not stream and context.time_remaining() is None:
@@ -321,7 +325,12 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
                         "DEADLINE_REQUIRED",
                         "the call has no deadline. Set one, or a lost answer would be waited for without end.",
                     )
-                response = await inner(await _request(requests, context, parse), context)
+                if parse is None:  # a stream of requests, which its handler paces
+                    response = await inner(requests, context)
+                else:
+                    request = await self._received(method, context)
+                    free_ms = 0 if _is_read(method) else fairness.USUAL_STEP_MS
+                    response = await self._time.charged(answer(request, context), free_ms)
                 account, size = CALLER.get(), _size(response)
                 account.unread_bytes += size
                 _when_over(context, lambda: account.was_read(size))
@@ -335,7 +344,9 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         async def responses(requests: Any, context: Context) -> AsyncIterator[Any]:
             async with self._entered(method, context, stream=True) as caller:
                 account = CALLER.get()
-                async for response in inner(await _request(requests, context, parse), context):
+                request = requests if parse is None else await self._received(method, context)
+                answers = inner(_parsed(request, parse), context)
+                async for response in self._paced(answers) if _is_read(method) else answers:
                     self.require_good(caller)
                     size = _size(response)
                     account.unread_bytes += size
@@ -345,6 +356,28 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
                         account.was_read(size)
 
         return responses
+
+    async def _received(self, method: str, context: Context) -> Any:
+        """The bytes of the one request of a call, once its caller is within its share of time. Raises RefusedError."""
+        async with CALLER.get().receiving:  # held while it rests, so that its other requests stay on the line
+            try:
+                async with asyncio.timeout(fairness.RECEIVE_SECONDS):
+                    request = await context.read()
+            except TimeoutError:
+                message = f"the request did not arrive within {fairness.RECEIVE_SECONDS:g} s"
+                raise RefusedError("REQUEST_INCOMPLETE", message) from None
+            if isinstance(request, bytes) and len(request) > fairness.REQUEST_BYTES:
+                message = f"the request has {len(request)} bytes, and at most {fairness.REQUEST_BYTES} are allowed"
+                del request  # the error would keep it for as long as the refusal is delayed
+                raise RefusedError("REQUEST_TOO_LARGE", message)
+            await self._time.rest(fairness.CALL_MS if _is_read(method) else 0)
+            return request
+
+    async def _paced(self, answers: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        """The answers of a stream, as fast as its caller's share of time allows."""
+        while (answer := await self._time.charged(_next(answers), 0)) is not None:
+            yield answer
+            await self._time.rest()
 
     async def _refuse(self, context: Context, error: Exception) -> NoReturn:
         """Abort a call, after a delay if its caller had many refusals. Only calls that hold a slot are delayed."""
@@ -369,17 +402,18 @@ async def _nothing(_request: bytes, _context: Context) -> bytes:
     return b""
 
 
-async def _request(requests: Any, context: Context, parse: Callable[[bytes], Any] | None) -> Any:
-    """The one request of a call, read now; all of them where they are a stream, which needs no parsing."""
+def _is_read(method: str) -> bool:
+    return Role.VIEWER in ACCESS.get(method, ())
+
+
+async def _next(answers: AsyncIterator[Any]) -> Any:
+    return await anext(answers, None)
+
+
+def _parsed(request: Any, parse: Callable[[bytes], Any] | None) -> Any:
+    """What a request says; a stream of requests stays as it is. Raises RefusedError."""
     if parse is None:
-        return requests
-    try:
-        async with CALLER.get().receiving, asyncio.timeout(fairness.RECEIVE_SECONDS):
-            request = await context.read()
-    except TimeoutError:
-        raise RefusedError(
-            "REQUEST_INCOMPLETE", f"the request did not arrive within {fairness.RECEIVE_SECONDS:g} s"
-        ) from None
+        return request
     try:
         return parse(request)
     except FieldError as error:

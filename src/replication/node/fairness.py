@@ -14,6 +14,7 @@ requests           `RECEIVED_AT_ONCE`, `RECEIVE_SECONDS`           they wait on 
 answers            `UNREAD_BYTES`                                  its next reads wait (`Readers`)
 time               who has cost least is next, for `READING_NS`    its next reads wait (`Readers`)
 writes             `WRITES_UNDER_WAY`, `WRITES_REMEMBERED`         TOO_MANY_PENDING (`service.Retries`)
+time in handlers   `SHARE`, `REQUEST_BYTES`                        its next calls wait (`HandlerTime`)
 refusals           `REFUSALS_PER_SECOND`                           they come late (`access`)
 lines in the log   `LINES_PER_SECOND`                              they are left out (`counters`)
 computations       in turn, one of each caller                     they wait (`Account`)
@@ -33,11 +34,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterable, Iterator
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from math import inf
-from time import perf_counter_ns
+from time import monotonic, perf_counter_ns, thread_time_ns
+from types import coroutine
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 if TYPE_CHECKING:
@@ -74,6 +76,17 @@ STREAMS: Final = Share(each=8, sure=2, total=128, of_member=8)
 
 RECEIVED_AT_ONCE: Final = 4
 """Requests of one caller that are read concurrently. Each can be large, and arrive as slowly as its sender likes."""
+
+REQUEST_BYTES: Final = 256 * 1024
+"""The largest request that is parsed: room for the largest evidence with escapes and white space. Parsing 4 MiB of
+JSON would hold the node's loop for seconds.
+"""
+
+CALL_MS: Final = 0.25
+"""What gRPC spends on a call outside its handler, at least."""
+
+USUAL_STEP_MS: Final = 2.0
+"""What a step of a write may take without being charged: ordering for its clients is what a node is there for."""
 
 RECEIVE_SECONDS: Final = 10.0
 """How long one request may take to arrive."""
@@ -116,6 +129,7 @@ class Account:
     name: str
     unread_bytes: int = 0
     receiving: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(RECEIVED_AT_ONCE))
+    resting: asyncio.Lock = field(default_factory=asyncio.Lock)
     computing: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while waiting for or running a long computation, so that callers alternate."""
 
@@ -371,3 +385,37 @@ class Readers:
 
 def _has_room(caller: Account) -> bool:
     return caller.unread_bytes < UNREAD_BYTES
+
+
+class HandlerTime:
+    """Holds each caller to `SHARE` of the event loop's CPU time, as `Inbox` holds members."""
+
+    def __init__(self) -> None:
+        self._pacer = Pacer(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
+
+    async def rest(self, cost_ms: float = 0.0) -> None:
+        """Charge the current caller, and wait until it is within its share. Hold nothing that others need meanwhile."""
+        account = CALLER.get()
+        async with account.resting:  # one call after the other, so that each waits for what the last has cost
+            if seconds := self._pacer.delay(account.name, monotonic(), cost_ms):
+                await asyncio.sleep(seconds)
+
+    @coroutine
+    def charged(self, work: Awaitable[T], free_ms: float) -> Generator[Any, None, T]:
+        """Await `work`, and charge the current caller what each of its steps takes beyond `free_ms`."""
+        name, steps = CALLER.get().name, work.__await__()
+        thrown: BaseException | None = None
+        while True:
+            began_ns = thread_time_ns()
+            try:
+                awaited = steps.send(None) if thrown is None else steps.throw(thrown)
+            except StopIteration as done:
+                return done.value  # type: ignore[no-any-return]  # what `work` returns
+            finally:
+                thrown, cost_ms = None, (thread_time_ns() - began_ns) / 1e6 - free_ms
+                if cost_ms > 0:
+                    self._pacer.delay(name, monotonic(), cost_ms)
+            try:
+                yield awaited
+            except BaseException as error:  # such as a cancellation: it is for `work` to handle
+                thrown = error

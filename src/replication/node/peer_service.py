@@ -40,6 +40,10 @@ MESSAGE_BURST: Final = 10_000
 LONGEST_MESSAGE_SECONDS: Final = 1.0
 """Message rate per member, which limits a flood to about a fifth of the node's time. Further messages wait."""
 
+ENVELOPE_MESSAGES: Final = 2
+BYTES_A_MESSAGE: Final = 4096
+"""An envelope counts for so many messages by itself, and for one more for so many bytes, whatever it holds."""
+
 PAGES_PER_SECOND: Final = 20
 PAGE_BURST: Final = 40
 LONGEST_PAGE_SECONDS: Final = 2.0
@@ -116,7 +120,7 @@ class PeerService:
     async def _take_in(self, sender: str, envelope: bytes) -> None:
         """Hand over the messages of one envelope."""
         number = 0
-        for number, raw in enumerate(_opened(envelope), start=1):
+        for number, raw in enumerate(await self._open(sender, envelope), start=1):
             if number % FRAMES_AT_ONCE == 0:
                 await asyncio.sleep(self._messages.delay(sender, time.monotonic(), FRAMES_AT_ONCE))
             await self._driver.receive(sender, raw)
@@ -124,12 +128,23 @@ class PeerService:
         if seconds:
             await asyncio.sleep(seconds)
 
+    async def _open(self, sender: str, envelope: bytes) -> Sequence[bytes]:
+        """The messages in an envelope. Raises PeerError, which ends the stream: no node sends anything else."""
+        # Paid for first: an envelope may hold no message, and a new stream would cancel a wait that came afterwards.
+        count = ENVELOPE_MESSAGES + len(envelope) // BYTES_A_MESSAGE
+        if seconds := self._messages.delay(sender, time.monotonic(), count):
+            await asyncio.sleep(seconds)
+        try:
+            return peer_pb2.Envelope.FromString(envelope).messages
+        except DecodeError as error:
+            raise PeerError(f"this is no envelope: {error}") from error
+
     async def _meet(self, envelopes: AsyncIterator[bytes], sender: str) -> None:
         """Check the Hello that a stream begins with."""
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 first = await anext(envelopes, b"")
-            (raw,) = _opened(first)
+            (raw,) = await self._open(sender, first)
             hello = decode(raw, Hello)
         except (TimeoutError, ValueError, PeerError):
             _refuse("HELLO_MISSING", "a stream must begin with one message, and that must be a Hello")
@@ -147,14 +162,6 @@ class PeerService:
             )
         if hello.member != sender:
             _refuse("WRONG_MEMBER", f"the certificate is that of {sender}, but the Hello says {hello.member}")
-
-
-def _opened(envelope: bytes) -> Sequence[bytes]:
-    """The messages in an envelope. No node sends anything else, so a stream that does is over."""
-    try:
-        return peer_pb2.Envelope.FromString(envelope).messages
-    except DecodeError as error:
-        raise PeerError(f"this is no envelope: {error}") from error
 
 
 def _refuse(reason: str, message: str) -> NoReturn:

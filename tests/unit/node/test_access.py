@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -414,6 +415,32 @@ def test_who_is_refused_too_often_waits_and_nobody_else(monkeypatch: pytest.Monk
                 assert (await node.call(rude, path, body=rubbish, timeout=0.5))[0] == "DEADLINE_EXCEEDED"
                 assert (await node.call(polite, path, body=rubbish))[1] == "MALFORMED_MESSAGE"
                 assert await node.call(rude, path) == ("OK", ""), "what is right is answered at once"
+
+    asyncio.run(work())
+
+
+@pytest.mark.parametrize("method", ["Propose", "GetProposal", "Watch"])
+def test_who_takes_too_much_time_waits_and_nobody_else(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fairness, "thread_time_ns", itertools.count(step=10**10).__next__)  # each step takes 10 s
+
+    async def work() -> None:
+        async with Node().running() as node:
+            path = f"/replication.v1.VotingService/{method}"
+            async with node.channel(Role.OPERATOR) as costly, node.channel(Role.ADMIN) as other:
+                await costly.unary_stream(path)(b"", timeout=30).read()
+                assert (await node.call(costly, path, timeout=0.1))[0] == "DEADLINE_EXCEEDED"
+                assert await node.call(other, "/replication.v1.AuditService/GetHead") == ("OK", "")
+                assert node.calls.count(path) == 1
+
+    asyncio.run(work())
+
+
+def test_a_large_request_is_refused_before_it_is_parsed() -> None:
+    async def work() -> None:
+        async with Node().running() as node, node.channel(Role.NODE) as channel:
+            body = bytes(fairness.REQUEST_BYTES + 1)
+            answer = await node.call(channel, "/replication.v1.VotingService/Propose", body=body)
+            assert answer == ("INVALID_ARGUMENT", "REQUEST_TOO_LARGE")
 
     asyncio.run(work())
 
