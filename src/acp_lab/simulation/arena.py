@@ -34,6 +34,7 @@ from replication.errors import PeerError
 from replication.forms import encode
 from replication.identity.epochs import Add, Amend, ExecutorIdentity, Hire, Member, Remove, prove_possession
 from replication.identity.keys import verifications
+from replication.identity.rules import Rules
 from replication.ledger.rulebook import Outcome
 from replication.node.core import Core, UnforeseenError
 from replication.node.fairness import Inbox
@@ -331,7 +332,7 @@ class Prelude(Arena):
     def said(self, host: Host, message: Any) -> None:
         self.known.hear(message)
 
-    def live(self) -> Past:
+    def live(self, record_mib: int) -> Past:
         former = self.names[FORMER]
         for name in (*self.members, former):
             self.hosts[name].boot()
@@ -343,7 +344,11 @@ class Prelude(Arena):
         self.hosts[former].vanish()
         self._change(Add(Member(*self._enrolled(NEWCOMER), address="10.0.1.1:7001")))
         self._change(Hire(ExecutorIdentity(*self._enrolled(EXECUTOR))))
-        rules = dataclasses.replace(self.genesis.founders.rules, record_mib_per_day=RECORD_MIB)
+        rules = dataclasses.replace(
+            self.genesis.founders.rules,
+            record_mib_per_day=record_mib,
+            max_active_proposals=Rules().max_active_proposals,
+        )
         self._change(Amend(rules))
         self.hosts["m3"].wipe()
         self.until(lambda: self.checkers.epoch.number == 5, 10_000)
@@ -383,9 +388,9 @@ class Prelude(Arena):
 
 
 @cache
-def past(members: int) -> Past:
+def past(members: int, record_mib: int) -> Past:
     """Made once in a process."""
-    return Prelude(members).live()
+    return Prelude(members).live(record_mib)
 
 
 # ------------------------------------------------------------------------------------------------------------ the fight
@@ -403,6 +408,12 @@ class Plan:
     is_restless: bool = False
     is_flood: bool = False
     members: int = MEMBERS
+    record_mib: int = RECORD_MIB
+
+    @property
+    def past(self) -> Past:
+        """The cluster before the attack."""
+        return past(self.members, self.record_mib)
 
 
 RECOVERY_MS: Final = 10_000
@@ -436,7 +447,7 @@ class Fight(Arena):
     def __init__(self, plan: Plan, attackers: dict[int, type[Host]]) -> None:
         self.plan = plan
         super().__init__(attackers, plan.members)
-        before = past(plan.members)
+        before = plan.past
         self.engine.now_us = before.now_us
         self.checkers.chain, self.checkers.epoch = list(before.checkers.chain), before.checkers.epoch
         self.result = FightResult()

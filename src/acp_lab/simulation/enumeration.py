@@ -26,9 +26,7 @@ from msgspec import Raw, defstruct
 from acp_lab.simulation.arena import (
     EXECUTOR,
     FORMER,
-    MEMBERS,
     NEWCOMER,
-    RECORD_MIB,
     SIGNATURE_US,
     STRANGER,
     Fight,
@@ -37,7 +35,6 @@ from acp_lab.simulation.arena import (
     Shot,
     TimedNode,
     Work,
-    past,
 )
 from acp_lab.simulation.forge import Forger, kind_of, kinds
 from acp_lab.simulation.host import Host, Pairs
@@ -133,7 +130,7 @@ class Attacker(Host):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.forger = past(self.world.plan.members).known.as_(self.member, self.key)
+        self.forger: Forger = self.world.plan.past.known.as_(self.member, self.key)
         self.cases: Sequence[Case] = ()
         self._times = self._said = self.under_way = 0
 
@@ -607,7 +604,7 @@ class Battle(Fight):
 def rows() -> dict[str, list[Case]]:
     """All cases, by their rows. What a node refuses because of who says it is one row."""
     found: dict[str, list[Case]] = {}
-    forger = past(MEMBERS).known
+    forger = TRY.past.known
     for how, way in WAYS.items():
         for name, kind in way.kinds.items():
             changes = way.changes(forger, kind)
@@ -642,10 +639,12 @@ class RowResult:
     dearest_bytes: int
     guilty: str = ""
     problem: str = ""
+    flooded_percent: int | None = None
+    """Decisions under the worst flood, of those with a silent member; None if the row has no flood."""
 
 
-MOST_GROWN_BYTES: Final = RECORD_MIB * 2**20 // MEMBERS * 5 // 4
-"""A member's share of the record, and what the file has beside it."""
+SPARE_BYTES: Final = 2560 * 1024
+"""What a member may keep in memory however little was said to it."""
 
 MOST_KEPT: Final = 16
 """Bytes in memory for each that was said: what was read takes some times as much."""
@@ -653,7 +652,7 @@ MOST_KEPT: Final = 16
 WHEN: Final = ("under attack", "when it was over", "after a restart")
 
 
-def examine(name: str) -> RowResult:
+def examine(name: str, flood: Plan = FLOOD) -> RowResult:
     """Try the cases of a row, or a single one; then, where a line can be filled with them, say them without end: what
     has taken its receivers longest, and all in turn.
     """
@@ -668,10 +667,16 @@ def examine(name: str) -> RowResult:
         )
         is_heard = way.has_line and cases[0].who == next(iter(way.seats))  # others are refused for who they are
         floods = [[one for case in cases for one in (dearest, case)]] if is_heard else []
-        if result.dearest.get(longest.name, (0.0, 1))[0] >= LONG_US:
-            floods.insert(0, [longest])
+        # Many items cost most after they were taken in, so the dearest such case is said alone as well.
+        filled = [case for case in cases if is_heard and "each another" in case.change]
+        fullest = max(filled, key=lambda case: result.dearest.get(case.name, (0.0, 1)), default=longest)
+        for case in dict.fromkeys((fullest, longest)):
+            if result.dearest.get(case.name, (0.0, 1))[0] >= LONG_US:
+                floods.insert(0, [case])
+        percents, seat = [], way.seats[cases[0].who]
         for again in floods if not found else ():
-            plan, (_, found), cases = FLOOD, judged(FLOOD, again), again
+            plan, (flooded, found), cases = flood, judged(flood, again), again
+            percents.append(100 * flooded.decided[0] // usual(flood, seat).decided[0])
             if found:
                 break
         guilty = list(result.too_costly)
@@ -682,12 +687,13 @@ def examine(name: str) -> RowResult:
             len(rows().get(name, [name])),
             len(result.tried),
             result.decided,
-            usual(TRY, way.seats[cases[0].who]).decided,
+            usual(TRY, seat).decided,
             result.grown_bytes,
             dearest.name,
             *result.dearest.get(dearest.name, (0.0, 0)),
             ", and ".join(guilty[:4]),
             "; ".join(found),
+            min(percents, default=None),
         )
 
 
@@ -736,9 +742,9 @@ def judged(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
     result, silent = Battle(plan, who, how, cases).fight(), usual(plan, WAYS[how].seats[who])
     found = [*result.violations, *list(result.too_costly.values())[:4]]
     more_bytes = result.grown_bytes - silent.grown_bytes
-    if more_bytes > MOST_GROWN_BYTES:
+    if more_bytes > plan.record_mib * 2**20 // plan.members * 5 // 4:  # its share, and what the file has beside it
         found.append(f"the record of each member is {more_bytes} bytes longer, and a member may add a day's share")
-    if result.kept_bytes - silent.kept_bytes > MOST_KEPT * result.said_bytes + MOST_GROWN_BYTES:
+    if result.kept_bytes - silent.kept_bytes > MOST_KEPT * result.said_bytes + SPARE_BYTES:
         found.append(f"a member keeps {result.kept_bytes} bytes in memory for {result.said_bytes} that were said to it")
     for when, now, before in zip(WHEN, result.decided, silent.decided, strict=True):
         if 2 * now < before and not result.violations:

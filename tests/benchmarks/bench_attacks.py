@@ -1,0 +1,101 @@
+"""What attacks and slowness cost: `python -m tests.benchmarks.bench_attacks [--seconds 60] [--rows PREFIX] [FIGURE]`.
+
+* floods: decisions while one member of four, and two of seven, flood the others with a row of the enumeration, in
+  percent of those with the same members silent; at least 50. Simulated, with the default share of the record.
+* unsigned: the most CPU time that a message with a bad signature costs, in Ed25519 verifications of the same run; at
+  most 10 for 4 KiB, and 100 for any.
+* slow: whether all is decided on slow links and disks with nobody faulty, and coordinators stop changing. Simulated.
+
+Exit code 1 when a figure is missed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+import timeit
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from unittest.mock import patch
+
+from acp_lab.simulation.arena import Shot
+from acp_lab.simulation.enumeration import FLOOD, Forges, examine, rows, unsigned_limit
+from acp_lab.simulation.families import FAMILIES
+from acp_lab.simulation.signatures import fast_signatures
+from acp_lab.simulation.world import run
+from replication.errors import PeerError
+from replication.identity.keys import SigningKey, verifications, verify
+from replication.identity.rules import Rules
+from replication.node.core import Core
+
+Lines = Iterator[tuple[str, bool]]
+"""Figures as text, each with whether it is reached."""
+
+
+def floods(prefix: str, seconds: float) -> Lines:
+    with fast_signatures():
+        names = [name for name in rows() if name.startswith(prefix)]
+    for members in (4, 7):
+        plan = replace(FLOOD, attack_ms=int(1000 * seconds), members=members, record_mib=Rules().record_mib_per_day)
+        for name in names:
+            found = examine(name, plan)
+            if found.flooded_percent is not None or found.problem:
+                line = f"{members} members, {seconds:g} s, {name}: {found.flooded_percent} % of the decisions"
+                yield f"{line} {found.guilty} {found.problem}", not found.problem
+
+
+def cpu_seconds(work: Callable[[], object]) -> float:
+    return min(timeit.repeat(work, timer=time.thread_time, repeat=3, number=1))
+
+
+def unsigned() -> Lines:
+    key, costs = SigningKey.generate(), list[tuple[float, int, str]]()
+    signature = key.sign(b"")  # over something else, since good signatures are remembered
+
+    def price(attacker: Forges, shot: Shot, core: Core, now_ms: int) -> None:
+        def hear() -> None:
+            with suppress(PeerError):
+                core.hear(attacker.member, shot, now_ms)
+
+        before = verifications.count
+        hear()
+        checked = verifications.count - before  # those of a simulation take next to no time
+        one = cpu_seconds(lambda: verify(key.public_key, signature, bytes(300)))
+        costs.append((cpu_seconds(hear) / one + checked, len(shot), shot.case))
+
+    with patch.object(Forges, "price", price):
+        examine("impostor forges anything")
+    for limit in sorted({unsigned_limit(size) for _, size, _ in costs}):
+        cost, size, case = max(one for one in costs if unsigned_limit(one[1]) == limit)
+        yield f"{cost:.1f} verifications (at most {limit}) for {size} bytes: {case}", cost <= limit
+
+
+def slow() -> Lines:
+    for time_ms in (1, 100, 300, 500, 700, 1000):
+        for link_ms, sync_ms in dict.fromkeys(((time_ms, 1), (1, time_ms), (time_ms, time_ms))):
+            ways_ms = ((link_ms + 1) // 2,) * 4  # a link is the ways of both its ends
+            result = run(replace(FAMILIES["slow"](0), members=4, ways_ms=ways_ms, syncs_ms=(sync_ms,) * 4))
+            outcome = result.violations[0] if result.failed else f"all decided, steady after {result.views} views"
+            yield f"links {link_ms} ms, disks {sync_ms} ms: {outcome}", not result.failed
+
+
+def main() -> int:
+    """Print the figures that were asked for."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("figure", nargs="?", choices=["floods", "unsigned", "slow"])
+    parser.add_argument("--seconds", type=float, default=60.0)
+    parser.add_argument("--rows", default="member offers signedba", help="the dearest by default; 'member' for all")
+    arguments = parser.parse_args()
+    figures = {"unsigned": unsigned(), "slow": slow(), "floods": floods(arguments.rows, arguments.seconds)}
+    missed = False
+    for name in [arguments.figure] if arguments.figure else figures:
+        for line, is_reached in figures[name]:
+            print(f"{name:9} {line.strip()}{'' if is_reached else '  MISSED'}", flush=True)
+            missed = missed or not is_reached
+    return int(missed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
