@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 from replication.forms import Digest, Form, Name, Number, cached, decode, encode, name_of
 from replication.identity.merkle import leaf_hash, node_hash
+from replication.records import Inline, SaltedDigest
 
 BUCKETS: Final = 256
 
@@ -35,7 +36,7 @@ class _Listed(Form, frozen=True, tag="decision"):
 class Latch(_Listed, frozen=True, tag="latch"):
     """The quarantine, terminate or restrict that holds for a target. `restriction` names a restrict's evidence."""
 
-    restriction: Digest | None = None
+    restriction: SaltedDigest | Inline | None = None
 
     @property
     def name(self) -> str:

@@ -30,7 +30,7 @@ from replication.node.core import Core, Ready
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Send
-from replication.records import SignedProposal
+from replication.records import Disclosure, SignedProposal
 
 
 class Bench:
@@ -49,7 +49,7 @@ class Bench:
             Store.create(folder / name, self.genesis)
             store = Store.open(folder / name, self.genesis)
             core = Core(name, key_of(name), self.genesis, VotingApplication(store.state), store.restored("ab" * 32),
-                        has_policy=True, settings=self.settings)  # fmt: skip
+                        disclosures=store.disclosures, has_policy=True, settings=self.settings)  # fmt: skip
             core.start(self.now_ms)
             self.nodes[name] = core, store
         for name, (core, _) in self.nodes.items():
@@ -62,10 +62,12 @@ class Bench:
     def propose(self, name: str, place: int) -> None:
         """A client asks for something."""
         self._requests += 1
-        evidence = Raw(b'{"score":0.%d7,"signal":"load"}' % self._requests)
+        evidence = Disclosure(Raw(b'{"score":0.%d7,"signal":"load"}' % self._requests), "5a" * 16)
         request = f"request-{self._requests}"
-        proposal = SignedProposal(name, request, "quarantine", f"agent-{place}", evidence, 3_600_000, 0, self.now_ms)
-        self.nodes[name][0].propose((place, proposal.digest), proposal)
+        proposal = SignedProposal(
+            name, request, "quarantine", f"agent-{place}", evidence.salted, 3_600_000, 0, self.now_ms
+        )
+        self.nodes[name][0].propose((place, proposal.digest), proposal, evidence)
 
     def turn(self, name: str) -> None:
         """One turn of a node's loop."""
@@ -75,7 +77,7 @@ class Bench:
             sender, raw = inbox.popleft()
             core.receive(sender, decode(raw, Message), self.now_ms)  # type: ignore[arg-type]
         if not core.is_full:
-            for question in core.questions():
+            for question, _ in core.questions():
                 core.chosen(question.digest, VoteValue.APPROVE, "measurement", self.now_ms)
         ready = core.ready(self.now_ms)
         self.send(name, ready.first)

@@ -45,6 +45,13 @@ def passes(found: DecisionCertificate, known: Succession | None = None) -> bool:
     return True
 
 
+def is_same(found: DecisionCertificate, original: DecisionCertificate) -> bool:
+    """The disclosure is the one part that may be left out, and then the report has to say so."""
+    if found != original and found == replace(original, disclosure=None):
+        return verify_certificate(encode(found), book().genesis).evidence is None
+    return found == original
+
+
 def test_every_decision_proves_itself() -> None:
     for certificate in certificates():
         report = verify_certificate(encode(certificate), book().genesis)
@@ -71,7 +78,7 @@ def test_every_value_counts() -> None:
                     forged = decode(encode(changed_at(document, path, new)), DecisionCertificate)
                 except MalformedError:
                     continue
-                assert forged == certificate or not passes(forged), (path, value, new)
+                assert is_same(forged, certificate) or not passes(forged), (path, value, new)
     print(f"places in a certificate: {len(tried)}")
     assert len(tried) > 100
 
@@ -81,7 +88,7 @@ def test_no_part_fits_another_decision() -> None:
         for other in certificates():
             for name in DecisionCertificate.__struct_fields__:
                 forged = replace(one, **{name: getattr(other, name)})
-                assert forged == one or name == "epochs" or not passes(forged), name
+                assert is_same(forged, one) or name == "epochs" or not passes(forged), name
 
 
 def test_a_tally_that_a_quorum_signed_still_has_to_follow_from_the_votes() -> None:

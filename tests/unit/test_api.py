@@ -30,6 +30,7 @@ SAMPLES: dict[str, Any] = {
     "value": "approve",
     "outcome": "succeeded",
     "level": "debug",
+    "salt": "5a" * 16,
     "threshold": 0.5,
 }
 

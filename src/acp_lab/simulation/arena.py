@@ -20,8 +20,6 @@ from functools import cache, partial
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from msgspec import Raw
-
 from acp_lab.simulation.checkers import Checkers
 from acp_lab.simulation.forge import Forger, kinds
 from acp_lab.simulation.host import Host, copied
@@ -35,6 +33,7 @@ from replication.forms import encode
 from replication.identity.epochs import Add, Amend, ExecutorIdentity, Hire, Member, Remove, prove_possession
 from replication.identity.keys import verifications
 from replication.identity.rules import Rules
+from replication.ledger.commands import split_evidence
 from replication.ledger.rulebook import Outcome
 from replication.node.core import Core, UnforeseenError
 from replication.node.fairness import Inbox
@@ -283,7 +282,8 @@ class Arena(World):
 
     def _ask(self, host: Host, decided: Callable[..., None]) -> None:
         number, target = f"r{self.engine.now_us}-{host.member}", f"agent-{host.member}"
-        window_ms, evidence = self.scenario.window_ms, Raw(b'{"score":0.97}')
+        window_ms = self.scenario.window_ms
+        evidence, disclosure = split_evidence("quarantine", b'{"score":0.97}', f"{self.engine.now_us:032x}")
         proposal = SignedProposal(host.member, number, "quarantine", target, evidence, window_ms, 0, host.local_ms())
 
         def recorded(_host: Host, answer: Outcome | Exception) -> None:
@@ -293,7 +293,7 @@ class Arena(World):
                 self.refusals.append(f"a client at {host.endpoint} is refused: {answer}")
                 self.engine.after(THINK_US, self._ask, host, decided)
 
-        host.put(lambda core, _: core.propose(recorded, proposal))
+        host.put(lambda core, _: core.propose(recorded, proposal, disclosure))
 
     def _decided(self, number: int, waiting: set[str], host: Host, _answer: Outcome | Exception) -> None:
         if number == self._round:

@@ -148,6 +148,10 @@ class Attacker(Host):
         self._said += 1
         return case, self.made(case, as_it_is)
 
+    def offer(self, said: Any, *, overdue: bool = False) -> CommandOffer:
+        """The offer of a command, with its attachments."""
+        return CommandOffer(Raw(encode(said)), overdue, tuple(map(Raw, self.forger.attachments(said))))
+
     def made(self, case: Case, as_it_is: Any = None) -> Any:
         """What is said in a case now."""
         kind = self.kinds[case.kind]
@@ -247,7 +251,7 @@ class Offers(Sends):
     kinds = kinds(Body)
 
     def say(self, case: Case, said: Any) -> None:
-        super().say(case, CommandOffer(Raw(encode(said)), self.is_again))
+        super().say(case, self.offer(said, overdue=self.is_again))
 
 
 class Hides(Offers):
@@ -293,7 +297,7 @@ class Forges(Sends):
 
     def say(self, case: Case, said: Any) -> None:
         """Past the receiver's inbox, where it would soon have to rest: only the price is wanted here."""
-        message = CommandOffer(Raw(encode(said))) if case.kind in Offers.kinds else said
+        message = self.offer(said) if case.kind in Offers.kinds else said
         self.world.hosts[VICTIM].put(partial(self.price, Shot.of(case.name, message, self)))
 
     def price(self, shot: Shot, core: Core, now_ms: int) -> None:
@@ -351,7 +355,10 @@ class Orders(Insider):
         case, said = found
         self.world.result.tried.add(case.name)
         try:
-            return [self.core.application.admit(encode(said))]  # type: ignore[union-attr]  # it is up
+            application = self.core.application  # type: ignore[union-attr]  # it is up
+            commands = [application.admit(encode(said))]
+            application.attach(commands, self.forger.attachments(said))
+            return commands
         except ReplicationError:
             return []  # everybody refuses it
 
@@ -367,7 +374,7 @@ class Pads(Orders):
         return [""]
 
     def _block(self, replica: Any, commands: tuple[Command, ...], time_ms: int) -> Any:
-        copies = [command for command in self._more() for _ in range(MAX_BLOCK_BYTES * 3 // 4 // len(command.raw))]
+        copies = [command for command in self._more() for _ in range(MAX_BLOCK_BYTES * 3 // 4 // command.size)]
         return replica._new_block((*copies, *commands), time_ms)
 
 

@@ -23,7 +23,7 @@ from replication.forms import MAX_INTEGER, decode, encode, name_of
 from replication.identity.keys import Signer
 from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
-from replication.records import Signed
+from replication.records import Disclosure, Inline, SaltedDigest, Signed
 
 Make = Callable[[], Any]
 
@@ -148,11 +148,13 @@ class Forger:
         self._newest: dict[Any, Any] = {}
         self._now: dict[tuple[str, type], Any] = {}
         self._count = itertools.count(1)
+        self._disclosures: dict[str, bytes] = {}
 
     def as_(self, name: str, key: Signer, members: tuple[str, ...] = ()) -> Forger:
         """Somebody else who has heard the same; among other `members`, if they are given."""
         other = Forger(name, key, members or self._members)
         other._newest, other._now = dict(self._newest), dict(self._now)
+        other._disclosures = dict(self._disclosures)
         return other
 
     def hear(self, message: Struct) -> None:
@@ -162,6 +164,7 @@ class Forger:
         for part in reversed(list(parts_of(message, self.name))):
             if _sort_of(part) not in self._newest or any(getattr(part, name) != () for name in part.__struct_fields__):
                 self._newest[_sort_of(part)] = part
+            self._disclosures |= {sha256(one).hexdigest(): bytes(one) for one in getattr(part, "attachments", ())}
             for name in (*part.__struct_fields__, "digest"):
                 value = getattr(part, name, None)
                 if isinstance(value, int | str):
@@ -169,6 +172,16 @@ class Forger:
 
     def sign(self, record: Any) -> Signed:
         return Signed.by(self.name, self._key, record)
+
+    def attachments(self, said: Any) -> list[bytes]:
+        """What belongs beside a command, as far as it has heard or made it."""
+        digests = (getattr(proposal.evidence, "digest", "") for proposal in getattr(said, "proposals", ()))
+        return [self._disclosures[digest] for digest in digests if digest in self._disclosures]
+
+    def _salted(self, text: Callable[[int], bytes]) -> SaltedDigest:
+        disclosure = Disclosure(Raw(text(self._text_room)), "0" * 32)
+        self._disclosures[disclosure.salted.digest] = disclosure.line
+        return disclosure.salted
 
     # Making.
 
@@ -303,6 +316,9 @@ class Forger:
             yield " there", lambda: self._passed_on(info) or self._make(info, "")
         elif any(isinstance(one, inspect.NoneType) for one in info.types):
             yield " left out", lambda: None
+        if isinstance(value, SaltedDigest):  # the text behind it is a part too
+            yield from ((f" {name}", partial(self._salted, text)) for name, text in DEAR.items())
+            yield " inline", lambda: Inline(Raw(DEAR["of exponents"](self._text_room)))
         one = next((one for one in info.types if _is_of(one, value)), None)
         if one is not None:
             yield from self._changes(one, value)
@@ -321,7 +337,7 @@ class Forger:
 
     def _filled(self, info: Any, item: Callable[[int], Any]) -> tuple[Any, ...]:
         """As many items as the type takes, or as there is room for."""
-        count = max(1, self.room // (len(encode(item(0))) + 1))
+        count = max(1, self.room // (getattr(item(0), "length", len(encode(item(0)))) + 2))
         return tuple(item(number) for number in range(min(count, info.max_length or count)))
 
     def _changes_of_names(self, info: Any, value: dict[str, Any]) -> Iterator[tuple[str, Make]]:

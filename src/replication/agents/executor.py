@@ -398,6 +398,9 @@ class Executor:
                 if said != due or not report.authorises:
                     problem = f"its certificate says {report.decision} of {report.proposal_id}"
                     continue
+                if report.evidence is None:  # correct members keep it while the decision is due
+                    problem = "its certificate comes without the evidence"
+                    continue
                 if problem := self.gate.objection(report):
                     break
                 facts = report.evidence, report.height, report.time_ms, text

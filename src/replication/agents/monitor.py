@@ -166,7 +166,7 @@ class Monitor:
             dict[str, Any],
             Field(
                 description="What was observed, with times and sources, in at most 64 KiB. Every member reads it, and "
-                "it is kept for ever: leave out passwords, keys and personal data."
+                "it may be kept for months: leave out passwords, keys and personal data."
             ),
         ],
         request_id: Annotated[

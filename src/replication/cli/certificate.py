@@ -116,7 +116,7 @@ def _proven(report: CertificateReport) -> Iterable[RenderableType]:
         "proposal": report.proposal_id,
         "action": report.action,
         "target": report.target,
-        "evidence": report.evidence,
+        "evidence": "not in this certificate (erased, or left out)" if report.evidence is None else report.evidence,
         "decision": report.decision,
         "decided": moment(report.time_ms),
         "signed by": ", ".join(report.signers),

@@ -145,7 +145,7 @@ def _recorded(client: Client, last: int, voter: str, *, named: bool) -> list[Tri
     found = [client.get_proposal(id) for id in newest]
     is_known = client.handle.genesis is not None
     voting = client.epoch().voting if is_known else Rules().voting
-    return [_case(proposal, voter, voting, named=named) for proposal in found]
+    return [_case(proposal, voter, voting, named=named) for proposal in found if proposal.evidence is not None]
 
 
 def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> TrialCase:

@@ -12,7 +12,7 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication.api import VoteValue
+from replication.api import EntryInfo, VoteValue
 from replication.cli.audit import entries_of
 from replication.cli.certificate import read_lines
 from replication.cli.completion import member_ids
@@ -23,7 +23,6 @@ from replication.client import Client
 from replication.client.diagnosis import diagnose
 from replication.client.errors import UnknownMemberError
 from replication.client.survey import merge
-from replication.records import Entry
 from replication.report.entries import BACKGROUND, ExportedEntries, read_entry
 from replication.report.html import milliseconds, moment, save
 from replication.report.page import Live, Subject, render
@@ -68,7 +67,9 @@ def _online(options: Connection, last: int) -> Subject:
         status = client.status()
         head = client.audit_head(node=status.node_id)
         start = max(0, head.audit_size - last)
-        story = tell(_entries(client, status.node_id, start, head.audit_size), founders, start)
+        shown = list(_entries(client, status.node_id, start, head.audit_size))
+        evidence = {entry.proposal_id: entry.evidence for entry in shown if entry.event_type == "propose"}
+        story = tell(map(read_entry, shown), founders, start, evidence)
         open_ones = [case.id for case in story.cases if case.state == "open"][-MAX_OPEN:]
         missing = {name: client.get_proposal(name, node=status.node_id).missing for name in open_ones}
     return Subject(
@@ -100,12 +101,12 @@ def _offline(exported: Path, genesis: Path | None, options: Connection, last: in
             "verified with the genesis file. A shorter record would verify too: compare its head with those of "
             "several nodes."
         ),
-        story=tell(entries.found, trusted.epoch, entries.start),
+        story=tell(entries.found, trusted.epoch, entries.start, entries.evidence),
         head=found.head,
     )
 
 
-def _entries(client: Client, node: str, start: int, end: int) -> Iterator[Entry]:
+def _entries(client: Client, node: str, start: int, end: int) -> Iterator[EntryInfo]:
     """Entries of one node, in order: those in the background from the beginning, all from `start` on."""
     earlier = [
         entry
@@ -113,8 +114,8 @@ def _entries(client: Client, node: str, start: int, end: int) -> Iterator[Entry]
         for entry in islice(entries_of(client, 0, kind, node), MAX_BACKGROUND)
         if entry.sequence < start
     ]
-    yield from map(read_entry, sorted(earlier, key=lambda entry: entry.sequence))
-    yield from map(read_entry, takewhile(lambda entry: entry.sequence < end, entries_of(client, start, "", node)))
+    yield from (sorted(earlier, key=lambda entry: entry.sequence))
+    yield from (takewhile(lambda entry: entry.sequence < end, entries_of(client, start, "", node)))
 
 
 def _votes(story: Story, voter: str) -> RenderableType:

@@ -26,7 +26,7 @@ def facts(proposal: ProposalInfo, membership: Membership) -> dict[str, object]:
         "action": proposal.action,
         "target": proposal.target,
         "change": _change(proposal),
-        "evidence": proposal.evidence,
+        "evidence": standing.without_evidence(proposal) if proposal.evidence is None else proposal.evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {proposal.proposer_id}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
         "why": "" if tally is None else standing.why(tally),

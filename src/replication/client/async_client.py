@@ -15,6 +15,7 @@ it.
 from __future__ import annotations
 
 import asyncio
+import hmac
 import json
 import secrets
 import time
@@ -155,6 +156,7 @@ class AsyncClient:
         window_ms: int | None = None,
         expiry_ms: int | None = None,
         request_id: str | None = None,
+        salt: str | None = None,
         wait_for_decision: bool = False,
         timeout_seconds: float | None = None,
         node: str | None = None,
@@ -167,6 +169,10 @@ class AsyncClient:
         it is committed. `timeout_seconds` is for all of that; None is that of the client, or with `wait_for_decision`
         as long as the vote is open.
 
+        The record holds a digest of the evidence and `salt` (32 hex digits), so a repetition needs the same salt. By
+        default it is derived from the request id and this client's private key: another process with that key repeats
+        the request by its id alone. With a random one, not even that key can confirm a guess at erased evidence.
+
         Raises `InvalidArgumentError`, `ConflictError` (the request id stands for other content),
         `ResourceExhaustedError` (too many open proposals), or another `RemoteError`.
         """
@@ -174,9 +180,9 @@ class AsyncClient:
             known = None if evidence is None else copy_evidence(dict(evidence))
         except (InvalidRequestError, TypeError) as error:
             raise UsageError(f"The evidence is not a JSON object: {error}.") from error
-        request = api.ProposeRequest(
-            request_id or new_request_id(), action, target, known, window_ms, expiry_ms, wait_for_decision
-        )
+        request_id = request_id or new_request_id()
+        salt = salt or hmac.digest(self.handle.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
+        request = api.ProposeRequest(request_id, action, target, known, window_ms, expiry_ms, wait_for_decision, salt)
         look = msgspec.structs.replace(request, wait_for_decision=False)
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         if not wait_for_decision or timeout_seconds is None:
@@ -221,6 +227,8 @@ class AsyncClient:
             error.metadata["request_id"] = request.request_id
             raise
         evidence = parse_canonical(canonical_json(request.evidence or {}))  # as a record has it
+        if found.evidence is None:  # a repetition, whose evidence this node does not hold
+            found = msgspec.structs.replace(found, evidence=evidence)
         if content(found) != content(msgspec.structs.replace(request, evidence=evidence)):
             raise ResponseError(
                 f"the node answered with {found.id}, which is not what was proposed. Repeat it at another one with "
@@ -491,7 +499,7 @@ class AsyncClient:
 
 def content(about: api.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
     """What was proposed, by whoever says so. The request id tells it from an older proposal of the same."""
-    return about.request_id, about.action, about.target, json.dumps(about.evidence or {}, sort_keys=True)
+    return about.request_id, about.action, about.target, json.dumps(about.evidence, sort_keys=True)
 
 
 def _checked(request: T) -> T:

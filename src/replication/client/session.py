@@ -249,7 +249,15 @@ class ClusterSession(VotingSession):
 
     def _require_same(self, proposal_id: str, about: api.ProposalInfo | CertificateReport) -> None:
         """Raise ResponseError if an id stands for something else than before."""
-        if self._contents.setdefault(proposal_id, content(about)) != content(about):
+        said = content(about)
+        first = self._contents.setdefault(proposal_id, said)
+        if first != said and about.evidence is None and first[:-1] == said[:-1]:
+            if isinstance(about, CertificateReport):
+                raise ResponseError(
+                    f"the certificate of {proposal_id} comes without the evidence, so it does not prove that this is "
+                    "what was proposed. Unless the evidence is older than the rule evidence_days, ask another node."
+                )
+        elif first != said:
             raise ResponseError(
                 f"{proposal_id} is now said to be to {about.action} {about.target}, and was something else before: a "
                 f"node lies. Its certificate proves what it is: acp certificate {proposal_id}"

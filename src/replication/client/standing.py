@@ -48,6 +48,13 @@ def needs(missing: Sequence[MissingInfo]) -> str:
     return f"Needs {_needed(missing)}." if missing else ""
 
 
+def without_evidence(proposal: ProposalInfo) -> str:
+    """Why a node shows a proposal without its evidence."""
+    if proposal.decided:
+        return "Erased by the rule evidence_days, or not yet fetched by this node. The record keeps a salted digest."
+    return "This node has not fetched it yet. It casts no vote until it has."
+
+
 def at_deadline(proposal: ProposalInfo) -> str:
     """What an open proposal comes to if nobody votes any more."""
     _, what = deadline(proposal)

@@ -21,6 +21,7 @@ may change members and rules could have everything else.
 
 MAX_ACTIVE_PROPOSALS: Final = 100_000
 MAX_RECORD_MIB: Final = 2**20
+MAX_EVIDENCE_DAYS: Final = 36_500
 
 LONGEST_LIFE_MS: Final = 7 * 24 * 3600 * 1000
 """An undecided proposal expires after one week of block time at the latest. Otherwise proposals that nobody votes on
@@ -38,7 +39,8 @@ class Rules:
     `max_active_proposals` is shared out among the members: one can fill its own share and no other. So is
     `record_mib_per_day`: by so much may proposals, with the votes on them, make the record of each node longer. The
     defaults are for voters who are people: they have an hour. Where all vote by rules, a proposal seldom stays open for
-    a second.
+    a second. Nodes erase evidence `evidence_days` after it was proposed (by default six months), or later when it is no
+    longer needed.
 
     `clock_bound_ms` is how far the time of a block or a list may be from a host's clock. Members sign FRESH every
     `fresh_interval_ms`. Gates close when their list is older than `max_list_age_ms`: for so long agents outlast an
@@ -59,6 +61,7 @@ class Rules:
     clock_bound_ms: int = 5_000
     fresh_interval_ms: int = 10_000
     max_list_age_ms: int = 60_000
+    evidence_days: int = 184
 
     def __post_init__(self) -> None:
         for field in ("quorum_fraction", "majority_threshold", "supermajority_threshold"):
@@ -71,6 +74,7 @@ class Rules:
             raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("record_mib_per_day", self.record_mib_per_day, 1, MAX_RECORD_MIB)
+        _require_range("evidence_days", self.evidence_days, 1, MAX_EVIDENCE_DAYS)
         voting = self.voting  # which judges the shares that actions have of their own
         if voting.is_critical("quarantine") and not voting.is_critical("restrict"):
             raise ValueError(

@@ -21,7 +21,18 @@ from replication.ledger.rulebook import State
 from replication.ledger.store import Row, Store
 from replication.node.driver import Driver
 from replication.node.fairness import PAGE_BYTES
-from replication.records import Cast, Entry, Receipt, Signed, SignedBallot, SignedVote, Tally
+from replication.records import (
+    Cast,
+    Entry,
+    InclusionProof,
+    Receipt,
+    Signed,
+    SignedBallot,
+    SignedProposal,
+    SignedVote,
+    Tally,
+    evidence_text,
+)
 
 T = TypeVar("T")
 
@@ -60,7 +71,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
         said,
         id=id_of(row.number),
         proposer_id=said.proposer,
-        evidence=None if listed else as_json(bytes(said.evidence)),
+        evidence=None if listed else _evidence(store, row.number, said),
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,
@@ -71,9 +82,17 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
     )
 
 
-def entry(height: int, found: Entry) -> api.EntryInfo:
+def entry(store: Store, height: int, found: Entry) -> api.EntryInfo:
     """One link of the chain."""
-    return _like(api.EntryInfo, found, data=as_json(encode(found.data)), height=height)
+    evidence = None
+    if isinstance(found.data, InclusionProof):
+        evidence = _evidence(store, int(found.proposal_id.removeprefix("prop-")), found.data.item)
+    return _like(api.EntryInfo, found, data=as_json(encode(found.data)), height=height, evidence=evidence)
+
+
+def _evidence(store: Store, number: int, said: SignedProposal) -> dict[str, Any] | None:
+    text = evidence_text(said.evidence, store.disclosures.get(number))
+    return None if text is None else as_json(text)
 
 
 def past_votes(found: Entry) -> list[api.PastVote]:

@@ -36,6 +36,7 @@ class ProposeRequest(_message.Message):
     WINDOW_MS_FIELD_NUMBER: _builtins.int
     EXPIRY_MS_FIELD_NUMBER: _builtins.int
     WAIT_FOR_DECISION_FIELD_NUMBER: _builtins.int
+    SALT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The same id with the same content gives the first result, at whichever node; with other content it is refused."""
     action: _builtins.str
@@ -48,6 +49,10 @@ class ProposeRequest(_message.Message):
     """How long votes are collected, and how long the proposal lives; absent for what the rules say, 0 for no end."""
     expiry_ms: _builtins.int
     wait_for_decision: _builtins.bool
+    salt: _builtins.str
+    """32 lower-case hex digits that nobody can guess: the record holds only a digest of them and the evidence. Repeat a
+    request with the same salt. Without one the node draws it, and recognises a repetition only once the first is on record.
+    """
     def __init__(
         self,
         *,
@@ -58,10 +63,11 @@ class ProposeRequest(_message.Message):
         window_ms: _builtins.int | None = ...,
         expiry_ms: _builtins.int | None = ...,
         wait_for_decision: _builtins.bool = ...,
+        salt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms", "_window_ms", b"_window_ms", "expiry_ms", b"expiry_ms", "window_ms", b"window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms", "_window_ms", b"_window_ms", "action", b"action", "evidence_json", b"evidence_json", "expiry_ms", b"expiry_ms", "request_id", b"request_id", "target", b"target", "wait_for_decision", b"wait_for_decision", "window_ms", b"window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms", "_window_ms", b"_window_ms", "action", b"action", "evidence_json", b"evidence_json", "expiry_ms", b"expiry_ms", "request_id", b"request_id", "salt", b"salt", "target", b"target", "wait_for_decision", b"wait_for_decision", "window_ms", b"window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expiry_ms: _TypeAlias = _typing.Literal["expiry_ms"]  # noqa: Y015
     _WhichOneofArgType__expiry_ms: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms"]  # noqa: Y015
@@ -368,7 +374,7 @@ class ProposalInfo(_message.Message):
     action: _builtins.str
     target: _builtins.str
     evidence_json: _builtins.str
-    """Left out in lists."""
+    """Left out in lists, and if the node has erased it or has yet to fetch it. "{}" if none was given."""
     status: _builtins.str
     """open, decided, executed or expired."""
     decision: _builtins.str
@@ -928,6 +934,7 @@ class EntryInfo(_message.Message):
     HEIGHT_FIELD_NUMBER: _builtins.int
     PREV_HASH_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
+    EVIDENCE_JSON_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     event_type: _builtins.str
     """genesis, propose, vote, tally, execute, expired, evidence, membership or coordinator."""
@@ -940,6 +947,8 @@ class EntryInfo(_message.Message):
     height: _builtins.int
     prev_hash: _builtins.str
     hash: _builtins.str
+    evidence_json: _builtins.str
+    """Of the proposal that this entry opens, while the node holds it. The hash covers only its salted digest."""
     def __init__(
         self,
         *,
@@ -952,10 +961,11 @@ class EntryInfo(_message.Message):
         height: _builtins.int = ...,
         prev_hash: _builtins.str = ...,
         hash: _builtins.str = ...,
+        evidence_json: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "data_json", b"data_json", "event_type", b"event_type", "hash", b"hash", "height", b"height", "prev_hash", b"prev_hash", "proposal_id", b"proposal_id", "sequence", b"sequence", "time_ms", b"time_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor_id", b"actor_id", "data_json", b"data_json", "event_type", b"event_type", "evidence_json", b"evidence_json", "hash", b"hash", "height", b"height", "prev_hash", b"prev_hash", "proposal_id", b"proposal_id", "sequence", b"sequence", "time_ms", b"time_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

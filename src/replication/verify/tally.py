@@ -18,7 +18,7 @@ from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import is_target
 from replication.identity.epochs import Epoch
-from replication.records import SignedProposal, Tally
+from replication.records import Disclosure, Inline, SignedProposal, Tally, evidence_text
 
 from .errors import VerificationError, require
 
@@ -33,10 +33,22 @@ def signers_needed(members: int) -> int:
     return next(size for size in range(members + 1) if 2 * size - members > (members - 1) // 3)
 
 
-def evidence_of(proposal: SignedProposal) -> dict[str, Any]:
-    """What a proposal rests on. Raises VerificationError unless it is a JSON object in canonical form."""
+def evidence_of(proposal: SignedProposal, disclosure: Disclosure | None = None) -> dict[str, Any] | None:
+    """What a proposal rests on; None if that takes a disclosure, and none is given.
+
+    Raises VerificationError for the disclosure of something else, for evidence that is inline and must not be or the
+    reverse, and unless it is a JSON object in canonical form.
+    """
+    require(disclosure is None or disclosure.salted == proposal.evidence, "the evidence is not what was proposed")
+    text, is_change = evidence_text(proposal.evidence, disclosure), proposal.action == "membership"
+    if isinstance(proposal.evidence, Inline):
+        require(is_change or text == b"{}", "its evidence stands where it cannot be erased")
+    else:
+        require(not is_change, "a change of the epoch has to stand in its proposal")
+    if text is None:
+        return None
     try:
-        found = parse_canonical(bytes(proposal.evidence))
+        found = parse_canonical(text)
     except CanonicalJSONError as error:
         raise VerificationError(f"its evidence is not canonical: {error!s:.200}") from error
     if not isinstance(found, dict):

@@ -13,7 +13,7 @@ from acp_lab.simulation.signatures import FastKey
 from replication.forms import Form, Name, decode, encode, name_of
 from replication.ordering.application import Body
 from replication.ordering.messages import MESSAGES, Message
-from replication.records import Prepare, Propose, Signed, SignedBatch, SignedProposal
+from replication.records import Prepare, Propose, SaltedDigest, Signed, SignedBatch, SignedProposal
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -74,13 +74,14 @@ def test_things_are_filled_as_far_as_there_is_room(forger: Forger) -> None:
 
 
 def test_items_stay_below_the_root_that_is_signed(forger: Forger) -> None:
-    proposal = SignedProposal("m0", "r1", "quarantine", "agent", Raw(b"{}"), 0, 0, 1)
+    proposal = SignedProposal("m0", "r1", "quarantine", "agent", SaltedDigest("ab" * 32, 80), 0, 0, 1)
     forger.hear(SignedBatch.by("m0", FastKey("m0"), CLUSTER, 3, (proposal,)))
     made = forger.make(SignedBatch)
     assert (made.signer, made.proposals[0].proposer, made.is_rooted) == ("m1", "m1", True)
     assert made.proposals[0].request_id != "r1"
     dear = forger.changes(SignedBatch, made)["proposals.evidence of exponents"]()
     assert dear.is_rooted
+    assert [len(line) for line in forger.attachments(dear)] == [dear.proposals[0].evidence.length]
     assert dear.statement.verifies(FastKey("m1").public_key)
 
 

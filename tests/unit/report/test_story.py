@@ -25,7 +25,7 @@ A, R, N = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
 def story_of(record: Recorder, last: int = 10_000) -> Story:
     entries = ExportedEntries(last)
     verify_export(entries.watch(record.book.export()), record.genesis)
-    return tell(entries.found, record.genesis.epoch, entries.start)
+    return tell(entries.found, record.genesis.epoch, entries.start, entries.evidence)
 
 
 def states(story: Story) -> dict[str, str]:
