@@ -121,7 +121,7 @@ class Bench:
 def main() -> None:
     """Measure."""
     options = argparse.ArgumentParser(description=__doc__)
-    options.add_argument("--clients", type=int, default=64)
+    options.add_argument("--clients", type=int, default=52, help="all share a block; 64 real ones fill it so far")
     options.add_argument("--decisions", type=int, default=1_000)
     options.add_argument("--calls", type=int, default=0, help="show so many functions, by their own time")
     chosen = options.parse_args()
