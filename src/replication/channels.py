@@ -6,6 +6,7 @@ A connection can die silently, for example when a firewall drops its state. So t
 
 from __future__ import annotations
 
+import secrets
 from typing import Final
 
 from replication.identity.roles import server_name
@@ -58,3 +59,12 @@ def channel_options(member_id: str, max_answer_bytes: int = MAX_MESSAGE_BYTES) -
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_http_proxy", 0),
     )
+
+
+CALL_ID_KEY: Final = "acp-call-id"
+"""Metadata key of the id that correlates a call with log lines. Unlike a request id, it decides nothing."""
+
+
+def new_call_id() -> str:
+    """A random call id."""
+    return secrets.token_hex(8)

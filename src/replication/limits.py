@@ -23,9 +23,18 @@ MAX_TEXT: Final = 1024
 MAX_GENESIS_BYTES: Final = 1024 * 1024
 """Largest genesis file. A hundred members take about 50 KiB."""
 
+MAX_INTEGER: Final = 2**53 - 1
+"""The largest whole number that every JSON reader keeps exact (RFC 8785, section 3.2.2.3)."""
+
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
 """Items in one page of a list."""
 
 ERROR_DOMAIN: Final = "agent-consensus"
 """Domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""
+
+
+def shortened(text: str, limit: int = MAX_TEXT) -> str:
+    """`text` in at most `limit` characters, ending in … if it was cut. Lone surrogates, which UTF-8 lacks, become ?."""
+    text = text if len(text) <= limit else text[: limit - 1] + "…"
+    return text.encode("utf-8", "replace").decode("utf-8")

@@ -26,9 +26,9 @@ from tests.support.recorder import Recorder
 
 from replication import api
 from replication.api import Decision, EntryInfo, ProposalInfo, ProposalStatus
+from replication.channels import CALL_ID_KEY
 from replication.consensus.canonical import canonical_json
 from replication.forms import decode
-from replication.identity.call_ids import CALL_ID_KEY
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.keys import SigningKey
 from replication.records import Founding, NewView, Receipt, Signed

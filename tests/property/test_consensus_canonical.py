@@ -6,12 +6,13 @@ import rfc8785
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication.consensus.canonical import MAX_SAFE_INTEGER, canonical_json
+from replication.consensus.canonical import canonical_json
+from replication.limits import MAX_INTEGER
 
 # Of keys on both sides of the borders at which the two orders part: surrogates, and what UTF-16 makes of two.
 letters = st.sampled_from("aZ\x00\x7f\u00e9\ud7ff\ue000\ufffd\uffff\U00010000\U0010ffff")
 texts = st.one_of(st.text(letters, max_size=3), st.text(st.characters(codec="utf-8")))
-numbers = st.one_of(st.integers(-MAX_SAFE_INTEGER, MAX_SAFE_INTEGER), st.floats(allow_nan=False, allow_infinity=False))
+numbers = st.one_of(st.integers(-MAX_INTEGER, MAX_INTEGER), st.floats(allow_nan=False, allow_infinity=False))
 values = st.recursive(
     st.one_of(st.none(), st.booleans(), numbers, texts),
     lambda inner: st.one_of(st.lists(inner, max_size=4), st.dictionaries(texts, inner, max_size=6)),

@@ -19,8 +19,9 @@ from msgspec import Raw, Struct, inspect
 from msgspec.structs import replace
 
 from replication.errors import ReplicationError
-from replication.forms import MAX_INTEGER, decode, encode, name_of
+from replication.forms import decode, encode, name_of
 from replication.identity.keys import Signer
+from replication.limits import MAX_INTEGER
 from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.records import Disclosure, Inline, SaltedDigest, Signed

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 
 import typer
 
-from replication.cli.incidents import Expected, load_incidents
+from replication.cli.incidents import EXAMPLES, Expected, load_incidents
 from replication.cli.load import measure
 from replication.cli.main import ExitCode
 from replication.cli.output import Answer, note, pairs, styled, table, working
@@ -28,7 +28,6 @@ from replication.setup.processes import LocalCluster
 from replication.setup.provision import node_homes, provision_cluster
 from replication.setup.rules_file import read_rules
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
 NODES = tuple(f"node-{number}" for number in range(1, 5))
 VOTE_MARKS = {"approve": "+", "reject": "-", "abstain": "0"}
 

@@ -18,6 +18,9 @@ from replication.errors import OperatorError
 from replication.forms import as_written, read
 from replication.limits import MAX_EVIDENCE_BYTES
 
+EXAMPLES = Path(__file__).parents[1] / "examples"
+"""The built-in incidents, policies and rules, which are installed with the package."""
+
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Vote = Literal["approve", "reject", "abstain", "none"]
 

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from msgspec.structs import replace
 
 from replication.api import ProposalInfo
 from replication.cli.completion import member_ids
-from replication.cli.incidents import IncidentCase, load_incidents
+from replication.cli.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, table
@@ -44,6 +45,7 @@ def policy(
         str | None,
         typer.Option(help="As whom it votes. Default: the node of --home.", metavar="ID", autocompletion=member_ids),
     ] = None,
+    examples: Annotated[bool, "Try it on the incidents of acp demo as well."] = False,
     record: Annotated[bool, "Try it on the proposals of a cluster as well."] = False,
     last: Annotated[int, typer.Option(help="With --record: only the newest N.", min=1, max=10_000)] = 100,
     limit: Annotated[
@@ -61,12 +63,14 @@ def policy(
     home = options.home if file is None and entry is None else None
     if sum(item is not None for item in (file, entry, home)) != 1:
         raise CallerError("Say which policy: one of --file FILE, --entry MODULE:CALLABLE and --home DIR.")
-    if not incidents and not record:
-        raise CallerError("Say what to try it on: a file of incidents, or --record for those of a cluster.")
+    if not (incidents or examples or record):
+        raise CallerError("Say what to try it on: a file of incidents, --examples, or --record for a cluster's.")
     settings, owner, voting = _subject(file, entry, home)
     name = voter or owner or NOBODY
     with judging(settings, home or Path(), limit or THINK_SECONDS) as (judge, rules):
         given = [incident for path in incidents or () for incident in load_incidents(path)]
+        if examples:  # the votes expected there are those of the demonstration's own policies
+            given += [replace(one, votes={}) for one in load_incidents(EXAMPLES / "incidents.jsonl")]
         cases = [_given(incident, name, voting) for incident in given]
         if record:
             with options.open() as client:

@@ -85,7 +85,7 @@ class Rehearsal:
             came_to = Expected(proposal.decision, proposal.status)
             if incident.expect != came_to:
                 problems.append(f"{came_to}, expected {incident.expect}")
-            authorised = await self._authorised(proposal)
+            authorised = await self._save_certificate(proposal)
             if incident.execute and authorised:
                 detail = f"{incident.action} carried out on {incident.target or 'nobody in particular'}"
                 proposal = await self._client.record_execution(proposal.id, "succeeded", detail)
@@ -96,8 +96,8 @@ class Rehearsal:
         self._progress(incident.name)
         return Rehearsed(incident, proposal, latency_ms, problems)
 
-    async def _authorised(self, proposal: ProposalInfo) -> bool:
-        """Whether the certificate of a decision, which the client verifies without trusting a node, authorises it."""
+    async def _save_certificate(self, proposal: ProposalInfo) -> bool:
+        """Fetch, verify and save the certificate of a decision; return whether it authorises the action."""
         found = await self._client.certificate(proposal.id)
         proof = found.report
         if proof is None or (proof.digest, proof.decision) != (proposal.digest, proposal.decision):

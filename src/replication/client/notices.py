@@ -41,16 +41,27 @@ _OBEYED: Final = re.compile(
 class Occasion(StrEnum):
     """The events that can be notified, least urgent first."""
 
+    DECIDED = "decided"
+    """A proposal that was notified as waiting is decided."""
     WAITS = "waits"
     """A proposal waits for a vote that no policy has cast."""
     HALF_TIME = "half-time"
     """Half of its time is gone, and the vote is still missing."""
-    DECIDED = "decided"
-    """A proposal that was notified as waiting is decided."""
     NOT_CARRIED_OUT = "not-carried-out"
     """It was approved, and no executor has reported success."""
     CANNOT_DECIDE = "cannot-decide"
     """The node does not answer, or hears no quorum."""
+
+    @property
+    def severity(self) -> str:
+        """Apprise's type of message. The type checker reports an event that is missing here."""
+        match self:
+            case Occasion.DECIDED:
+                return "info"
+            case Occasion.WAITS | Occasion.HALF_TIME:
+                return "warning"
+            case Occasion.NOT_CARRIED_OUT | Occasion.CANNOT_DECIDE:
+                return "failure"
 
 
 class Settings(Struct, frozen=True):
@@ -113,16 +124,18 @@ class Speaker:
 
     def _headline(self, notice: Notice) -> str:
         proposal = notice.proposal
-        if proposal is None:
+        if proposal is None or notice.event is Occasion.CANNOT_DECIDE:
             return "No decision is possible, as far as is known here"
         whose = f"the vote of {self.member}" if self.member else "votes"
-        said = {
-            Occasion.WAITS: f"waits for {whose}",
-            Occasion.HALF_TIME: f"still waits for {whose}, and half of its time is gone",
-            Occasion.DECIDED: f"is decided: {proposal.decision.replace('_', ' ')}",
-            Occasion.NOT_CARRIED_OUT: "was approved and is not carried out",
-        }
-        return f"{proposal.id} {said[notice.event]}"
+        match notice.event:
+            case Occasion.WAITS:
+                return f"{proposal.id} waits for {whose}"
+            case Occasion.HALF_TIME:
+                return f"{proposal.id} still waits for {whose}, and half of its time is gone"
+            case Occasion.DECIDED:
+                return f"{proposal.id} is decided: {proposal.decision.replace('_', ' ')}"
+            case Occasion.NOT_CARRIED_OUT:
+                return f"{proposal.id} was approved and is not carried out"
 
     def _details(self, notice: Notice, membership: Membership | None, now_ms: int) -> list[str]:
         proposal = notice.proposal

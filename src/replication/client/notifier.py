@@ -46,13 +46,6 @@ TROUBLE_SECONDS: Final = 60.0
 CLUSTER: Final = "cluster"
 """Key in `NoticeService.told` for events that concern no proposal."""
 
-_SEVERITY: Final = {
-    Occasion.DECIDED: "info",
-    Occasion.WAITS: "warning",
-    Occasion.HALF_TIME: "warning",
-    Occasion.NOT_CARRIED_OUT: "failure",
-    Occasion.CANNOT_DECIDE: "failure",
-}
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +127,7 @@ class Notifier:
             try:
                 status = await self._client.status()
                 problem = "" if status.can_progress else f"{status.node_id} hears no quorum of the members"
-                self._view = await self._found()
+                self._view = await self._fetch_situation()
             except ReplicationError as error:
                 self._view, problem = None, str(error)
             if problem and not self._trouble:
@@ -144,7 +137,7 @@ class Notifier:
             self._trouble = problem
             await asyncio.sleep(LOOK_SECONDS)
 
-    async def _found(self) -> _Situation:
+    async def _fetch_situation(self) -> _Situation:
         membership = await self._client.members()
         found = {item.id: item async for item in self._client.list_proposals("open")}
         undone = frozenset[str]()
@@ -161,7 +154,7 @@ class Notifier:
         """Deliver notices to one service until cancelled, with exponential backoff."""
         pause = PAUSE_SECONDS
         while True:
-            notices = self._due(service)
+            notices = self._collect_due(service)
             if not notices:
                 await asyncio.sleep(LOOK_SECONDS)
             elif await self._tell(service, notices):
@@ -172,8 +165,8 @@ class Notifier:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
-    def _due(self, service: NoticeService) -> list[Notice]:
-        """What a service is to be told now. What nothing more can come of is forgotten."""
+    def _collect_due(self, service: NoticeService) -> list[Notice]:
+        """The notices due for a service. Also prunes `told` of subjects that can cause no more."""
         notices = []
         if not self._trouble:
             service.told.pop(CLUSTER, None)
@@ -193,7 +186,7 @@ class Notifier:
 
     async def _tell(self, service: NoticeService, notices: list[Notice]) -> bool:
         """Send `notices` as one message and record that; return whether it was delivered."""
-        severity = max((_SEVERITY[notice.event] for notice in notices), key=list(_SEVERITY.values()).index)
+        severity = max((notice.event for notice in notices), key=list(Occasion).index).severity
         shown = [await self._detailed(notice) for notice in notices[:MAX_SHOWN]] + notices[MAX_SHOWN:]
         membership = None if self._view is None else self._view.membership
         title, text = self._speaker.message(shown, membership, time.time_ns() // 1_000_000)

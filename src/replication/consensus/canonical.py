@@ -13,6 +13,7 @@ import msgspec
 import rfc8785
 
 from replication.consensus.errors import CanonicalJSONError, InvalidEvidenceError
+from replication.limits import MAX_INTEGER
 
 MAX_DEPTH: Final = 64
 """Deepest nesting of containers. Fixed, because Python's recursion limit depends on the caller's stack, and all nodes
@@ -22,8 +23,6 @@ must accept the same values.
 MAX_EVIDENCE_DEPTH: Final = 32
 """Deepest nesting of evidence: well below `MAX_DEPTH`, since records wrap evidence in their own objects."""
 
-MAX_SAFE_INTEGER: Final = 2**53 - 1
-"""Largest integer in canonical JSON, whose numbers are IEEE 754 doubles (RFC 8785 section 3.2.2.3)."""
 
 _LONGEST_DOUBLE: Final = 22  # digits and a sign; from 1e21 on doubles are written with an exponent
 _CONTAINERS: Final = (dict, list, tuple)
@@ -89,7 +88,7 @@ def read_integer(text: str) -> int | float:
     stays an int, which `canonical_json` refuses.
     """
     value = int(text)
-    if abs(value) > MAX_SAFE_INTEGER and len(text) <= _LONGEST_DOUBLE and canonical_json(float(text)) == text.encode():
+    if abs(value) > MAX_INTEGER and len(text) <= _LONGEST_DOUBLE and canonical_json(float(text)) == text.encode():
         return float(text)
     return value
 
@@ -108,7 +107,7 @@ def _is_plain(container: Any, depth: int) -> bool:
         if kind is str or child is None or kind is bool:
             continue
         if kind is int:
-            plain = plain and -MAX_SAFE_INTEGER <= child <= MAX_SAFE_INTEGER
+            plain = plain and -MAX_INTEGER <= child <= MAX_INTEGER
         elif kind is float:
             size = abs(child)
             is_usual = _PLAIN_FLOAT_MIN <= size < _PLAIN_FLOAT_MAX and not child.is_integer()

@@ -12,7 +12,7 @@ from fractions import Fraction
 from typing import Any, TypeVar
 
 from replication.consensus.analysis import AgreementCounts
-from replication.consensus.canonical import MAX_SAFE_INTEGER, copy_evidence, is_text
+from replication.consensus.canonical import copy_evidence, is_text
 from replication.consensus.chain import AuditChain
 from replication.consensus.config import ConsensusConfig, require_seconds
 from replication.consensus.errors import (
@@ -42,6 +42,7 @@ from replication.consensus.model import (
 )
 from replication.consensus.rules import Electorate, Poll
 from replication.consensus.session import VotingSession
+from replication.limits import MAX_INTEGER
 
 E = TypeVar("E", bound=StrEnum)
 
@@ -293,7 +294,7 @@ class ConsensusProtocol(VotingSession):
     def _catch_up(self) -> float:
         """Read the clock, record every proposal that has expired by then, soonest first, and return the time."""
         now = self._clock()
-        if type(now) is not float or not abs(now) <= MAX_SAFE_INTEGER:
+        if type(now) is not float or not abs(now) <= MAX_INTEGER:
             now = _clock_reading(now)
         if now > self._next_expiry:
             for proposal_id, expires_at in sorted(self._expiries.items(), key=lambda item: item[1]):
@@ -390,4 +391,4 @@ def _deadline(now: float, lifetime: float) -> float | None:
 
 def _recordable(seconds: float) -> float:
     """Return a time as a number that canonical JSON can hold; it takes no integers beyond 2**53 - 1."""
-    return float(seconds) if abs(seconds) > MAX_SAFE_INTEGER else seconds
+    return float(seconds) if abs(seconds) > MAX_INTEGER else seconds

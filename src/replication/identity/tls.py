@@ -139,6 +139,11 @@ def fingerprint(certificate_pem: bytes) -> bytes:
     return load_certificate(certificate_pem).fingerprint(hashes.SHA256())
 
 
+def expiry(certificate_pem: bytes) -> dt.datetime:
+    """The end of a certificate's validity, in UTC. Raises `CertificateMalformedError`."""
+    return load_certificate(certificate_pem).not_valid_after_utc
+
+
 def check_certificate(
     cert_pem: bytes,
     authority_pem: bytes,

@@ -24,8 +24,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
 import grpc
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
 from google.protobuf.message import DecodeError, Message
 
 from replication.api import CALLS, READERS, FieldError
@@ -36,7 +34,7 @@ from replication.identity.roles import (
     Identity,
     Role,
 )
-from replication.identity.tls import authority_of, identity_from_certificate
+from replication.identity.tls import authority_of, expiry, fingerprint, identity_from_certificate
 from replication.node import fairness
 from replication.node.failures import RefusedError, abort, bad_field, failure_of
 from replication.node.fairness import CALLER, NODE, Account, Pacer, Share
@@ -92,19 +90,16 @@ def caller_with(certificate: bytes) -> Caller:
         CertificateMalformedError: it is none, or names no identity.
     """
     identity = identity_from_certificate(certificate)
-    loaded = x509.load_pem_x509_certificate(certificate)
-    valid_until = loaded.not_valid_after_utc.timestamp()
-    return Caller(identity, valid_until, certificate, loaded.fingerprint(hashes.SHA256()))
+    return Caller(identity, expiry(certificate).timestamp(), certificate, fingerprint(certificate))
 
 
 @lru_cache(maxsize=4096)
 def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
     """Expiry of the certificate's issuer, in seconds since the Unix epoch; None if it is not among `authorities`."""
     try:
-        issuer = authority_of(certificate, authorities)
+        return expiry(authority_of(certificate, authorities)).timestamp()
     except CertificateForeignError:
         return None
-    return x509.load_pem_x509_certificate(issuer).not_valid_after_utc.timestamp()
 
 
 class MayVote:

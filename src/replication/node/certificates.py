@@ -18,10 +18,9 @@ from threading import Lock
 from typing import Final
 
 import grpc
-from cryptography import x509
 
 from replication.errors import OperatorError
-from replication.identity.tls import authority_of
+from replication.identity.tls import authority_of, expiry
 from replication.node.fairness import Pacer
 from replication.node.home import CheckedHome, read_transport
 
@@ -68,7 +67,7 @@ class ShownCertificate:
     @property
     def expires_ms(self) -> int:
         """Expiry of the certificate, in milliseconds since the Unix epoch."""
-        return round(self._expiry().timestamp() * 1000)
+        return round(expiry(self.files.certificate).timestamp() * 1000)
 
     def look_again(self) -> None:
         """Reload the files at the next poll even if they seem unchanged."""
@@ -78,11 +77,12 @@ class ShownCertificate:
         """Poll until cancelled; call `renewed` after each valid change of the certificate or the authorities."""
         while True:
             self._warn()
-            if self._changed():
+            if self._reload():
                 await renewed(self.channel_credentials())
             await asyncio.sleep(LOOK_SECONDS)
 
-    def _changed(self) -> bool:
+    def _reload(self) -> bool:
+        """Take up changed files if they are valid; return whether connections need new credentials."""
         signature = self._signature()
         if signature == self._seen:
             return False
@@ -101,19 +101,13 @@ class ShownCertificate:
         if files.refused != before.refused:
             _log.info("certificates that are refused from now on: %d", len(files.refused))
         if files.certificate != before.certificate:
-            _log.info("the transport certificate is renewed, good until %s", self._expiry().isoformat())
+            _log.info("the transport certificate is renewed, good until %s", expiry(files.certificate).isoformat())
         return (files.certificate, files.authorities) != (before.certificate, before.authorities)
 
     def _warn(self) -> None:
-        if self._expiry() - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.allows("", time.monotonic()):
-            _log.warning(
-                "the transport certificate ends at %s. Renew it: acp certs renew %s",
-                self._expiry().isoformat(),
-                self._checked.home.path,
-            )
-
-    def _expiry(self) -> dt.datetime:
-        return x509.load_pem_x509_certificate(self.files.certificate).not_valid_after_utc
+        end, home = expiry(self.files.certificate), self._checked.home.path
+        if end - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.allows("", time.monotonic()):
+            _log.warning("the transport certificate ends at %s. Renew it: acp certs renew %s", end.isoformat(), home)
 
     def _new_server_configuration(self) -> grpc.ServerCertificateConfiguration | None:
         """Called by gRPC in a thread of its own, at each handshake. None: as before.

@@ -23,7 +23,6 @@ from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from cryptography import x509
 from prometheus_client import PlatformCollector, ProcessCollector, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -37,6 +36,7 @@ from replication import __version__
 from replication.api import ClusterStatus, Summary
 from replication.consensus import VoteValue
 from replication.identity import keys
+from replication.identity.tls import expiry
 from replication.node.counters import CallMeter, Totals
 from replication.node.listening import Visit
 from replication.node.peers import SendQueue
@@ -77,11 +77,9 @@ def node_metrics(found: Snapshot) -> Iterator[Metric]:
     yield from _members(found)
     yield from _work(found.counters)
     yield from found.calls.collect()
-    ends = {name: x509.load_pem_x509_certificate(pem).not_valid_after_utc for name, pem in found.certificates.items()}
-    yield _by(
-        *(GaugeMetricFamily, "acp_certificate_expiry_timestamp_seconds", "When a transport certificate ends."),
-        *("certificate", {name: end.timestamp() for name, end in ends.items()}),
-    )
+    ends = {name: expiry(pem).timestamp() for name, pem in found.certificates.items()}
+    text = "When a transport certificate ends."
+    yield _by(GaugeMetricFamily, "acp_certificate_expiry_timestamp_seconds", text, "certificate", ends)
 
 
 def _by(

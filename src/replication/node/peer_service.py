@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from replication.errors import InvariantError, PeerError
-from replication.forms import MAX_INTEGER, decode
-from replication.node.access import caller_of
+from replication.forms import decode
+from replication.limits import MAX_INTEGER
+from replication.node.access import Context, caller_of
 from replication.node.failures import RefusedError
 from replication.node.fairness import Pacer
 from replication.node.peers import FETCH_BYTES, PROTOCOL_VERSION, WELCOME, Hello
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from replication.ledger.store import Store
     from replication.node.driver import Driver
 
-Context = grpc.aio.ServicerContext[Any, Any]
 
 HELLO_SECONDS: Final = 5.0
 """Time allowed for a new stream to send its Hello."""
@@ -82,7 +82,9 @@ class PeerService:
         """Take in the messages of one node until its stream ends. A new stream ends the one before."""
         sender = caller_of(context).identity.name
         if sender == self._member:
-            _refuse("SELF_CONNECTION", f"the caller is {sender}, and so is this node. Look at the addresses.")
+            raise RefusedError(
+                "SELF_CONNECTION", f"the caller is {sender}, and so is this node. Look at the addresses."
+            )
         envelopes = aiter(envelopes)
         await self._meet(envelopes, sender)
         own = asyncio.current_task()
@@ -147,22 +149,22 @@ class PeerService:
             (raw,) = await self._open(sender, first)
             hello = decode(raw, Hello)
         except (TimeoutError, ValueError, PeerError):
-            _refuse("HELLO_MISSING", "a stream must begin with one message, and that must be a Hello")
+            raise RefusedError(
+                "HELLO_MISSING", "a stream must begin with one message, and that must be a Hello"
+            ) from None
         if hello.version != PROTOCOL_VERSION:
-            _refuse(
+            raise RefusedError(
                 "WRONG_PROTOCOL_VERSION",
                 f"{sender} speaks version {hello.version}, this node version {PROTOCOL_VERSION}. "
                 "Run the same release on all nodes.",
             )
         if hello.cluster != self._cluster:
-            _refuse(
+            raise RefusedError(
                 "WRONG_CLUSTER",
                 f"{sender} is of the cluster {hello.cluster}, this node of {self._cluster}. "
                 "Give both the same genesis file.",
             )
         if hello.member != sender:
-            _refuse("WRONG_MEMBER", f"the certificate is that of {sender}, but the Hello says {hello.member}")
-
-
-def _refuse(reason: str, message: str) -> NoReturn:
-    raise RefusedError(reason, message)
+            raise RefusedError(
+                "WRONG_MEMBER", f"the certificate is that of {sender}, but the Hello says {hello.member}"
+            )

@@ -12,8 +12,6 @@ from replication.node.fairness import Turns
 from replication.policy.process import PolicyProcess
 from replication.policy.rules import Choice, Incident, report
 
-__all__ = ["PolicyQueue"]
-
 RULES_AT_ONCE: Final = 8
 """Initial batch size for CEL rules; each incident can take a quarter of a second. The size doubles after a batch that
 took under `QUICK_SECONDS`. A Python policy, which may take seconds, gets one incident at a time.

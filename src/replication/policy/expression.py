@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from replication.limits import shortened
 from replication.settings import did_you_mean
 
 if TYPE_CHECKING:
@@ -129,5 +130,4 @@ def short_text(value: object, quoted: bool = True) -> str:
         text = f"<{type(value).__name__} whose text raises {type(error).__name__}>"
     if isinstance(value, KeyError):
         text = f"key {value.args[0]!r}" if value.args else "such key"
-    text = " ".join(text[: _MAX_LOGGED + 1].split())
-    return text if len(text) <= _MAX_LOGGED else text[:_MAX_LOGGED] + "…"
+    return " ".join(shortened(text, _MAX_LOGGED).split())

@@ -34,8 +34,6 @@ from replication.policy.rules import (
 )
 from replication.policy.settings import PolicySettings
 
-__all__ = ["LOAD_SECONDS", "THINK_SECONDS", "PolicyProcess", "judging"]
-
 LOAD_SECONDS: Final = 30.0
 """How long the start of the interpreter and the import of the operator's module may take."""
 

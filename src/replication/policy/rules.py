@@ -26,14 +26,13 @@ from replication.consensus import VoteValue
 from replication.errors import OperatorError
 from replication.forms import read
 from replication.identity.private_files import read_file
+from replication.limits import MAX_TEXT, shortened
 from replication.policy.expression import VARIABLES, Expression, ExpressionError, short_text
 from replication.settings import read_toml
 
 if TYPE_CHECKING:
     import cel
 
-MAX_REASON_BYTES: Final = 1024
-"""Limit of a vote's reason in UTF-8. A longer one would make the vote itself illegal."""
 
 MAX_POLICY_BYTES: Final = 256 * 1024
 MAX_RULES: Final = 256
@@ -109,8 +108,8 @@ class _RuleVote:
     def __post_init__(self) -> None:
         if self.vote not in _VOTES:
             raise ValueError(f"vote must be one of {', '.join(_VOTES)}, not {self.vote!r:.80}")
-        if len(self.reason.encode()) > MAX_REASON_BYTES:
-            raise ValueError(f"reason must be text of at most {MAX_REASON_BYTES} bytes, not {self.reason!r:.80}")
+        if len(self.reason) > MAX_TEXT:
+            raise ValueError(f"reason must be text of at most {MAX_TEXT} characters, not {self.reason!r:.80}")
         if self.vote != "none" and not self.reason.strip():
             raise ValueError("reason must say why; it goes into the record with the vote")
 
@@ -288,7 +287,7 @@ def _choice_of(result: object) -> Choice | None:
         value: object = result.value  # the operator's code need not keep to the types
         reason: object = result.reason
         if isinstance(value, VoteValue) and isinstance(reason, str):
-            return Choice(value, _fitting(reason))
+            return Choice(value, shortened(reason))
     if result is None or (isinstance(result, str) and result == "none"):
         return None
     if isinstance(result, str) and result in _VOTES:  # a VoteValue is such a string too
@@ -299,14 +298,6 @@ def _choice_of(result: object) -> Choice | None:
         f"returned {type(result).__name__} {short_text(result)}; a policy returns a Choice, one of "
         f"{', '.join(_VOTES)}, or None"
     )
-
-
-def _fitting(reason: str) -> str:
-    """`reason` as legal text of at most `MAX_REASON_BYTES`, cut between characters."""
-    raw = reason.encode("utf-8", "replace")
-    if len(raw) <= MAX_REASON_BYTES:
-        return raw.decode()
-    return raw[: MAX_REASON_BYTES - 3].decode("utf-8", "ignore") + "…"
 
 
 def report(origin: str, incident: Incident, judgement: Judgement) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from importlib.resources import files
@@ -95,36 +95,6 @@ def save(path: Path, page: str) -> None:
     with suppress(OSError):  # what is wrong shows when the file is written
         path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, page.encode())
-
-
-def table(heads: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> Markup:
-    """A table. A head that begins with ">" is of numbers, which stand at the right."""
-    styles = [' class="number"' if head.startswith(">") else "" for head in heads]
-    names = [text(head.removeprefix(">")) for head in heads]
-    head = "".join(f'<th scope="col"{style}>{name}</th>' for style, name in zip(styles, names, strict=True))
-    body = "".join(f"<tr>{_cells(styles, row)}</tr>" for row in rows)
-    above = f"<caption>{text(caption)}</caption>" if caption else ""
-    return Markup(
-        f'<div class="scroll"><table>{above}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
-    )
-
-
-def _cells(styles: Sequence[str], row: Iterable[object]) -> str:
-    return "".join(f"<td{style}>{text(cell)}</td>" for style, cell in zip(styles, row, strict=True))
-
-
-def bullets(items: Sequence[object], style: str = "") -> Markup:
-    """A list, empty for no items. `style` is a verdict, in its colour."""
-    if not items:
-        return Markup("")
-    inner = "".join(f"<li>{text(item)}</li>" for item in items)
-    return Markup(f'<ul class="{text(style.replace(" ", "-"))}">{inner}</ul>')
-
-
-def facts(values: Mapping[str, object]) -> Markup:
-    """Names and values in a row."""
-    shown = "".join(f"<span>{text(name)} <b>{text(value)}</b></span>" for name, value in values.items())
-    return Markup(f'<div class="facts">{shown}</div>')
 
 
 def verdict(word: str, style: str = "") -> Markup:

@@ -22,8 +22,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
-from cryptography import x509
-
 from replication.errors import OperatorError
 from replication.identity.enrolment import EnrolmentError
 from replication.identity.genesis import Genesis, load_genesis
@@ -37,10 +35,10 @@ from replication.identity.tls import (
     check_authorities,
     create_authority,
     create_request,
+    expiry,
     fingerprint,
     issue_requested,
     load_authorities,
-    load_certificate,
 )
 from replication.node.home import NodeHome
 from replication.printing import quoted
@@ -126,7 +124,7 @@ class Authority:
     ) -> bytes:
         """The certificate of the key in a request, PEM. Raises `CertificateError`, `EnrolmentError`."""
         certificate = issue_requested(self.certificates, self.key, tls_request, identity, days=days)
-        now, last = dt.datetime.now(dt.UTC), x509.load_pem_x509_certificate(certificate).not_valid_after_utc
+        now, last = dt.datetime.now(dt.UTC), expiry(certificate)
         who = f"{identity.role.value} {identity.name}"
         line = f"{fingerprint(certificate).hex()} {who} {now:{_DATE}} {last:{_DATE}} {signing_key.hex() or '-'}"
         with writing(self._issued), self._issued.open("ab+") as stream:
@@ -256,7 +254,7 @@ def first_expiry(home: Path) -> dt.datetime:
     """The earliest expiry of a home's certificates, or `datetime.max`. Raises `EnrolmentError`,
     `CertificateMalformedError`.
     """
-    ends = (load_certificate(read(file)).not_valid_after_utc for file in _certificates(home, _role(home)))
+    ends = (expiry(read(file)) for file in _certificates(home, _role(home)))
     return min(ends, default=dt.datetime.max.replace(tzinfo=dt.UTC))
 
 

@@ -38,13 +38,14 @@ from typing import BinaryIO, Final
 import grpc
 
 from replication.errors import OperatorError, PeerError
-from replication.forms import MAX_INTEGER, Form, MalformedError, Number, decode, encode
+from replication.forms import Form, MalformedError, Number, decode, encode
 from replication.identity.epochs import Epoch
 from replication.identity.genesis import Genesis, load_genesis, parse_genesis
 from replication.identity.keys import SigningKey
 from replication.identity.private_files import new_file, seal, unseal, write_private
 from replication.ledger.application import VotingApplication
 from replication.ledger.store import Store, Write
+from replication.limits import MAX_INTEGER
 from replication.node.config import NodeConfig, read_config
 from replication.node.home import CheckedHome, HomeInUseError, NodeHome, check_home, open_home
 from replication.node.peers import FETCH_BYTES, fetching

@@ -35,13 +35,13 @@ def test_authorities_to_trust_are_noticed_and_bad_ones_change_nothing(tmp_path: 
     with open_home(folder / "node-1") as opened:
         transport = ShownCertificate(opened)
         first = transport.authority
-        assert not transport._changed()
+        assert not transport._reload()
         trust(folder / "node-1", rotate(folder))
-        assert transport._changed()
-        assert not transport._changed()
+        assert transport._reload()
+        assert not transport._reload()
         assert transport.authority == first, "that of the certificate"
         assert transport._new_server_configuration() is not None
         opened.home.tls_authority.write_bytes(b"spoilt")
-        assert not transport._changed()
+        assert not transport._reload()
         assert transport._new_server_configuration() is None
         transport.channel_credentials()

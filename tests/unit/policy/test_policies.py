@@ -12,9 +12,9 @@ import pytest
 
 from replication.consensus import VoteValue
 from replication.errors import OperatorError
+from replication.limits import MAX_TEXT
 from replication.policy import rules as policies
 from replication.policy.rules import (
-    MAX_REASON_BYTES,
     CelPolicy,
     Choice,
     Incident,
@@ -264,7 +264,7 @@ GOOD = rule("true")
         ("[[rule]]\nwhen = 'true'\nvote = ['approve']\n", "rule 1: Expected `str`, got `array` - at `vote`"),
         ("[[rule]]\nwhen = 'true'\nvote = 'approve'\n", "rule 1: reason must say why"),
         ("[[rule]]\nwhen = 'true'\nvote = 'approve'\nreason = 7\n", "rule 1: Expected `str`, got `int` - at `reason`"),
-        (rule("true", reason="é" * 513), "rule 1: reason must be text of at most 1024 bytes"),
+        (rule("true", reason="é" * 1025), "rule 1: reason must be text of at most 1024 characters"),
         (rule("evidence.x ==="), "rule 1: when is not a usable CEL expression: 1:14: Syntax error"),
         (rule("1 +"), "rule 1: when is not a usable CEL expression: 1:4: Syntax error"),
         (
@@ -369,10 +369,12 @@ def test_exception_in_python_policy_is_no_vote(error: BaseException) -> None:
 
 
 def test_long_or_broken_reason_is_made_legal() -> None:
-    choice = returning(Choice(APPROVE, "é" * 600)).judge(incident()).choice
+    choice = returning(Choice(APPROVE, "é" * (MAX_TEXT + 1))).judge(incident()).choice
     assert choice is not None
     assert choice.reason.endswith("é…")
-    assert MAX_REASON_BYTES - 2 <= len(choice.reason.encode()) <= MAX_REASON_BYTES
+    assert len(choice.reason) == MAX_TEXT
+    longest = Choice(APPROVE, "é" * MAX_TEXT)
+    assert returning(longest).judge(incident()).choice == longest
     assert returning(Choice(APPROVE, "a\ud800b")).judge(incident()).choice == Choice(APPROVE, "a?b")
 
 

@@ -9,18 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.html_page import Page
 
+from acp_lab.harness.page import bullets, facts, table
 from replication.errors import OperatorError
 from replication.printing import printable
 from replication.report.html import (
     Markup,
-    bullets,
     document,
-    facts,
     join,
     milliseconds,
     moment,
     save,
-    table,
     text,
     verdict,
 )
