@@ -15,7 +15,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir")
-BUILT = shutil.ignore_patterns("__pycache__", "*.egg-info")
+BUILT = shutil.ignore_patterns("__pycache__", ".ruff_cache", "*.egg-info")
 
 
 def run(folder: Path, *command: str | Path) -> str:
@@ -47,7 +47,9 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_it_has_every_file_of_the_product(host: Path) -> None:
     def files(root: Path) -> set[Path]:
-        found = (path for path in (root / "replication").rglob("*") if path.is_file())
+        found = (
+            path for path in (root / "replication").rglob("*") if path.is_file() and ".ruff_cache" not in path.parts
+        )
         return {path.relative_to(root) for path in found if path.suffix not in (".pyc", ".md")}
 
     assert {path.name for path in files(ROOT / "src") - files(packages(host))} == {"ruff.toml"}

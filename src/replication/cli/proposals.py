@@ -189,7 +189,7 @@ def _decided(client: Client, proposal: ProposalInfo, membership: Membership) -> 
         if now_ms() > ends_ms + LATE_MS:
             raise UndecidedError(proposal.id, ends_ms)
         time.sleep(POLL_SECONDS)
-        with suppress(DeadlineExceededError, UnavailableError):  # the vote goes on, whatever becomes of the line
+        with suppress(DeadlineExceededError, UnavailableError):  # keep waiting through an outage
             proposal = client.get_proposal(proposal.id)
     return proposal
 

@@ -107,7 +107,7 @@ def _offline(exported: Path, genesis: Path | None, options: Connection, last: in
 
 
 def _entries(client: Client, node: str, start: int, end: int) -> Iterator[EntryInfo]:
-    """Entries of one node, in order: those in the background from the beginning, all from `start` on."""
+    """One node's entries in order: those of the `BACKGROUND` types before `start`, then all up to `end`."""
     earlier = [
         entry
         for kind in (BACKGROUND if start else ())

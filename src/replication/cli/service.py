@@ -117,7 +117,7 @@ def notify(
     if test:
         return asyncio.run(_test(settings))
     handle = options.handle()
-    member = "" if handle.may_learn else handle.endpoints[0].member_id  # one that is asked alone is spoken for
+    member = "" if handle.may_learn else handle.endpoints[0].member_id  # with one node, only its own vote
     home = "" if options.home is None else f" --home {quoted(options.home.resolve())}"
     try:
         until_stopped(_notify(handle, Speaker(settings, member, home), config.with_suffix(".state")))

@@ -141,7 +141,7 @@ class AsyncClient:
                 yield item
             if not page.next:
                 return
-            if page.next <= request.after:  # a node that never comes to an end must not keep anybody asking
+            if page.next <= request.after:  # a lying node could otherwise page for ever
                 raise ResponseError(f"the node sent the page after {request.after} again")
             request = msgspec.structs.replace(request, after=page.next)
 
@@ -401,7 +401,7 @@ class AsyncClient:
             answer = await self._ask(api.ListEpochsRequest(first), **how)
             if not answer.links:
                 return self._transport.roster.know(known.latest)
-            if known.latest.number == first:  # nobody else has taught it some of them meanwhile
+            if known.latest.number == first:  # no concurrent call has extended it meanwhile
                 known.follow(read_links(answer.links))
 
     async def audit_entries(
@@ -424,7 +424,7 @@ class AsyncClient:
         """Have a node check its own record, within 600 s: that of `node`, or else of the first that answers. To trust
         nobody, export the chain and verify that.
         """
-        if how.get("node") is None:  # all of them would be at it, if the first one took its time
+        if how.get("node") is None:  # hedging would start this long check on every node
             how["node"] = (await self.status()).node_id
         how.setdefault("timeout_seconds", EXPORT_TIMEOUT_SECONDS)
         return await self._ask(api.VerifyChainRequest(), **how)
@@ -498,7 +498,7 @@ class AsyncClient:
 
 
 def content(about: api.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
-    """What was proposed, by whoever says so. The request id tells it from an older proposal of the same."""
+    """A proposal's request id and content, comparable across requests, responses and certificates."""
     return about.request_id, about.action, about.target, json.dumps(about.evidence, sort_keys=True)
 
 

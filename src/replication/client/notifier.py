@@ -3,9 +3,8 @@
     async with AsyncClient(handle) as client:
         await Notifier(client, Speaker(settings, "node-2"), services(settings), Path("notify.state")).run()
 
-Each service is told on its own: one that is away holds up no other, and hears what is still true once it is back. What
-it was told is kept in a file, so that it hears nothing twice after a restart. A crash just between the two says it
-again.
+Services are independent: one that is down delays no other, and gets what is still relevant when it is back. A state
+file prevents repeats after a restart; only a crash between sending and saving causes a duplicate.
 """
 
 from __future__ import annotations
@@ -208,6 +207,6 @@ class Notifier:
         if notice.proposal is not None:
             with suppress(ReplicationError):
                 found = await self._client.get_proposal(notice.proposal.id)
-                if found.decided == notice.proposal.decided:  # else the next look says so
+                if found.decided == notice.proposal.decided:  # otherwise the next poll reports the decision
                     return Notice(notice.event, found)
         return notice

@@ -70,7 +70,7 @@ def parse_canonical(raw: bytes, max_depth: int = MAX_DEPTH) -> Any:
         if canonical_json(value, max_depth) == raw:
             return value
     except (msgspec.DecodeError, CanonicalJSONError, RecursionError):
-        pass  # such integers, or it is none: the standard library knows which
+        pass  # a large integer, or invalid: the slow path below tells which
     try:
         value = json.loads(raw.decode("utf-8"), parse_int=read_integer)
         canonical = canonical_json(value, max_depth)

@@ -75,7 +75,7 @@ class Site:
                 try:
                     page = await self._page(name, session)
                 except HTTPException:
-                    page = await self._page("", session)  # its header says what is wrong, and all else stays as it is
+                    page = await self._page("", session)  # the overview's header shows the error
                 yield "".join(f"data: {line}\n" for line in page.split("\n")) + "\n"
 
         return StreamingResponse(stream(), media_type="text/event-stream")

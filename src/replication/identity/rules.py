@@ -75,7 +75,7 @@ class Rules:
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("record_mib_per_day", self.record_mib_per_day, 1, MAX_RECORD_MIB)
         _require_range("evidence_days", self.evidence_days, 1, MAX_EVIDENCE_DAYS)
-        voting = self.voting  # which judges the shares that actions have of their own
+        voting = self.voting  # validates the per-action thresholds
         if voting.is_critical("quarantine") and not voting.is_critical("restrict"):
             raise ValueError(
                 "approval.critical_actions has quarantine and not restrict, which would open again by less what a "

@@ -248,7 +248,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         """Drop a call and close its connection if the caller has abandoned too many calls."""
         try:
             name = caller_of(context).identity.uri
-        except CertificateError:  # for which it is refused
+        except CertificateError:  # `_enter` refuses the call
             return
         if not self._dropping.allows(name, time.monotonic()):
             self.unwanted.add(context.peer())

@@ -130,4 +130,4 @@ class ShownCertificate:
         """Name, inode and modification time of each file in tls/, to detect changes."""
         with contextlib.suppress(OSError), os.scandir(self._checked.home.tls_key.parent) as files:
             return sorted((file.name, file.inode(), file.stat().st_mtime_ns) for file in files)
-        return []  # one was being replaced: the next look sees it
+        return []  # a file was being replaced; the next poll sees it

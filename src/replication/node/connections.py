@@ -60,7 +60,7 @@ class Connections:
             if time.monotonic() - judged >= JUDGE_SECONDS:
                 judged = time.monotonic()
                 bad |= {peer for peer, caller in self._callers.items() if not self._is_good(caller)}
-            with contextlib.suppress(OSError):  # no file is left to look at the others: next time, perhaps
+            with contextlib.suppress(OSError):  # out of descriptors; retry in the next round
                 count = len(_open_files()) - self._others
                 if bad or self._room.is_scarce(max(count, len(self._callers) // 2)):
                     self._tidy(bad)
@@ -119,7 +119,7 @@ def _incoming(port: int) -> tuple[dict[str, int], int]:
         try:
             if connection.getsockname()[1] == port:
                 found[_name(connection.getpeername())] = file
-        except (OSError, IndexError):  # it listens, or is none of the internet
+        except (OSError, IndexError):  # a listening or non-IP socket
             continue
         finally:
             connection.detach()  # it is gRPC's to close

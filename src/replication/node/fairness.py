@@ -375,7 +375,7 @@ class Readers:
             began_ns = perf_counter_ns()
             try:
                 future.set_result(function(store))
-            except Exception as error:  # the reader's to deal with
+            except Exception as error:  # passed on to the caller
                 future.set_exception(error)
             self._waiting.charge(found[0], perf_counter_ns() - began_ns)
             if perf_counter_ns() >= until_ns:

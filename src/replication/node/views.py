@@ -83,7 +83,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
 
 
 def entry(store: Store, height: int, found: Entry) -> api.EntryInfo:
-    """One link of the chain."""
+    """One audit entry, with the height of its block."""
     evidence = None
     if isinstance(found.data, InclusionProof):
         evidence = _evidence(store, int(found.proposal_id.removeprefix("prop-")), found.data.item)

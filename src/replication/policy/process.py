@@ -110,7 +110,7 @@ class PolicyProcess:
             found, problem = await self._ask(incidents)
             rest = incidents[len(found) :]
             if problem and len(rest) > 1:
-                for incident in rest:  # which of them it was shows when each is asked alone
+                for incident in rest:  # retry one by one, to find the one that fails
                     await self.start()
                     answer, problem = await self._ask([incident])
                     found += answer
@@ -155,7 +155,7 @@ class PolicyProcess:
         if process is None:
             return None
         if process.stdin is not None:
-            process.stdin.close()  # it ends by itself, if it listens
+            process.stdin.close()  # a healthy child exits at end of input
         with suppress(TimeoutError):
             async with asyncio.timeout(END_SECONDS):
                 return await process.wait()
@@ -201,7 +201,7 @@ def _ending(code: int | None) -> str:
 def _serve() -> None:
     """Evaluate incidents until stdin is closed."""
     questions, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # what the operator's code prints is no answer
+    os.dup2(2, 1)  # keep the policy's own output out of the protocol
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
     def say(value: object) -> None:

@@ -142,6 +142,10 @@ class CelPolicy:
     kind: Final = "cel"
 
     def __init__(self, rules: tuple[tuple[Expression, Choice | None], ...], default: Choice | None) -> None:
+        # Not at the top, since it slows every node's start. Not in `judge`, where it would use up the CPU time limit.
+        import cel
+
+        self._context = cel.Context
         self._rules = rules
         self._default = default
         self.rules = tuple(when.source for when, _ in rules)
@@ -149,10 +153,8 @@ class CelPolicy:
 
     def judge(self, incident: Incident) -> Judgement:
         """Evaluate the rules in order; see the class."""
-        import cel  # only where there are rules
-
         try:
-            context = cel.Context({name: getattr(incident, name) for name in VARIABLES})
+            context = self._context({name: getattr(incident, name) for name in VARIABLES})
         except Exception as error:
             return undecided(f"evidence is not fit for rules: {short_text(error)}")
         diagnostics: list[Diagnostic] = []

@@ -210,7 +210,7 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
     with naming(file):
         trusted = check_authorities(certificate + before.certificates)
     with writing(directory):
-        (directory / "invitation.json").unlink(missing_ok=True)  # it invites to the authority before
+        (directory / "invitation.json").unlink(missing_ok=True)  # it names the old authority
         write_file(file, trusted)
         write_private(directory / "ca" / "ca.key", key)
     return file

@@ -11,13 +11,12 @@ A backup is one file:
 A running node is asked for its blocks by its own certificate, so that its file is only ever open in the node
 itself.
 
-**What was signed is never in a backup.** An old state would let the member sign what contradicts what it
-signed after the backup. So a restored home has a record without promises, which is a lost disk: the node starts
-under a new incarnation, observes, and signs again only when the others have let it back in.
+**A backup never holds the signing state.** A stale one would let the member contradict what it signed after the backup.
+A restored node is therefore treated as one that lost its disk: it follows under a new incarnation, and signs again only
+after its rejoin is committed.
 
-Whoever can write to where backups are kept must not decide how a restored node votes, or whom it trusts. So
-the record proves itself: every block has to carry the signatures of a commit quorum, and is executed again.
-All else, the genesis file included, counts only if the passphrase opens it, or if the home has it already.
+Backup storage is not trusted. Every block must carry a commit certificate and is executed again. All other files, the
+genesis file included, are accepted only if the passphrase authenticates them or the home already has them.
 """
 
 from __future__ import annotations
@@ -197,7 +196,7 @@ def _restore(file: Path, stream: BinaryIO, genesis: Genesis, height: int, home: 
             made.mkdir(mode=0o700, exist_ok=True)
         for name, text in files.items():
             path = home.path / name
-            if not path.exists():  # what is there stays
+            if not path.exists():  # never overwrite
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_private(path, text.encode("utf-8"))
         member = epoch.get(read_config(home.config).id)

@@ -15,9 +15,8 @@ An executor has ``signing.pem``, ``executor.key``, ``executor.crt`` and ``ca.crt
 client has ``clients/ROLE.key``, ``ROLE.crt`` and ``ca/ca.crt`` in its folder instead, as in a cluster folder,
 so that `acp --dir HOME` finds them.
 
-What a request asks for is not what it gets. Whoever signs says which role that is, and a request for another
-one is refused. So is one for a name that somebody has, unless it is signed with their member key, or whoever
-signs says that the name gets a new one: nodes and people know each other by names.
+The signer states the role to grant, and a request for another role is refused. So is a request for a name in use,
+unless it is signed with that name's member key or the signer allows a new key: permissions are granted by name.
 
 Every step checks all that it is given before it writes anything, and can be done again after a crash.
 """
@@ -358,7 +357,7 @@ def finish(
             if policy.file is not None:
                 shutil.copyfile(policy.file, paths.policy)
             paths.data.mkdir(mode=0o700, exist_ok=True)
-            paths.ledger.unlink(missing_ok=True)  # of a try that did not come to its end; no node ran on it
+            paths.ledger.unlink(missing_ok=True)  # left by an interrupted attempt; no node ran on it
             # Created here, not at first start, so that a node without a store knows that its disk was lost.
             Store.create(paths.ledger, genesis)
     if asked.role is Role.NODE and (is_new or settings):

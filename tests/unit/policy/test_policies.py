@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -427,3 +429,12 @@ def test_key_named_by_evidence_cannot_forge_a_line() -> None:
     judgement = policy(rule("evidence[evidence.k] == 1")).judge(incident({"k": "a\nb" + "c" * 1000}))
     assert str(judgement.diagnostics[0]).isprintable()
     assert len(str(judgement.diagnostics[0])) < 300
+
+
+def test_a_default_without_rules_loads_the_engine_before_the_first_incident() -> None:
+    """The import takes about as much CPU time as an incident may, so such a policy would often cast no vote."""
+    code = (
+        "import sys; from replication.policy.rules import parse_cel_policy; "
+        "parse_cel_policy(sys.argv[1], ''); sys.exit('cel' not in sys.modules)"
+    )
+    subprocess.run([sys.executable, "-c", code, 'default = { vote = "none" }'], check=True)
