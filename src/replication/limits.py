@@ -8,6 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
+PROTOCOL_VERSION: Final = 1
+"""The newest version of messages, records and their execution that this release knows. A release that adds anything to
+them raises it by one, and neither sends nor accepts the addition until the cluster's `Rules.protocol_version` follows.
+"""
+
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
 """Largest gRPC message that a node accepts. A page of blocks that ends with a block of maximum size must fit."""
 

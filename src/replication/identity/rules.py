@@ -46,6 +46,8 @@ class Rules:
     `fresh_interval_ms`. Gates close when their list is older than `max_list_age_ms`: for so long agents outlast an
     outage of the cluster, and for so long a mirror can hide a decision.
 
+    `protocol_version` is the version that all members speak, whichever releases they run (`limits.PROTOCOL_VERSION`).
+
     Raises ValueError: a field is out of range; the message names it.
     """
 
@@ -62,6 +64,7 @@ class Rules:
     fresh_interval_ms: int = 10_000
     max_list_age_ms: int = 60_000
     evidence_days: int = 184
+    protocol_version: int = 1
 
     def __post_init__(self) -> None:
         for field in ("quorum_fraction", "majority_threshold", "supermajority_threshold"):
@@ -75,6 +78,8 @@ class Rules:
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)
         _require_range("record_mib_per_day", self.record_mib_per_day, 1, MAX_RECORD_MIB)
         _require_range("evidence_days", self.evidence_days, 1, MAX_EVIDENCE_DAYS)
+        # Not bounded by what this release knows: old and new nodes have to judge a proposal of the next version alike.
+        _require_range("protocol_version", self.protocol_version, 1, 65_535)
         voting = self.voting  # validates the per-action thresholds
         if voting.is_critical("quarantine") and not voting.is_critical("restrict"):
             raise ValueError(

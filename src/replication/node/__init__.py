@@ -37,7 +37,7 @@ Where to change what:
 * **Another kind of signed record**: `records.Signable`; its shape and who may sign it in `ledger.commands`, what it
   does in `ledger.rulebook.rule_record` and `ledger.execution.Execution`, and the same for the judge in `verify.replay`.
   Its call is a method of `node.service` and a row of `api.CALLS`, with a message in the proto file; how people read it
-  is in `report.entries`. Older nodes will not understand it: raise `node.peers.PROTOCOL_VERSION`.
+  is in `report.entries`. Older nodes will not understand it: raise `limits.PROTOCOL_VERSION`.
 * **A reason to refuse a vote**: `ledger.rulebook.Reason` and `ledger.rulebook.rule_vote`, `verify.replay`, and its gRPC
   status in `node.failures`.
 * **A field of an answer**: `node.views`, and the message in `api` and in the proto file (then `make proto`); what

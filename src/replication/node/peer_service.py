@@ -17,11 +17,11 @@ from google.protobuf.message import DecodeError
 
 from replication.errors import InvariantError, PeerError
 from replication.forms import decode
-from replication.limits import MAX_INTEGER
+from replication.limits import MAX_INTEGER, PROTOCOL_VERSION
 from replication.node.access import Context, caller_of
 from replication.node.failures import RefusedError
 from replication.node.fairness import Pacer
-from replication.node.peers import FETCH_BYTES, PROTOCOL_VERSION, WELCOME, Hello
+from replication.node.peers import FETCH_BYTES, WELCOME, Hello
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:
@@ -152,11 +152,11 @@ class PeerService:
             raise RefusedError(
                 "HELLO_MISSING", "a stream must begin with one message, and that must be a Hello"
             ) from None
-        if hello.version != PROTOCOL_VERSION:
+        if abs(hello.version - PROTOCOL_VERSION) > 1:  # neighbours both speak the version that the rules name
             raise RefusedError(
                 "WRONG_PROTOCOL_VERSION",
                 f"{sender} speaks version {hello.version}, this node version {PROTOCOL_VERSION}. "
-                "Run the same release on all nodes.",
+                "Upgrade all nodes to one release before any goes on to the next.",
             )
         if hello.cluster != self._cluster:
             raise RefusedError(

@@ -17,7 +17,7 @@ from tests.support.book import Book
 from replication.consensus import Decision, VoteValue
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.forms import encode
-from replication.identity.epochs import Amend, Epoch, Member, Remove, Replace
+from replication.identity.epochs import Amend, ChangeError, Epoch, Member, Remove, Replace, apply_change
 from replication.identity.rules import Rules
 from replication.ledger import rulebook
 from replication.ledger.rulebook import flaw_of_change
@@ -85,8 +85,11 @@ def is_changed(made: Book, rules: object) -> bool:
 def test_rules_that_are_accepted_can_be_changed_again() -> None:
     made, accepted, other = Book(), 0, json.loads(encode(Rules(max_active_proposals=77)))
     for rules in all_rules():
+        if rules.get("protocol_version") == 1:  # the usual value: that of the cluster
+            rules = {**rules, "protocol_version": made.epoch.rules.protocol_version}
         if is_changed(made, rules):
             accepted += 1
+            other["protocol_version"] = made.epoch.rules.protocol_version  # which never goes back
             assert is_changed(made, other), rules
     assert accepted > 100
     verify_export(made.export(), made.genesis)
@@ -162,3 +165,10 @@ def test_whatever_is_proposed_is_refused_with_a_reason(monkeypatch: pytest.Monke
     assert flaw_of_change(made.application.state, proposal) == ""
     monkeypatch.setattr(rulebook, "apply_change", lambda *_: 1 // 0)
     assert "cannot be judged (ZeroDivisionError)" in flaw_of_change(made.application.state, proposal)
+
+
+@pytest.mark.parametrize("version", [1, 4])
+def test_the_protocol_version_neither_goes_back_nor_skips(version: int) -> None:
+    book = Book(rules=Rules(protocol_version=2))
+    with pytest.raises(ChangeError, match="rise by one"):
+        apply_change(book.epoch, Amend(Rules(protocol_version=version)), book.genesis.nonce)

@@ -1,0 +1,58 @@
+"""Writes the small home of this release that all later ones must open: `python -m tests.support.release`.
+
+It is the home of a real node, without its keys and transport certificates, which are standard PEM files.
+"""
+
+from __future__ import annotations
+
+import lzma
+import shutil
+import tempfile
+from pathlib import Path
+
+from tests.support.real_cluster import Cluster, known, made_cluster
+
+from replication import __version__
+
+RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
+MEMBER = "node-2"
+
+
+def acp(cluster: Cluster, *arguments: str) -> None:
+    answer = cluster.acp(*arguments)
+    assert answer.code == 0, answer.err
+
+
+def approve(cluster: Cluster, number: int, *nodes: str) -> None:
+    with cluster.client() as client:
+        proposal = client.get_proposal(f"prop-{number:04d}")
+        for node in nodes:
+            known(client, proposal, node)
+            acp(cluster, "vote", str(number), "approve", "--node", node, "--yes")
+
+
+def main() -> None:
+    """A latch, a change of epoch, a change of view, a decision that is due, and an open proposal with a vote."""
+    folder = RELEASES / __version__
+    folder.mkdir(parents=True)
+    with tempfile.TemporaryDirectory() as scratch, made_cluster(Path(scratch) / "cluster") as cluster:
+        acp(cluster, "propose", "quarantine", "crew-7", "--evidence", '{"score": 0.97}')
+        approve(cluster, 1, *cluster.ids[1:])
+        acp(cluster, "members", "reweight", "node-3", "2")
+        approve(cluster, 2, *cluster.ids[1:])
+        cluster.kill("node-1")
+        acp(cluster, "propose", "terminate", "agent-8")
+        approve(cluster, 3, *cluster.ids[1:])
+        acp(cluster, "propose", "release", "crew-7")
+        approve(cluster, 4, MEMBER)
+        cluster.settle(3)
+        acp(cluster, "certificate", "1", "-o", str(folder / "certificate.json"))
+        acp(cluster, "audit", "export", "-o", str(folder / "export.jsonl"))
+        assert cluster.stop(MEMBER) == 0
+        for name in ("config.toml", "genesis.json"):
+            shutil.copy(cluster.home(MEMBER) / name, folder)
+        (folder / "ledger.db.xz").write_bytes(lzma.compress((cluster.home(MEMBER) / "data/ledger.db").read_bytes()))
+
+
+if __name__ == "__main__":
+    main()
