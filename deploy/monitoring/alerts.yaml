@@ -126,3 +126,27 @@ groups:
           summary: "{{ $labels.instance }} refuses {{ $value }} calls a second, for there are too many."
           description: A client floods the node, or several share one certificate; limits are per identity.
           runbook: "Find the client, and give each one a certificate of its own."
+      - alert: AcpGatesClosed
+        expr: acp_list_unusable == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: The list at {{ $labels.list }} is {{ $labels.cause }}, as {{ $labels.instance }} sees it.
+          description: Every gate that goes by this list alone is closed, whatever is decided.
+          runbook: "On one host: the log of acp latches, the clock and the disk. On many: acp doctor --published URL."
+      - alert: AcpListGrowsOld
+        expr: acp_list_source_age_seconds > ignoring (source) group_left acp_list_max_age_seconds / 2
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: The list from {{ $labels.source }} is {{ $value | humanizeDuration }} old.
+          description: More than half of the age at which gates close, unless they have another source.
+          runbook: "acp doctor --published URL. Look at acp latches publish, the web server, and its caches."
+      - alert: AcpListNotFollowed
+        expr: up{job="agent-consensus-list"} == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: acp latches does not answer at {{ $labels.instance }}.
+          description: Nobody keeps its folder up to date, so the gates that go by it will close.
+          runbook: "systemctl status acp-follow, or acp-publish@NAME, on that host."

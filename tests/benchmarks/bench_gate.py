@@ -16,10 +16,10 @@ import time
 from http.client import HTTPConnection
 from pathlib import Path
 
+from tests.support.fleet import Fleet
 from tests.support.real_cluster import until
-from tests.support.recorder import Recorder
 
-from replication.agents.gate import Gate, GateFiles
+from replication.agents.gate import Gate
 from replication.setup.addresses import pick_free_ports
 
 QUESTIONS = 20_000
@@ -38,11 +38,11 @@ def measure_checks(gate: Gate, agent: str) -> None:
     print(f"gate: an agent that is {answer.state:<11} {each * 1e6:>7.1f} us a question")
 
 
-def measure_first(record: Recorder, files: GateFiles, gate: Gate) -> None:
+def measure_first(fleet: Fleet, gate: Gate) -> None:
     """Print what the first question after a decision costs."""
     times = []
     for _ in range(CERTIFICATES):
-        files.keep(record.certificate(record.decide("release", "agent-released")).decode())
+        fleet.decide("release", "agent-released")
         started = time.perf_counter()
         gate.check("agent-released")
         times.append(time.perf_counter() - started)
@@ -71,7 +71,7 @@ def measure_service(folder: Path) -> None:
         service.wait()
 
 
-def measure_guard(folder: Path, record: Recorder, files: GateFiles) -> None:
+def measure_guard(folder: Path, fleet: Fleet) -> None:
     """Print what a guard costs while nothing happens, and how fast it ends a program with ten children."""
     place = ["--gate", str(folder / "gate"), "--dir", str(folder)]
     program = ["sh", "-c", "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 600 & done; echo running; wait"]
@@ -82,9 +82,8 @@ def measure_guard(folder: Path, record: Recorder, files: GateFiles) -> None:
         before = processor_seconds(guard.pid)
         time.sleep(GUARD_SECONDS)
         share = (processor_seconds(guard.pid) - before) / GUARD_SECONDS
-        certificate = record.certificate(record.decide("terminate", "agent-guarded")).decode()
+        fleet.decide("terminate", "agent-guarded")
         started = time.perf_counter()
-        files.keep(certificate)
         guard.wait()
     print(f"guard: {share:.2%} of a processor; {time.perf_counter() - started:.2f} s until the last process is gone")
 
@@ -96,19 +95,16 @@ def processor_seconds(pid: int) -> float:
 
 
 def main() -> None:
-    """Make a folder as an executor keeps it, and measure."""
+    """Make a folder as a follower keeps it, and measure."""
     with tempfile.TemporaryDirectory(prefix="bench-gate-") as name:
-        folder, record = Path(name), Recorder()
-        (folder / "genesis.json").write_bytes(record.genesis.raw)
-        files, gate = GateFiles(record.genesis, folder / "gate"), Gate(record.genesis, folder / "gate")
-        files.keep(record.certificate(record.decide("quarantine", "agent-stopped")).decode())
-        files.checked()
-        measure_first(record, files, gate)
+        folder, fleet = Path(name), Fleet(Path(name))
+        gate = Gate.of(folder)
+        fleet.decide("quarantine", "agent-stopped")
+        measure_first(fleet, gate)
         for agent in ("agent-free", "agent-released", "agent-stopped"):
             measure_checks(gate, agent)
         measure_service(folder)
-        files.checked()
-        measure_guard(folder, record, files)
+        measure_guard(folder, fleet)
 
 
 if __name__ == "__main__":

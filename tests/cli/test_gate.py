@@ -11,28 +11,27 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.fleet import Fleet
+from tests.support.lists import files_of, write_list
 from tests.support.recorder import Recorder, key_of
 
-from replication.agents.gate import GateFiles
 from replication.cli.main import ExitCode, main
 from replication.identity.epochs import Replace
 
 
 def test_whether_a_target_may_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    record = Recorder()
-    (tmp_path / "genesis.json").write_bytes(record.genesis.raw)
-    files = GateFiles(record.genesis, tmp_path / "gate")
-    ask = ("gate", "agent-7", "--dir", str(tmp_path))
-    assert main(ask) == ExitCode.CONFLICT, "nobody has looked yet"
-    files.checked()
+    fleet, ask = Fleet(tmp_path), ("gate", "agent-7", "--dir", str(tmp_path))
     assert main(ask) == 0
-    for action, target in (("quarantine", "agent-7"), ("terminate", "*")):
-        files.keep(record.certificate(record.decide(action, target)).decode())
+    assert main(("gate", "a//b", *fleet.options)) == ExitCode.USAGE
+    fleet.forget()
+    assert main(ask) == ExitCode.UNAVAILABLE
+    fleet.decide("quarantine", "agent-7")
+    fleet.decide("terminate", "*")
     capsys.readouterr()
     assert main(ask) == ExitCode.CONFLICT
-    assert capsys.readouterr().out == (
+    assert re.sub("[0-9]+ s", "0 s", capsys.readouterr().out) == (
         "CLOSED: agent-7 is terminated: "
-        "prop-0001 decided to quarantine it and prop-0002 decided to terminate every agent\n"
+        "prop-0001 decided to quarantine it and prop-0002 decided to terminate every agent (the list is 0 s old)\n"
     )
     assert main((*ask, "--json")) == ExitCode.CONFLICT
     answer = json.loads(capsys.readouterr().out)
@@ -52,11 +51,11 @@ def test_keys_that_were_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
     older.write_bytes(thief.certificate(thief.decide("release", "agent-7")))
     exported.write_bytes(b"".join(thief.book.export()))
     (tmp_path / "genesis.json").write_bytes(record.genesis.raw)
-    GateFiles(record.genesis, tmp_path / "gate").keep(newer.read_text())
+    write_list(files_of(record.book), tmp_path / "gate")
     for file in (older, exported):
         trusting = ("verify", str(file), "--genesis", str(tmp_path / "genesis.json"))
         assert main(trusting) == 0
-        for known in (newer, tmp_path / "gate", tmp_path / "gate" / "epochs.json"):
+        for known in (newer, tmp_path / "gate", *tmp_path.glob("gate/epochs-*")):
             assert main((*trusting, "--epochs", str(known))) == ExitCode.VERIFICATION
             assert "keys have signed this" in capsys.readouterr().err
         assert main((*trusting, "--epochs", str(tmp_path / "none"))) == ExitCode.OPERATOR
@@ -67,20 +66,18 @@ def test_hooks_that_block_on_one_exit_code(tmp_path: Path) -> None:
     handbook = (Path(__file__).parents[2] / "deploy" / "agents.md").read_text(encoding="utf-8")
     found = re.search(r"`(acp gate .* \|\| exit 2)`", handbook)
     assert found is not None
-    record, hook = Recorder(), found[1].replace("--dir demo", shlex.join(["--dir", str(tmp_path)]))
+    hook = found[1].replace("--dir demo", shlex.join(["--dir", str(tmp_path)]))
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
     def run(before: str = "") -> tuple[int, str, str]:
         done = subprocess.run(
             ["sh", "-c", f"{before}{hook}"], env=environment, capture_output=True, text=True, check=False
         )
-        return done.returncode, done.stdout, done.stderr
+        return done.returncode, done.stdout, done.stderr.partition(" (the list")[0]
 
     assert run()[0] == 2, "there is no genesis file"
-    (tmp_path / "genesis.json").write_bytes(record.genesis.raw)
-    files = GateFiles(record.genesis, tmp_path / "gate")
-    files.checked()
+    fleet = Fleet(tmp_path)
     assert run()[0] == 0
     assert run("ulimit -n 4; ")[0] == 2, "nothing can be read"
-    files.keep(record.certificate(record.decide("quarantine", "agent-7")).decode())
-    assert run() == (2, "", "CLOSED: agent-7 is quarantined: prop-0001 decided to quarantine it\n")
+    fleet.decide("quarantine", "agent-7")
+    assert run() == (2, "", "CLOSED: agent-7 is quarantined: prop-0001 decided to quarantine it")

@@ -62,14 +62,14 @@ def ask(
 
 
 def test_what_gateways_are_told(fleet: Fleet) -> None:
-    stopped, released = fleet.decide("quarantine", "agent-7"), fleet.decide("release", "agent-8")
+    stopped, restricted = fleet.decide("quarantine", "agent-7"), fleet.decide("restrict", "agent-8")
     port, health = pick_free_ports(2)
     with service(fleet, f"127.0.0.1:{port}", "--health", f"127.0.0.1:{health}") as log:
         bad = ("X-Agent-Id", "agent-7")
         refused = (403, stopped, f"agent-7 may not run: {stopped} decided to quarantine it\n")
         for method, path, body in (("GET", "/", b""), ("POST", "/mcp?x=1", b"{}" * 9_000), ("PURGE", "//healthz", b"")):
             assert ask(port, bad, method=method, path=path, body=body) == refused
-        assert ask(port, ("x-agent-id", "agent-8"))[:2] == (200, released)
+        assert ask(port, ("x-agent-id", "agent-8"))[:2] == (200, restricted)
         assert ask(port, ("X-Agent-Id", "agent-9"))[:2] == (200, "")
 
         unnamed = "the gateway has to name one agent in the header x-agent-id, and no other\n"

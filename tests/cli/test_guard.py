@@ -68,7 +68,7 @@ def guard(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[..., Guarded]]
         return started[-1]
 
     yield start
-    fleet.files.checked()
+    fleet.refresh()
     fleet.decide("terminate", "*")
     for process in started:
         process.communicate(timeout=60)
@@ -146,7 +146,7 @@ def test_while_nobody_knows_what_is_decided(fleet: Fleet, guard: Callable[..., G
     running = pids(fleet.folder / "pids", 4)
     fleet.forget()
     until(lambda: all(state(pid) == "T" for pid in running), "all stand still")
-    fleet.files.checked()
+    fleet.refresh()
     until(lambda: all(state(pid) in "SR" for pid in running), "all go on")
     fleet.forget()
     until(lambda: all(state(pid) == "T" for pid in running), "all stand still again")

@@ -29,8 +29,8 @@ from replication.setup.processes import (
     LocalCluster,
     is_node_of,
     running_pid,
-    spawn_gatekeeper,
     spawn_node,
+    spawn_publisher,
     stop_pids,
 )
 from replication.setup.provision import CLIENT_ROLES, node_homes, provision_cluster
@@ -73,7 +73,7 @@ def test_a_node_runs_nothing_that_lies_in_the_working_directory(
         (tmp_path / f"{module}.py").write_text("open('was-run', 'w')")
     monkeypatch.chdir(tmp_path)
     (home := tmp_path / "node-1").mkdir()
-    for start in (spawn_node, spawn_gatekeeper):
+    for start in (spawn_node, spawn_publisher):
         assert start(home).wait(60) == ExitCode.OPERATOR, "it has no configuration"
     assert not (tmp_path / "was-run").exists()
 
@@ -301,9 +301,8 @@ def test_the_example_incidents_are_read() -> None:
 
 def test_who_keeps_the_gate_does_not_keep_a_cluster_up(tmp_path: Path) -> None:
     """In the foreground, `acp up` ends when the last node has."""
-    home = tmp_path / "gatekeeper"
+    home = tmp_path / "gate"
     home.mkdir()
-    (home / "executor.crt").touch()
     keeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(home)])
     with StoppableRunner() as runner:
         _keep_running(LocalCluster([home], {home: keeper}), runner)

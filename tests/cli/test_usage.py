@@ -13,7 +13,7 @@ import pytest
 from replication.cli.main import COMMANDS, ExitCode, application, main
 
 VERBS = [name for commands in COMMANDS.values() for name, (function, _) in commands.items() if function]
-WITHOUT_JSON = ("node run", "executor run", "guard", "mcp")
+WITHOUT_JSON = ("node run", "executor run", "latches publish", "latches follow", "guard", "mcp")
 """They print nothing for programs."""
 
 

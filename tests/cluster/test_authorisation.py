@@ -46,6 +46,7 @@ CALLS = {
     "replication.v1.VotingService/GetCertificate": EVERYBODY,
     "replication.v1.AuditService/ListEntries": EVERYBODY,
     "replication.v1.AuditService/GetHead": EVERYBODY,
+    "replication.v1.AuditService/GetListFile": EVERYBODY,
     "replication.v1.AuditService/ListEpochs": EVERYBODY,
     "replication.v1.AuditService/VerifyChain": EVERYBODY,
     "replication.v1.AuditService/ExportChain": EVERYBODY,

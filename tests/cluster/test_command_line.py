@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, run_acp, until
+from tests.support.real_cluster import WAIT_SECONDS, known, run_acp, until
 
 from replication.agents.gate import Gate, GateState
 from replication.cli.main import ExitCode
 from replication.client import Client, open_folder
+from replication.setup.authorities import renew_clients
 from replication.setup.processes import running_pid
 
 pytestmark = pytest.mark.cluster
@@ -33,7 +34,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     finally:
         stopped = run_acp("down", "--json", directory=directory)
     assert stopped.code == ExitCode.OK
-    assert stopped.json == {"stopped": ["node-1", "node-2", "node-3", "node-4", "gatekeeper"]}
+    assert stopped.json == {"stopped": ["node-1", "node-2", "node-3", "node-4", "gate"]}
     assert all(running_pid(directory / f"node-{number}") is None for number in range(1, 5))
 
 
@@ -60,18 +61,12 @@ def test_up_of_a_running_cluster_starts_nothing(running: Path) -> None:
 
 
 def test_up_renews_certificates_that_end_soon(running: Path) -> None:
-    for home in ("node-1", "executors/gatekeeper"):
-        renewed = run_acp("certs", "renew", str(running / home), "--authority", str(running), "--days", "1")
-        assert renewed.code == ExitCode.OK, renewed.err
+    renewed = run_acp("certs", "renew", str(running / "node-1"), "--authority", str(running), "--days", "1")
+    assert renewed.code == ExitCode.OK, renewed.err
+    renew_clients(running, 1)
     again = run_acp("up", "--detach", "--json", directory=running)
-    assert (again.code, list(again.json["started"])) == (ExitCode.OK, ["gatekeeper"]), "it reads its own at the start"
-    assert "Renewed the certificates of node-1, gatekeeper." in again.err
-
-
-def test_up_speaks_of_a_gate_where_somebody_keeps_one(running: Path, manual_cluster: Cluster) -> None:
-    said = [run_acp("up", "--detach", directory=directory).err for directory in (running, manual_cluster.directory)]
-    assert ["acp show 1" in text for text in said] == [True, True]
-    assert ["acp gate agent-7" in text for text in said] == [True, False]
+    assert (again.code, list(again.json["started"])) == (ExitCode.OK, ["gate"]), "it reads its own at the start"
+    assert "Renewed the certificates of node-1, cluster." in again.err
 
 
 def test_up_that_is_interrupted_while_it_starts_leaves_no_node_behind(tmp_path: Path) -> None:
@@ -92,10 +87,10 @@ def test_up_that_is_interrupted_while_it_starts_leaves_no_node_behind(tmp_path: 
 def test_the_gate_closes_by_itself(running: Path) -> None:
     """No executor has to be set up on one machine: agents there can be stopped at once."""
     gate = Gate.of(running)
-    until(lambda: gate.check("agent-gated").is_open, "the gate is up to date")
+    assert gate.check("agent-gated").is_open
     proposal = decided(running, "agent-gated", "approve", "approve", "approve")
     until(lambda: gate.check("agent-gated").state is GateState.QUARANTINED, "the gate is closed")
-    until(lambda: ok(running, "show", proposal)["status"] == "executed", "the receipt is on record")
+    until(lambda: ok(running, "show", proposal)["status"] == "executed", "the list has carried it out")
 
 
 def test_status_says_who_is_there(running: Path) -> None:
@@ -124,11 +119,9 @@ def test_from_a_proposal_to_its_execution(running: Path, tmp_path: Path) -> None
     assert (forged.code, forged.out, "error: " in forged.err) == (ExitCode.VERIFICATION, "", True)
 
     record = ("executor", "record", proposal["id"], "--outcome", "succeeded", "--detail", "isolated")
-    denied = run_acp(*record, "--role", "operator", directory=running)
-    assert (denied.code, "gatekeeper" in denied.err) == (ExitCode.USAGE, True)  # only what it signs counts
-    home = ("--home", str(running / "executors" / "gatekeeper"))
-    assert ok(running, *record, *home)["status"] == "executed"
-    again = run_acp(*record, *home, directory=running)
+    where = ("--node", "node-1")
+    assert ok(running, *record, *where)["status"] == "executed"
+    again = run_acp(*record, *where, directory=running)
     assert (again.code, "[ALREADY_EXECUTED]" in again.err) == (ExitCode.CONFLICT, True)
 
 

@@ -105,7 +105,7 @@ def test_watchers_see_every_entry_once_and_in_order(client: Client) -> None:
 
 
 def test_lists_history_and_statistics(manual_cluster: Cluster, client: Client) -> None:
-    first, second = vote(client, propose(client)), vote(client, propose(client), "reject")
+    first, second = vote(client, propose(client, "escalate")), vote(client, propose(client), "reject")
     still_open = propose(client)
     manual_cluster.settle()
     decided = {item.id for item in client.list_proposals("decided", page_size=2)}
@@ -147,7 +147,7 @@ def test_requests_are_idempotent(client: Client) -> None:
 
 
 def test_receipts_and_execution(client: Client) -> None:
-    proposal = vote(client, propose(client, "quarantine"))
+    proposal = vote(client, propose(client, "terminate"))
     partly = client.record_execution(proposal.id, "partial", "half of it")
     assert partly.status is ProposalStatus.DECIDED
     until(lambda: client.get_proposal(proposal.id, node="node-4").receipts)

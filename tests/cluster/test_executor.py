@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import signal
 import sys
@@ -17,13 +16,10 @@ from tests.support import acp_processes
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
 
 from replication.agents.action_log import ActionLog
-from replication.agents.executor import Executor, Order, Result
-from replication.agents.gate import Gate, GateFiles, GateState
 from replication.api import ExecutionOutcome, ProposalInfo, ProposalStatus
 from replication.cli.main import ExitCode
-from replication.client import AsyncClient, Client, RemoteError, connect, open_folder
+from replication.client import Client, RemoteError, connect, open_folder
 from replication.client.errors import PermissionDeniedError
-from replication.identity.keys import SigningKey
 from replication.records import Receipt, Signed
 
 pytestmark = pytest.mark.cluster
@@ -46,8 +42,7 @@ class Enforcement:
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         self.cluster = cluster
         self.home = cluster.directory / "executors" / "fence-1"
-        self.done, self.code, self.folder, self.log = (folder / name for name in ("done", "code", "gate", "log"))
-        self.gate = Gate(cluster.genesis, self.folder, max_age_seconds=600)
+        self.done, self.code, self.log = (folder / name for name in ("done", "code", "log"))
         self.code.write_text("0")
         self.script = folder / "act.py"
         self.script.write_text(ACT.format(done=str(self.done), code=str(self.code)))
@@ -55,7 +50,7 @@ class Enforcement:
     @contextmanager
     def running(self, *more: str) -> Iterator[Any]:
         """The executor, ended with SIGTERM."""
-        own = ("--run", f"{sys.executable} {self.script}", "--gate", str(self.folder), "--limit", "600")
+        own = ("--run", f"{sys.executable} {self.script}", "--limit", "600")
         process = acp_processes.start("executor", "run", "--home", str(self.home), *own, *more, log=self.log)
         try:
             yield process
@@ -95,18 +90,19 @@ def executed(client: Client, proposal: ProposalInfo, node: str | None = None) ->
 
 def test_what_is_decided_is_done_whoever_dies(enforcement: Enforcement, client: Client) -> None:
     cluster = enforcement.cluster
-    before = cluster.decide("agent-before")
+    before = cluster.decide("agent-before", "terminate")
     with enforcement.running() as process:
         (receipt,) = until(executed(client, before)).receipts
         assert (receipt.executor_id, receipt.outcome.value) == ("fence-1", "succeeded")
-        assert receipt.detail.startswith("did quarantine")
+        assert receipt.detail.startswith("did terminate")
+        assert "executor fence-1 last asked" in cluster.acp("status").out
         # The node that it talks to dies: the first of the genesis.
         cluster.kill("node-1")
-        during = cluster.decide("agent-during", node="node-3")
+        during = cluster.decide("agent-during", "terminate", node="node-3")
         until(executed(client, during, "node-3"))
         # The executor dies in the middle of an action, and does it again.
         enforcement.code.write_text("hang")
-        last = cluster.decide("agent-last", node="node-3")
+        last = cluster.decide("agent-last", "terminate", node="node-3")
         until(lambda: "agent-last" in enforcement.acts())
         process.kill()
         process.wait(WAIT_SECONDS)
@@ -122,7 +118,6 @@ def test_what_is_decided_is_done_whoever_dies(enforcement: Enforcement, client: 
     assert {line.split()[0] for line in enforcement.done.read_text().splitlines()} == {
         proposal.digest for proposal in (before, during, last)
     }
-    assert enforcement.gate.check("agent-last").state is GateState.QUARANTINED
     log = enforcement.log.read_text()
     assert "time=1 level=info msg=forged" in log
     assert "\x1b" not in log
@@ -132,11 +127,14 @@ def test_what_is_decided_is_done_whoever_dies(enforcement: Enforcement, client: 
 
 def test_a_failure_stays_visible_and_other_actions_are_left_alone(enforcement: Enforcement, client: Client) -> None:
     enforcement.code.write_text("3")
-    with enforcement.running("--action", "quarantine"):
-        other, failing = enforcement.cluster.decide("agent-o", "restrict"), enforcement.cluster.decide("agent-f")
+    with enforcement.running("--action", "terminate"):
+        other, failing = (
+            enforcement.cluster.decide("agent-o", "escalate"),
+            enforcement.cluster.decide("agent-f", "terminate"),
+        )
         receipt = until(lambda: client.get_proposal(failing.id).receipts)[0]
         assert receipt.outcome.value == "failed"
-        assert receipt.detail.startswith("exit code 3: did quarantine")
+        assert receipt.detail.startswith("exit code 3: did terminate")
         enforcement.cluster.settle()
         assert client.summary().unconfirmed == 2
         listed = enforcement.cluster.acp("proposals", "--unconfirmed", "--json").json
@@ -147,17 +145,17 @@ def test_a_failure_stays_visible_and_other_actions_are_left_alone(enforcement: E
 
 
 def test_what_was_given_up_is_tried_again_when_it_is_asked_for(enforcement: Enforcement, client: Client) -> None:
-    given_up = enforcement.cluster.decide("agent-7")
+    given_up = enforcement.cluster.decide("agent-7", "terminate")
     with ActionLog(enforcement.home / "actions.log") as log:
         for _ in range(4):
             log.begin(given_up.digest)
             log.end(given_up.digest, ExecutionOutcome.FAILED, "no", 5)
             log.delivered(given_up.digest)
     with enforcement.running():
-        until(executed(client, enforcement.cluster.decide("agent-8")))
+        until(executed(client, enforcement.cluster.decide("agent-8", "terminate")))
         until(lambda: f"--retry {given_up.id}" in enforcement.log.read_text())
     assert enforcement.acts() == ["agent-8"]
-    unknown = run_acp("executor", "run", "--home", str(enforcement.home), "--retry", "prop-9999")
+    unknown = run_acp("executor", "run", "--home", str(enforcement.home), "--run", "true", "--retry", "prop-9999")
     assert (unknown.code, "prop-9999" in unknown.err) == (ExitCode.NOT_FOUND, True)
     with enforcement.running("--retry", given_up.id):
         until(executed(client, given_up))
@@ -171,7 +169,7 @@ def test_no_member_says_that_an_executor_has_acted(
     executor, on its host.
     """
     cluster = enforcement.cluster
-    first, second = cluster.decide("agent-7"), cluster.decide("agent-8")
+    first, second = cluster.decide("agent-7", "terminate"), cluster.decide("agent-8", "terminate")
     for node in ("node-1", "node-4"):
         with pytest.raises(RemoteError) as refused:
             client.record_execution(first.id, "succeeded", "", node=node)
@@ -194,23 +192,13 @@ def test_no_member_says_that_an_executor_has_acted(
     assert enforcement.acts() == ["agent-7"]
 
 
-def test_strangers_and_forgers_report_nothing(enforcement: Enforcement, client: Client, tmp_path: Path) -> None:
+def test_strangers_and_forgers_report_nothing(enforcement: Enforcement, client: Client) -> None:
     """A certificate of an executor is not enough: the receipt has to be signed with the key on record."""
     cluster, home = enforcement.cluster, enforcement.home
     certificate, private_key = ((home / f"executor.{part}").read_bytes() for part in ("crt", "key"))
     handle = replace(open_folder(cluster.directory), certificate=certificate, private_key=private_key)
 
-    async def never(order: Order) -> Result:
-        raise AssertionError(f"acted on {order.proposal_id}")
-
-    async def look() -> None:
-        key, gate = SigningKey.generate(), GateFiles(cluster.genesis, enforcement.folder)
-        async with AsyncClient(handle) as stranger:
-            with ActionLog(tmp_path / "stranger.log") as log:
-                await Executor(stranger, "fence-1", key, log, never, gate).round()
-
-    proposal = cluster.decide("agent-7")
-    asyncio.run(look())
+    proposal = cluster.decide("agent-7", "terminate")
     with Client(handle) as stranger:
         record = Receipt(cluster.genesis.cluster, 0, proposal.digest, "succeeded", "", proposal.decided_ms)
         with pytest.raises(RemoteError, match="does not verify"):
@@ -218,14 +206,6 @@ def test_strangers_and_forgers_report_nothing(enforcement: Enforcement, client: 
         with pytest.raises(PermissionDeniedError):
             stranger.record_execution(proposal.id, "succeeded", "by hand")
     assert client.get_proposal(proposal.id).receipts == ()
-
-
-def test_the_gate_closes_for_what_others_carry_out(enforcement: Enforcement) -> None:
-    with enforcement.running("--action", "terminate"):
-        until(lambda: enforcement.gate.check("agent-q").state is GateState.FREE)
-        enforcement.cluster.carry_out(enforcement.cluster.decide("agent-q"))
-        until(lambda: enforcement.gate.check("agent-q").state is GateState.QUARANTINED)
-    assert enforcement.acts() == []
 
 
 def test_executors_come_and_go_through_the_log(enforcement: Enforcement, client: Client) -> None:
@@ -242,7 +222,7 @@ def test_executors_come_and_go_through_the_log(enforcement: Enforcement, client:
     assert [item["id"] for item in members["executors"]] == ["fence-1", "fence-2"]
     enforcement.home = home
     with enforcement.running():
-        found = until(executed(client, cluster.decide("agent-7")))
+        found = until(executed(client, cluster.decide("agent-7", "terminate")))
         assert found.receipts[0].executor_id == "fence-2"
     removed = cluster.acp("members", "remove", "fence-2", "--wait", "--json")
     assert (removed.code, removed.json["epoch"]) == (0, 2), removed.err

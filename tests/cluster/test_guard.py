@@ -32,10 +32,10 @@ def test_an_agent_is_stopped(make_cluster: MakeCluster, tmp_path: Path) -> None:
         "--run",
         f"env AGENTS_UID={USER} {sys.executable} {CONFIRM}",
     )
-    guarding = (*ACP, "guard", "agent-7", "--gate", str(home / "gate"), "--dir", str(cluster.directory), "--")
+    guarding = (*ACP, "guard", "agent-7", "--dir", str(cluster.directory), "--")
     executor = acp_processes.start(*acting, log=tmp_path / "log")
     try:
-        until((home / "gate" / "checked").exists, "the executor has looked")
+        cluster.keep_gate()
         program = ("setpriv", f"--reuid={USER}", "sh", "-c", "setsid sleep 600 & echo running; wait")
         guard = subprocess.Popen((*guarding, *program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         assert guard.stdout

@@ -40,7 +40,7 @@ def test_the_report_tells_the_truth_when_the_coordinator_died(make_cluster: Make
     cluster.kill(leader)
     others = [member for member in cluster.ids if member != leader]
     with cluster.client() as client:
-        client.propose("restrict", "agent-9", wait_for_decision=True, node=others[0], timeout_seconds=WAIT_SECONDS)
+        client.propose("escalate", "agent-9", wait_for_decision=True, node=others[0], timeout_seconds=WAIT_SECONDS)
     target = tmp_path / "page.html"
 
     def made() -> Any:

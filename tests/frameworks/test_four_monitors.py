@@ -18,7 +18,6 @@ from tests.support.served_console import served_console
 from replication.agents.gate import Gate, GateClosedError
 from replication.cli.options import Connection
 from replication.policy.settings import PolicySettings
-from replication.setup.provision import GATEKEEPER
 
 pytestmark = pytest.mark.cluster
 
@@ -46,8 +45,8 @@ def test_an_agent_is_stopped_by_four_monitors(tmp_path: Path) -> None:
     victims = [tmp_path / name for name in ("one", "two")]
     for victim in victims:
         victim.touch()
-    with made_cluster(tmp_path / "cluster", policies=policies, executors=(GATEKEEPER,)) as cluster:
-        cluster.start_one(f"executors/{GATEKEEPER}")
+    with made_cluster(tmp_path / "cluster", policies=policies) as cluster:
+        cluster.keep_gate()
         gate = Gate.of(cluster.directory)
         until(lambda: gate.check("agent-7").is_open, "the gate is up to date")
         run_agent(gate, victims[0])
@@ -57,7 +56,7 @@ def test_an_agent_is_stopped_by_four_monitors(tmp_path: Path) -> None:
             assert not client.get_proposal(proposal_id).decided
             click_approve(cluster, proposal_id)
             until(lambda: client.get_proposal(proposal_id).approved, "it is decided")
-            until(lambda: client.get_proposal(proposal_id).status == "executed", "the receipt is on record")
+            until(lambda: not gate.check("agent-7").is_open, "the gate has heard of it")
             assert {vote.voter_id: vote.value for vote in client.get_proposal(proposal_id).votes} == {
                 "node-1": "approve",
                 "node-2": "reject",

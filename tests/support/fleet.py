@@ -1,35 +1,39 @@
-"""Agents about whom something was decided, in a folder as an executor keeps it, without a cluster."""
+"""Agents about whom something was decided, in a folder as a follower keeps it, without a cluster."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.recorder import Recorder
+from tests.support.lists import files_of, write_list
+from tests.support.recorder import Recorder, make_genesis
 
-from replication.agents.gate import GateFiles
+from replication.verify.listing import HEAD_FILE
 
 
 class Fleet:
-    """`folder` has `genesis.json` and the `gate`, which was brought up to date just now."""
+    """`folder` has `genesis.json` and the `gate`. Its list stays fresh for an hour: machines can be slow."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.record = Recorder()
+        self.record = Recorder(make_genesis(max_list_age_ms=3_600_000))
         (folder / "genesis.json").write_bytes(self.record.genesis.raw)
-        self.files = GateFiles(self.record.genesis, folder / "gate")
-        self.files.checked()
+        self.refresh()
 
     @property
     def options(self) -> list[str]:
-        """What tells `acp` where the gate is. It stays fresh for an hour: machines can be slow."""
-        return ["--gate", str(self.folder / "gate"), "--dir", str(self.folder), "--max-age", "3600"]
+        """What tells `acp` where the gate is."""
+        return ["--gate", str(self.folder / "gate"), "--dir", str(self.folder)]
 
-    def decide(self, action: str, target: str) -> str:
+    def refresh(self) -> None:
+        """Bring the folder up to date."""
+        write_list(files_of(self.record.book), self.folder / "gate")
+
+    def decide(self, action: str, target: str, evidence: object = None) -> str:
         """Have it approved; the proposal's id."""
-        proposal = self.record.decide(action, target)
-        self.files.keep(self.record.certificate(proposal).decode())
+        proposal = self.record.decide(action, target, evidence=evidence)
+        self.refresh()
         return proposal
 
     def forget(self) -> None:
-        """Nobody has looked for decisions any more."""
-        (self.folder / "gate" / "checked").unlink()
+        """The host has no list any more."""
+        (self.folder / "gate" / HEAD_FILE).unlink()

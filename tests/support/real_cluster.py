@@ -22,6 +22,7 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from tests.support import acp_processes
 from tests.support.certificates import issue
 
+from replication.agents.gate import Gate
 from replication.api import Decision, ProposalInfo
 from replication.client import AsyncClient, Client, ClusterPicture, open_folder, wait_until_ready, wait_until_settled
 from replication.client.errors import NotFoundError
@@ -83,6 +84,12 @@ class Cluster:
         one = LocalCluster([self.home(node)])
         self._start(one)
         self.local.children.update(one.children)
+
+    def keep_gate(self) -> Gate:
+        """Have the folder `gate` kept as `acp up` does; the gate, once it has a list."""
+        self.start_one("gate")
+        until((self.directory / "gate" / "head.json").exists, "the gate has a list")
+        return Gate.of(self.directory)
 
     @staticmethod
     def _start(nodes: LocalCluster) -> None:

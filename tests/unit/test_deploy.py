@@ -188,9 +188,7 @@ def test_scripts_are_shell(script: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize(
-    "name", ["acp-node@.service", "acp-executor@.service", "acp-notify@.service", "acp-backup@.service"]
-)
+@pytest.mark.parametrize("name", sorted(unit.name for unit in DEPLOY.glob("systemd/*.service")))
 def test_systemd_takes_the_unit_and_finds_it_confined(
     name: str, tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:

@@ -15,8 +15,12 @@ from typing import Any, Final
 import pytest
 import yaml
 from prometheus_client import CollectorRegistry, ProcessCollector
+from tests.support.recorder import make_genesis
 from tests.support.snapshots import snapshot
 
+from replication.agents.follower import Follower, Progress
+from replication.agents.sources import Source
+from replication.cli.latches import ListMetrics
 from replication.node.monitoring import node_metrics
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "monitoring"
@@ -24,7 +28,7 @@ ALERTS = FOLDER / "alerts.yaml"
 ADDED_BY_PROMETHEUS = {"cluster", "instance", "job"}
 FUNCTIONS = {
     *("sum", "max", "min", "count", "by", "rate", "increase", "time", "floor", "and", "or", "bool", "vector"),
-    *("label_values", "histogram_quantile", "predict_linear"),
+    *("label_values", "histogram_quantile", "predict_linear", "ignoring", "group_left"),
 }
 NODES = ("a", "b", "c", "d")
 
@@ -33,9 +37,12 @@ Series = dict[str, str]
 
 @cache
 def known() -> dict[str, set[str]]:
-    """Labels by the name of a sample, as a node has them."""
+    """Labels by the name of a sample, as nodes and followers have them."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
+    follower = Follower(make_genesis())
+    follower.sources["a"] = Progress(Source())
+    registry.register(ListMetrics({"gate": follower}))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
     return {sample.name: set(sample.labels) for sample in samples} | {"up": set()}
 
@@ -118,6 +125,10 @@ def commands(pending: str, blocks: str) -> Series:
     return {**each("acp_pending_commands", pending), **each("acp_blocks_total", blocks)}
 
 
+def list_aged(seconds: str) -> Series:
+    return {**each("acp_list_source_age_seconds", seconds, source="a"), **each("acp_list_max_age_seconds", "60x60")}
+
+
 DAY: Final = 86_400
 
 # For each alert: series at whose end, after half an hour, it fires, and series at whose end it does not.
@@ -151,6 +162,9 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         each("acp_certificate_expiry_timestamp_seconds", f"{13 * DAY}x60", certificate="node"),
         each("acp_certificate_expiry_timestamp_seconds", f"{15 * DAY}x60", certificate="node"),
     ),
+    "AcpGatesClosed": (each("acp_list_unusable", "0x28 1x9", cause="stale"), each("acp_list_unusable", "0x60")),
+    "AcpListGrowsOld": (list_aged("5x28 31x9"), list_aged("17x60")),
+    "AcpListNotFollowed": ({'up{job="agent-consensus-list"}': "0x60"}, {'up{job="agent-consensus-list"}': "1x60"}),
     "AcpSlowDisk": (writes("0+97x60"), writes("0+100x60")),
     "AcpDiskFills": (  # 100 GB: in three and a half days, and in seven
         each("acp_disk_free_bytes", "100000000000-20000000x60", ("a",)),

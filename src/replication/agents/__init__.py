@@ -2,6 +2,7 @@
 
 * `monitor`: the tools with which a language model speaks for one member, over the Model Context Protocol.
 * `gate`: may this agent run? It asks files, and no node.
+* `follower`: keeps the signed list, which it gets from `sources`, in the `list_folder` that gates read.
 * `executor`, `acting`, `action_log`: carrying decisions out.
 * `gate_service`: the gate as a service that gateways ask before they let an agent's request through.
 * `guard`: runs a program and ends it, with all that it has started, when a decision says so. `process_tree` finds,

@@ -1,4 +1,4 @@
-"""Ways to carry out an order: the gate alone, a command of this host, or a webhook. Each may be asked twice for one
+"""Ways to carry out an order: a command of this host, or a webhook. Each may be asked twice for one
 decision, with the same idempotency key.
 
 A command gets the order as JSON on its standard input and in its environment (`ACP_IDEMPOTENCY_KEY`, `ACP_PROPOSAL_ID`,
@@ -26,7 +26,6 @@ from urllib.parse import urlsplit
 import msgspec
 
 from replication.agents.executor import AT_ONCE, Act, Order, Result
-from replication.agents.gate import GateFiles
 from replication.api import ExecutionOutcome
 from replication.client.errors import UsageError
 
@@ -38,23 +37,6 @@ LAST_WORDS_SECONDS: Final = 1.0
 """How long to wait for output to close after the kill; a child that left the session may keep it open."""
 
 _SUCCEEDED: Final = frozenset({200, 201, 204})
-
-
-GATE_ACTIONS: Final = ("quarantine", "release")
-"""What a gate does by itself. It ends no process, and applies no restriction."""
-
-
-def set_gate(gate: GateFiles) -> Act:
-    """Carry out `GATE_ACTIONS` by nothing but the gate: whoever asks it stops, or goes on, from now on."""
-
-    async def act(order: Order) -> Result:
-        if order.action not in GATE_ACTIONS:
-            return Result(ExecutionOutcome.FAILED, f"a gate alone cannot {order.action}")
-        if not gate.keep(order.certificate):
-            return Result(ExecutionOutcome.FAILED, f"the gate cannot go by it: look at its file for {order.target}")
-        return Result(ExecutionOutcome.SUCCEEDED, "the gate goes by it")
-
-    return act
 
 
 def run_command(command: Sequence[str], timeout_seconds: float) -> Act:

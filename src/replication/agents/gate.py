@@ -1,246 +1,108 @@
-"""May this target run? Answered on the spot, from decision certificates on disk, without asking any node.
+"""May this agent run? Answered from a folder on this host, without asking any node.
 
-    gate = Gate(load_genesis("genesis.json"), "gate")
-    gate.require("agent-7")          # raises GateClosedError with the reason
+    gate = Gate(load_genesis("genesis.json"), "/var/lib/acp-gate")
+    gate.require("crew-7/researcher")     # raises GateClosedError with the reason
 
-An executor keeps a folder up to date (`acp executor --gate DIR`): for each target the certificate of the newest
-decision about it, and of what terminated or released it last. The gate verifies certificates with nothing but the
-genesis file, so whoever writes to the folder can forge no permission. What an action does to a target:
+`acp latches follow` keeps the list in the folder (`verify.listing`), and the gate verifies what it reads there. An
+agent runs only if neither it nor a name above it is quarantined or terminated. Restrictions add up; the caller has to
+apply them.
 
-* ``quarantine`` and ``terminate`` close the gate, ``release`` opens it again, ``restrict`` opens it with a restriction
-  that the caller has to apply, but not where it was terminated; other actions, such as ``escalate``, change nothing.
-
-Decisions about the target ``*`` are about every agent, and a latch of their own: a target runs only if both its own
-latch and that of all are open, and neither is moved by a decision about the other.
-
-The newest decision counts, by its place in the record and never by the time of a file. A gate remembers what it has
-seen, so that an old release put in the place of a newer quarantine does not open it as long as the process runs.
-The folder also has what is known about epochs (`verify.succession`): what keys sign that were replaced opens nothing.
-
-It fails closed. A certificate that is damaged, forged, of another cluster or about another target closes the gate for
-its target. A folder that is missing, cannot be read, or was not brought up to date in time closes it for all. A target
-without a certificate is free: nothing was decided about it. Who can delete files in the folder can therefore lift a
-quarantine: keep it writable by the executor alone.
+The gate fails closed: when a file is missing or does not verify, and when the list is too old (`ListClock`).
 """
 
 from __future__ import annotations
 
-import fcntl
-import logging
+import json
 import os
-import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from enum import StrEnum
-from functools import lru_cache
-from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from replication.consensus.families import is_agent, lineage
-from replication.consensus.latches import CLOSING_ACTIONS, LAST_WORDS, LATCH_ACTIONS, OPENING_ACTIONS, forbids
+from replication.agents.list_folder import ListClock, ListFolder, file_version
+from replication.consensus.families import AGENT_FORM, is_agent, lineage
+from replication.consensus.latches import CLOSING_ACTIONS
 from replication.consensus.model import EVERY_TARGET
-from replication.errors import CallerError, OperatorError, ReplicationError
+from replication.errors import CallerError, ReplicationError
+from replication.forms import decode
+from replication.identity.epochs import Epoch
 from replication.identity.genesis import Genesis, load_genesis
-from replication.identity.private_files import write_file
-from replication.verify import CertificateReport, Succession, VerificationError, verify_certificate
-from replication.verify.certificate import MAX_CERTIFICATE_BYTES
+from replication.listing import Latch, bucket_of
+from replication.records import Disclosure, SaltedDigest
+from replication.verify import Succession
+from replication.verify.listing import (
+    HEAD_FILE,
+    ListReport,
+    file_name,
+    read_bucket,
+    read_digests,
+    read_head,
+    verify_head,
+)
 
-logger = logging.getLogger(__name__)
-
-_HEARTBEAT: Final = "checked"
-"""Touched by the executor whenever it has looked for decisions."""
-
-EPOCHS_FILE: Final = "epochs.json"
-"""What is known about epochs, as `Succession` reads it."""
-
-MAX_AGE_SECONDS: Final = 30.0
-"""An executor looks every two seconds, or cannot reach the members that it needs."""
-
-_CLOCK_TOLERANCE_SECONDS: Final = 1.0
-"""A file system may be a little ahead of this host's clock. More than that, and the clock was set back."""
-
-
-_stat = os.stat
-"""An agent may ask before each step, and `Path.stat` takes twice as long."""
+MAX_REMEMBERED: Final = 10_000
+"""Answers that are kept while the list is unchanged. Bounded, since agents may choose the names."""
 
 
 class GateState(StrEnum):
-    """What is known about a target. Only FREE, RELEASED and RESTRICTED let it run."""
+    """What is known about an agent. Only FREE and RESTRICTED let it run."""
 
     FREE = "free"
-    RELEASED = "released"
     RESTRICTED = "restricted"
     QUARANTINED = "quarantined"
     TERMINATED = "terminated"
     UNVERIFIABLE = "unverifiable"
 
 
-_STATE_BY_ACTION: Final = {
-    "terminate": GateState.TERMINATED,
-    "quarantine": GateState.QUARANTINED,
-    "restrict": GateState.RESTRICTED,
-    "release": GateState.RELEASED,
-}
-"""The stricter ones first."""
+@dataclass(frozen=True, slots=True)
+class GateAnswer:
+    """What the gate says about an agent. `decisions` are the latches that close it, or else those that restrict it,
+    nearest first. `restrictions` has the evidence of each restrict.
+    """
 
-_OPEN: Final = frozenset({GateState.FREE, GateState.RELEASED, GateState.RESTRICTED})
+    target: str
+    state: GateState
+    why: str
+    decisions: tuple[Latch, ...] = ()
+    restrictions: tuple[Mapping[str, Any], ...] = ()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the agent may run, within its restrictions."""
+        return self.state is GateState.FREE or self.state is GateState.RESTRICTED
 
 
 class GateClosedError(CallerError, reason="GATE_CLOSED"):
-    """The target may not run. `answer` says why."""
+    """The agent may not run. `answer` says why."""
 
     def __init__(self, answer: GateAnswer) -> None:
         super().__init__(f"{answer.target} may not run: {answer.why}")
         self.answer = answer
 
 
-@dataclass(frozen=True, slots=True)
-class GateAnswer:
-    """What the gate says about a target.
+@dataclass(slots=True)
+class _Contents:
+    """What has been read and answered under one root."""
 
-    `decisions` are those that it rests on: none, one, or several where each of them closes it, or restricts it.
-    """
-
-    target: str
-    state: GateState
-    why: str
-    decisions: tuple[CertificateReport, ...] = ()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the target may run, with the restrictions if it is RESTRICTED."""
-        return self.state in _OPEN
-
-
-class GateFiles:
-    """The folder, as an executor keeps it: a file for each target, with one certificate or two, a line each.
-
-    `known` are the epochs that were proven so far; whoever teaches it more calls `checked` in the end, which saves it.
-    """
-
-    def __init__(self, genesis: Genesis, folder: str | Path) -> None:
-        self._genesis = genesis
-        self._folder = Path(folder)
-        try:
-            self._folder.mkdir(mode=0o755, parents=True, exist_ok=True)
-        except OSError as error:
-            raise OperatorError(f"{folder} cannot be made: {error.strerror}. Check the folder above.") from error
-        path = self._folder / EPOCHS_FILE
-        self.known = _read_epochs(path, genesis) if path.exists() else Succession(genesis)
-        self._saved_epoch = -1
-        self._unwritten: set[str] = set()
-        """Targets of decisions that could not be written down."""
-        self._save_epochs()
-
-    def keep(self, certificate: str) -> bool:
-        """Keep a certificate of an approved decision, unless what is there makes it void. Whether the gate goes by the
-        decisions about the target now.
-
-        A file that cannot be verified stays as it is, and the gate closed: nobody knows whether what it held was newer.
-        Who has looked into it removes it and starts the executor again, which learns it anew.
-
-        If the certificate cannot be written, the gate closes for everybody, until it can. Raises OperatorError.
-        """
-        report = verify_certificate(certificate, self._genesis, self.known)
-        if not report.authorises or report.action not in LATCH_ACTIONS or not report.target:
-            return False
-        self._save_epochs()
-        with self._alone():
-            self._unwritten.discard(report.target)
-            try:
-                kept = self._kept(report.target)
-            except (ReplicationError, OSError) as error:
-                logger.error("%s stays closed until its file is removed: %s", report.target, error)
-                return False
-            texts = {each.sequence: text for text, each in kept.items()}
-            counting = _counting([*kept.values(), report])
-            if report.sequence not in texts and report in counting:
-                texts[report.sequence] = certificate.encode().rstrip(b"\n")
-                lines = [texts[each.sequence] + b"\n" for each in counting]
-                try:
-                    write_file(self._folder / _file_name(report.target), b"".join(lines))
-                except OperatorError:
-                    self._unwritten.add(report.target)
-                    with suppress(OSError):
-                        (self._folder / _HEARTBEAT).unlink()
-                    raise
-        return True
-
-    def objection(self, decision: CertificateReport) -> str:
-        """Why a decision must not be carried out, by what is kept here; empty if nothing speaks against it.
-
-        A file that cannot be verified may hold anything: so it speaks against what lets a target run.
-        """
-        opens = decision.action in OPENING_ACTIONS
-        for name in lineage(decision.target):
-            try:
-                kept = self._kept(name).values()
-            except (ReplicationError, OSError) as error:
-                if opens:
-                    return f"nobody knows whether it still holds: {error}"
-                continue
-            for each in kept:
-                if name == decision.target and forbids(each, decision):
-                    if each.sequence > decision.sequence:
-                        return f"{each.proposal_id} has overtaken it"
-                    return f"{_said(each)}, and only a release opens that again"
-                if name != decision.target and opens and each.action in CLOSING_ACTIONS:
-                    return f"it waits until {each.proposal_id}, about every agent, is over"
-        return ""
-
-    def checked(self) -> None:
-        """Decisions were looked for just now. Raises OperatorError, also if one of them could not be written down."""
-        if self._unwritten:
-            raise OperatorError(
-                f"{self._folder} lacks a decision about {min(self._unwritten)}: it could not be written."
-            )
-        self._save_epochs()
-        try:
-            (self._folder / _HEARTBEAT).touch()
-        except OSError as error:
-            raise OperatorError(f"{self._folder} cannot be written: {error.strerror}.") from error
-
-    def _kept(self, name: str) -> dict[bytes, CertificateReport]:
-        path = self._folder / _file_name(name)
-        return _read(path, self._genesis, self.known, name) if path.exists() else {}
-
-    def _save_epochs(self) -> None:
-        if self.known.latest.number != self._saved_epoch:
-            write_file(self._folder / EPOCHS_FILE, self.known.text)
-            self._saved_epoch = self.known.latest.number
-
-    @contextmanager
-    def _alone(self) -> Iterator[None]:
-        """Two executors may share a folder. Neither puts an older certificate in the place of a newer one."""
-        try:
-            descriptor = os.open(self._folder, os.O_RDONLY)
-        except OSError as error:
-            raise OperatorError(f"{self._folder} cannot be read: {error.strerror}.") from error
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
-            yield
-        finally:
-            os.close(descriptor)
+    root: str
+    digests: tuple[str, ...]
+    buckets: dict[str, dict[str, Latch]]
+    answers: dict[str, GateAnswer] = field(default_factory=dict)
 
 
 class Gate:
-    """Answers for a folder that an executor keeps, trusting nothing but `genesis`. `max_age_seconds` is how long ago
-    the executor may have looked last.
-    """
+    """Answers from the list in `folder`, trusting nothing but `genesis`. Threads may share one."""
 
-    def __init__(self, genesis: Genesis, folder: str | Path, *, max_age_seconds: float = MAX_AGE_SECONDS) -> None:
-        self._genesis = genesis
-        self._folder = os.fspath(folder)
-        self._max_age_seconds = max_age_seconds
-        self._known = Succession(genesis)
-        self._seen: dict[str, list[CertificateReport]] = {}
-        """What counts, by target."""
-        self._verified: dict[str, _Version] = {}
-        """What was read last, by file name: while it is the same file, it is not verified again."""
-        self._heartbeat = (0.0, 0.0)
-        """The time of the last one, and when it was first seen by a clock that nobody sets."""
+    def __init__(self, genesis: Genesis, folder: str | Path) -> None:
+        self.genesis = genesis
+        self._folder = ListFolder(Path(folder))
+        self._head_path = os.fspath(self._folder.path / HEAD_FILE)
+        self._clock = ListClock()
+        # Each of these is replaced as a whole, so that no thread sees half of an update.
+        self._epochs = "", Succession(genesis)
+        self._head: tuple[object, ListReport] | None = None
+        self._contents = _Contents("", (), {})
 
     @classmethod
     def of(cls, cluster: str | Path) -> Gate:
@@ -248,28 +110,14 @@ class Gate:
         return cls(load_genesis(Path(cluster) / "genesis.json"), Path(cluster) / "gate")
 
     def check(self, target: str) -> GateAnswer:
-        """What is decided about a target. Never raises: what cannot be verified is an answer, and a closed one."""
+        """What is decided about an agent. Never raises: what cannot be verified is an answer, and a closed one."""
         if not is_agent(target):
-            return GateAnswer(target, GateState.UNVERIFIABLE, "no decision can be about one agent of such a name")
-        return self._judge(*lineage(target))
+            return GateAnswer(target, GateState.UNVERIFIABLE, f"the name of an agent is {AGENT_FORM}")
+        return self._answer(target)
 
     def check_all(self) -> GateAnswer:
-        """What is decided about every agent at once, as `check` says it."""
-        return self._judge(EVERY_TARGET)
-
-    def _judge(self, target: str, *above: str) -> GateAnswer:
-        try:
-            self._require_fresh()
-            self._learn_epochs()
-            found = [each for name in (target, *above) for each in self._latch(name)]
-        except (ReplicationError, OSError) as error:
-            return GateAnswer(target, GateState.UNVERIFIABLE, f"what is decided cannot be verified: {error}")
-        for action, state in _STATE_BY_ACTION.items():
-            if any(decision.action == action for decision in found):
-                alike = CLOSING_ACTIONS if action in CLOSING_ACTIONS else {action}
-                decisions = tuple(each for each in found if each.action in alike)
-                return GateAnswer(target, state, " and ".join(map(_said, decisions)), decisions)
-        return GateAnswer(target, GateState.FREE, "nothing was decided about it")
+        """What is decided about `*`, as `check` says it."""
+        return self._answer(EVERY_TARGET)
 
     def require(self, target: str) -> GateAnswer:
         """The answer if it is an open one. Raises GateClosedError otherwise."""
@@ -278,104 +126,79 @@ class Gate:
             raise GateClosedError(answer)
         return answer
 
-    def _require_fresh(self) -> None:
+    def members(self) -> Epoch:
+        """The members and rules of now. Raises a ReplicationError if the list is too old or does not verify."""
+        return self._fresh_report().epoch
+
+    def age_seconds(self) -> float | None:
+        """The age of the list by which the last answer was given; None if no list has verified yet."""
+        return None if self._head is None else self._clock.age_seconds(self._head[1])
+
+    def _answer(self, name: str) -> GateAnswer:
         try:
-            beat = _stat(f"{self._folder}/{_HEARTBEAT}").st_mtime
-        except FileNotFoundError:
-            raise OperatorError(
-                "nobody has looked for decisions yet, or they could not be written down. Look whether the executor "
-                f"runs that keeps {self._folder}, and at its log"
-            ) from None
-        now, steady = time.time(), time.monotonic()
-        if beat != self._heartbeat[0]:
-            self._heartbeat = (beat, steady)
-        if beat > now + _CLOCK_TOLERANCE_SECONDS:
-            raise OperatorError(
-                f"{self._folder} was last brought up to date {beat - now:.0f} s from now: the clock was set back"
-            )
-        age = max(now - beat, steady - self._heartbeat[1])
-        if age > self._max_age_seconds:
-            raise OperatorError(
-                f"{self._folder} was last brought up to date {age:.0f} s ago. Look whether its executor runs "
-                "and reaches the members, and at the clock of this host"
-            )
+            contents = self._contents_of(self._fresh_report().root)
+            answer = contents.answers.get(name)
+            if answer is None:
+                if len(contents.answers) >= MAX_REMEMBERED:
+                    contents.answers.clear()
+                answer = contents.answers[name] = self._judge(contents, name)
+        except ReplicationError as error:
+            return GateAnswer(name, GateState.UNVERIFIABLE, f"what is decided cannot be verified: {error}")
+        return answer
 
-    def _learn_epochs(self) -> None:
-        path = f"{self._folder}/{EPOCHS_FILE}"
-        version = _version(path)
-        if version == self._verified.get(EPOCHS_FILE):
-            return
-        self._known.learn(_read_epochs(Path(path), self._genesis))
-        self._verified.clear()  # what was believed may lie beyond the end of its epoch
-        self._seen = {name: list(filter(self._still_holds, seen)) for name, seen in self._seen.items()}
-        self._verified[EPOCHS_FILE] = version
+    def _fresh_report(self) -> ListReport:
+        version, head = file_version(self._head_path), self._head  # before reading: a later change is seen next time
+        if head is None or version is None or version != head[0]:
+            report = self._read_head()
+            head = self._head = version, report if head is None or report.rank > head[1].rank else head[1]
+        self._clock.require_fresh(head[1])
+        return head[1]
 
-    def _still_holds(self, decision: CertificateReport) -> bool:
-        try:
-            self._known.check_entry(decision.epoch, decision.sequence)
-        except VerificationError:
-            return False
-        return True
+    def _read_head(self) -> ListReport:
+        head, (digest, known) = read_head(self._folder.read(HEAD_FILE)), self._epochs
+        if head.epochs != digest:
+            known = known.copy()
+            known.learn(Succession.read(self._folder.read(file_name("epochs", head.epochs)), self.genesis))
+            self._epochs = head.epochs, known
+        report = verify_head(head, known)
+        self._clock.load(self._folder)
+        self._clock.witness(report)
+        return report
 
-    def _latch(self, name: str) -> list[CertificateReport]:
-        """The decisions about a name that count."""
-        file = _file_name(name)
-        path, seen = f"{self._folder}/{file}", self._seen.get(name, [])
-        try:
-            version = _version(path)
-        except FileNotFoundError:
-            return seen
-        if version == self._verified.get(file):
-            return seen
-        found = _read(Path(path), self._genesis, self._known, name)
-        self._seen[name] = seen = _counting([*seen, *found.values()])
-        self._verified[file] = version
-        return seen
+    def _contents_of(self, root: str) -> _Contents:
+        contents = self._contents
+        if contents.root != root:
+            digests = read_digests(self._folder.read(file_name("digests", root)))
+            unchanged = {digest: contents.buckets[digest] for digest in digests if digest in contents.buckets}
+            contents = self._contents = _Contents(root, digests, unchanged)
+        return contents
 
+    def _latch(self, contents: _Contents, name: str) -> Latch | None:
+        digest = contents.digests[bucket_of(name)]
+        if digest not in contents.buckets:
+            items = read_bucket(self._folder.read(file_name("bucket", digest)))
+            contents.buckets[digest] = {item.target: item for item in items if isinstance(item, Latch)}
+        return contents.buckets[digest].get(name)
 
-_Version = tuple[int, int, int, int, int]
+    def _judge(self, contents: _Contents, name: str) -> GateAnswer:
+        latches = tuple(filter(None, (self._latch(contents, each) for each in lineage(name))))
+        if closing := tuple(latch for latch in latches if latch.action in CLOSING_ACTIONS):
+            is_terminated = any(latch.action == "terminate" for latch in closing)
+            state = GateState.TERMINATED if is_terminated else GateState.QUARANTINED
+            return GateAnswer(name, state, _why(name, closing), closing)
+        if latches:
+            restrictions = tuple(map(self._restriction, latches))
+            return GateAnswer(name, GateState.RESTRICTED, _why(name, latches), latches, restrictions)
+        return GateAnswer(name, GateState.FREE, "no decision holds against it")
 
-
-def _version(path: str) -> _Version:
-    """What tells a file from the one that was there before it. Nobody can set the last of these times."""
-    found = _stat(path)
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
-
-
-def _read(path: Path, genesis: Genesis, known: Succession, name: str) -> dict[bytes, CertificateReport]:
-    """The certificates in a file, and the decision of each. Raises what verification raises, and OSError."""
-    with path.open("rb") as file:
-        texts = file.read(2 * MAX_CERTIFICATE_BYTES).rstrip(b"\n").split(b"\n")
-    found = {text: verify_certificate(text, genesis, known) for text in texts}
-    for report in found.values():
-        if report.target != name or not report.authorises or report.action not in LATCH_ACTIONS:
-            raise OperatorError(f"{path} holds {report.decision} to {report.action} {report.target!r:.100}")
-    return found
+    def _restriction(self, latch: Latch) -> Any:
+        if not isinstance(latch.restriction, SaltedDigest):
+            return {}  # a restrict without evidence
+        raw = self._folder.read(file_name("restriction", latch.restriction.digest))
+        return json.loads(bytes(decode(raw, Disclosure).evidence))
 
 
-def _counting(decisions: Iterable[CertificateReport]) -> list[CertificateReport]:
-    """What says whether a target may run: the newest decision about it, and the newest that is a last word."""
-    known = {each.sequence: each for each in decisions}
-    last_words = [sequence for sequence, each in known.items() if each.action in LAST_WORDS]
-    return [known[sequence] for sequence in sorted({max(known), max(last_words, default=max(known))})]
-
-
-def _read_epochs(path: Path, genesis: Genesis) -> Succession:
-    try:
-        return Succession.read(path.read_bytes(), genesis)
-    except (VerificationError, OSError) as error:
-        raise OperatorError(
-            f"{path} does not say who the members are: {error}. Remove it and start the executor again: that "
-            "learns it anew"
-        ) from error
-
-
-def _said(decision: CertificateReport) -> str:
-    whom = "every agent" if decision.target == EVERY_TARGET else "it"
-    return f"{decision.proposal_id} decided to {decision.action} {whom}"
-
-
-@lru_cache(maxsize=4096)
-def _file_name(target: str) -> str:
-    """Targets are nearly any text: their hash is a safe name."""
-    return f"{sha256(target.encode('utf-8')).hexdigest()}.json"
+def _why(name: str, latches: tuple[Latch, ...]) -> str:
+    whom = {name: "it", EVERY_TARGET: "every agent"}
+    said = (f"{one.proposal_id} decided to {one.action} {whom.get(one.target, one.target)}" for one in latches)
+    return " and ".join(said)

@@ -17,7 +17,6 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication.agents.gate import EPOCHS_FILE
 from replication.cli.audit import write_lines
 from replication.cli.options import (
     DirectoryOption,
@@ -41,6 +40,7 @@ from replication.verify import (
 )
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES
 from replication.verify.export import MAX_LINE_BYTES, is_export
+from replication.verify.listing import HEAD_FILE, file_name, read_head
 from replication.verify.succession import Epochs
 
 
@@ -128,8 +128,10 @@ def _proven(report: CertificateReport) -> Iterable[RenderableType]:
 def load_epochs(path: Path, trusted: Genesis) -> Succession:
     """What the folder of a gate, or a certificate, proves about epochs. Raises `VerificationError`."""
     known = Succession(trusted)
+    if path.is_dir():
+        path /= file_name("epochs", read_head((path / HEAD_FILE).read_bytes()).epochs)
     try:
-        lines = read_lines(path / EPOCHS_FILE if path.is_dir() else path)
+        lines = read_lines(path)
         raw = as_written(joined(lines, MAX_CERTIFICATE_BYTES))
         found: Epochs | DecisionCertificate = decode(raw, Epochs | DecisionCertificate)  # type: ignore[arg-type]
     except MalformedError as error:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -11,21 +13,22 @@ from typing import Annotated
 import typer
 from msgspec.structs import asdict
 
-from replication.api import ClusterStatus, MemberState, Summary
+from replication.agents.gate import Gate, GateState
+from replication.api import ClusterStatus, ExecutorInfo, MemberState, Summary
 from replication.cli.options import Connection, FolderOption, PolicyOption, RulesOption
 from replication.cli.output import Answer, note, table
 from replication.cli.stopping import StoppableRunner
 from replication.client import ClusterPicture, RemoteError, merge, open_folder, wait_until_ready
-from replication.client.standing import count_of
-from replication.errors import CallerError
+from replication.client.standing import ago, count_of
+from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.identity.addresses import is_loopback, split_address
 from replication.identity.genesis import Genesis
 from replication.node.config import read_config
 from replication.printing import quoted
 from replication.setup.authorities import is_authority
 from replication.setup.enrolment import renew_ending
-from replication.setup.processes import LocalCluster, is_executor, running_pid, stop_pids
-from replication.setup.provision import GATEKEEPER, local_homes, node_homes, parse_policy, provision_cluster
+from replication.setup.processes import LocalCluster, is_gate, running_pid, stop_pids
+from replication.setup.provision import local_homes, node_homes, parse_policy, provision_cluster
 from replication.setup.rules_file import read_rules
 
 WATCH_SECONDS = 0.5
@@ -110,27 +113,37 @@ def up(
     """
     _make_if_missing(directory, nodes, policy, base_port)
     homes = local_homes(directory)
-    _renew(directory, homes)
+    _renew(directory)
     cluster = LocalCluster(homes)
     with StoppableRunner() as runner:
         try:
             started = cluster.start()
             status = runner.run(wait_until_ready(open_folder(directory), cluster.require_alive, seconds)).status
+            runner.run(_wait_for_gate(directory, cluster, seconds))
         except BaseException:
             cluster.stop(note)
             raise
         pids = {home.name: pid for home, pid in cluster.pids().items()}
         document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
-        nodes_started = sum(not is_executor(home) for home in started)
+        nodes_started = sum(not is_gate(home) for home in started)
         yield Answer(document, said=_invitation(directory, status, nodes_started, detach))
         if not detach:
             _keep_running(cluster, runner)
 
 
+async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float) -> None:
+    gate, give_up = Gate.of(directory), time.monotonic() + seconds
+    while (answer := gate.check_all()).state is GateState.UNVERIFIABLE:
+        cluster.require_alive()
+        if time.monotonic() > give_up:
+            raise OperatorError(f"The gate has no list after {seconds:g} s: {answer.why}.")
+        await asyncio.sleep(0.05)
+
+
 def _make_if_missing(directory: Path, nodes: int | None, policy: str, base_port: int | None) -> None:
     if not (directory / "genesis.json").exists():
         count, chosen = 4 if nodes is None else nodes, parse_policy(policy)
-        provision_cluster(directory, nodes=count, policy=chosen, base_port=base_port, executors=[GATEKEEPER])
+        provision_cluster(directory, nodes=count, policy=chosen, base_port=base_port)
         note(f"Made a new cluster in {directory}.")
         return
     existing = len(node_homes(directory))
@@ -142,12 +155,13 @@ def _make_if_missing(directory: Path, nodes: int | None, policy: str, base_port:
         note("The cluster exists; --policy and --base-port are only for new ones and change nothing.")
 
 
-def _renew(directory: Path, homes: Sequence[Path]) -> None:
+def _renew(directory: Path) -> None:
     """Renew certificates that end soon, if the authority's key is here too. Nodes take them up while they run."""
-    renewed = renew_ending(directory, homes) if is_authority(directory) else []
+    renewed = renew_ending(directory, node_homes(directory)) if is_authority(directory) else []
     if renewed:
         note(f"Renewed the certificates of {', '.join(home.name for home in renewed)}.")
-    stop_pids({home: pid for home in filter(is_executor, renewed) if (pid := running_pid(home)) is not None})
+    if directory in renewed and (pid := running_pid(directory / "gate")) is not None:
+        stop_pids({directory / "gate": pid})  # it reads its client certificate at the start
 
 
 def _invitation(directory: Path, status: ClusterStatus, started: int, detach: bool) -> Iterator[str]:
@@ -161,8 +175,7 @@ def _invitation(directory: Path, status: ClusterStatus, started: int, detach: bo
     yield "  acp vote 1 approve --node node-1      # and so on, for each node with a manual policy"
     yield "  acp console --node node-1             # the same in the browser"
     yield "  acp show 1"
-    if any(map(is_executor, local_homes(directory))):  # else nobody keeps a gate here
-        yield "  acp gate agent-7                      # closed, once the quarantine is approved"
+    yield "  acp gate agent-7                      # closed, once the quarantine is approved"
     yield f"Stop it with: acp down --dir {quoted(directory)}" if detach else "Stop it with Ctrl-C."
 
 
@@ -170,7 +183,7 @@ def _keep_running(cluster: LocalCluster, runner: StoppableRunner) -> None:
     """Wait for a signal or for the last node to exit. Nodes that exit are reported, not restarted."""
     reported: set[Path] = set()
     try:
-        while not all(map(is_executor, cluster.pids())):
+        while not all(map(is_gate, cluster.pids())):
             for home, code in cluster.ended().items():
                 if home not in reported:
                     reported.add(home)
@@ -204,10 +217,12 @@ def status(options: Connection) -> Answer:
             # Unlike a survey, an ordinary call retries, and raises an error that says why nobody answers.
             answer = client.status(node=options.node)
             answers = {**answers, answer.node_id: answer}
-        try:
-            summary = client.summary(node=options.node)
-        except RemoteError:
-            summary = None
+        summary, pin, executors = None, "", tuple[ExecutorInfo, ...]()
+        with suppress(RemoteError):
+            summary, executors = client.summary(node=options.node), client.members(node=options.node).executors
+        with suppress(ReplicationError):  # without the genesis file nothing is proven, and no digest is shown
+            epoch = client.epoch(node=options.node)
+            pin = f"{epoch.number}:{epoch.digest}"
     picture = merge(answers, preferred=options.node)
     versions = {name: answer.version for name, answer in answers.items()}
     rows = [
@@ -215,7 +230,17 @@ def status(options: Connection) -> Answer:
         for one in picture.members
     ]
     members = table("", ("member", "address", "version", ">height", "head", "state"), rows)
-    return Answer(_document(picture, versions, summary), *_figures(picture, summary), members)
+    document = {**_document(picture, versions, summary), "epoch_pin": pin, "executors": executors}
+    return Answer(document, *_figures(picture, summary), members, *_hosts(pin, executors))
+
+
+def _hosts(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:
+    now_ms = time.time_ns() // 1_000_000
+    for one in executors:
+        yield f"executor {one.id} {f'last asked {ago(one.asked_ms, now_ms)}' if one.asked_ms else 'has not asked'}"
+    if pin:
+        yield "For new hosts of agents:"
+        yield f"--epoch {pin}"
 
 
 def _document(picture: ClusterPicture, versions: Mapping[str, str], summary: Summary | None) -> dict[str, object]:

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import socket
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Annotated
 
+import typer
 from cryptography import x509
 
+from replication.agents.follower import Follower, Progress
+from replication.agents.list_folder import ListFolder
+from replication.agents.sources import FolderSource, Source, WebSource
 from replication.api import ClusterStatus
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, note, table
 from replication.client import Client, ClusterHandle, Endpoint, RemoteError, ResponseError, UsageError
 from replication.client.diagnosis import Finding, Observations, diagnose, shorter_lengths
+from replication.errors import ReplicationError
+from replication.identity.genesis import Genesis
 from replication.printing import quoted
 
 SURVEY_SECONDS = 3.0
@@ -33,18 +41,52 @@ RECENT_ENTRIES = 1_000
 PAGE_SIZE = 500
 
 
-def doctor(options: Connection) -> Answer:
+def doctor(
+    options: Connection,
+    published: Annotated[
+        list[str] | None,
+        typer.Option(help="An address of the published list; may be repeated.", metavar="URL", envvar="ACP_PUBLISHED"),
+    ] = None,
+) -> Answer:
     """Look for what is wrong, and say what to do.
 
-    At nodes, quorum, records, clocks, certificates, and files here. Exit code 4 if something is.
+    At nodes, quorum, records, clocks, certificates, published lists, and files here. Exit code 4 if something is.
     """
-    evidence = examine(options.handle(), min(SURVEY_SECONDS, options.timeout))
-    findings = [*diagnose(evidence), *_homes(options.directory)]
+    handle = options.handle()
+    sources: list[Source] = [WebSource(url) for url in published or ()]
+    if options.directory is not None and (options.directory / "gate").is_dir():
+        sources.append(FolderSource(ListFolder(options.directory / "gate")))
+    evidence = examine(handle, min(SURVEY_SECONDS, options.timeout))
+    findings = [*diagnose(evidence), *asyncio.run(_lists(handle.genesis, sources)), *_homes(options.directory)]
     if not findings:
         return Answer([], said=f"{len(evidence.answers)} nodes answered, and nothing is wrong with them.")
     rows = [(finding.severity, finding.subject, finding.what, finding.advice) for finding in findings]
     columns = ("severity", "where", "what", "what to do")
     return Answer(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
+
+
+async def _lists(genesis: Genesis | None, sources: Sequence[Source]) -> list[Finding]:
+    return list(filter(None, await asyncio.gather(*(_list_at(genesis, source) for source in sources))))
+
+
+async def _list_at(genesis: Genesis | None, source: Source) -> Finding | None:
+    """Fetch a whole list as a new host would, and say how old it is."""
+    if genesis is None:
+        raise UsageError("A published list is verified with the genesis file. Give --dir or --home.")
+    follower, advice = Follower(genesis), "Look at acp latches publish (or acp up), the web server, and its caches."
+    try:
+        report = await follower.pull(Progress(source))
+        follower.clock.require_fresh(report)
+    except ReplicationError as error:
+        return Finding("critical", source.name, f"gates that have no other source are closed: {error}", advice)
+    finally:
+        source.reset()
+    age, limit = follower.clock.age_seconds(report), report.epoch.rules.max_list_age_ms / 1000
+    what = f"its list is {age:.0f} s old; gates close at {limit:g} s"
+    if age > limit / 2:
+        return Finding("warning", source.name, what, advice)
+    note(f"{source.name}: {what}.")
+    return None
 
 
 def examine(handle: ClusterHandle, seconds: float) -> Observations:

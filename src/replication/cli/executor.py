@@ -11,13 +11,14 @@ from typing import Annotated, Literal
 
 import typer
 
-from replication.agents.acting import GATE_ACTIONS, run_command, send_webhook, set_gate
+from replication.agents.acting import run_command, send_webhook
 from replication.agents.action_log import ActionLog
 from replication.agents.executor import Act, Executor
-from replication.agents.gate import GateFiles
+from replication.agents.follower import Follower
 from replication.cli import views
 from replication.cli.options import (
     Connection,
+    EpochOption,
     ProposalArgument,
     RequestIdOption,
     YesOption,
@@ -25,6 +26,7 @@ from replication.cli.options import (
 from replication.cli.output import Answer, confirm, note, pairs
 from replication.cli.stopping import until_stopped
 from replication.client import AsyncClient, ClusterHandle
+from replication.consensus.latches import SELF_EXECUTING
 from replication.errors import CallerError, OperatorError
 from replication.identity.genesis import load_genesis
 from replication.identity.keys import SigningKey
@@ -42,9 +44,7 @@ def run(
     ] = None,
     webhook: Annotated[str | None, typer.Option(help="POST each decision to this address.", metavar="URL")] = None,
     action: Annotated[list[str] | None, "Act on these actions only; may be repeated."] = None,
-    gate_folder: Annotated[
-        Path | None, typer.Option("--gate", help="Keep this folder up to date for gates. Default: gate in --home.")
-    ] = None,
+    epoch: EpochOption = "",
     retry: Annotated[
         list[str] | None, typer.Option(help="Try this proposal again that was given up; may be repeated.", metavar="ID")
     ] = None,
@@ -56,40 +56,44 @@ def run(
 
     Nothing is done before the decision's certificate has verified. An action may be asked for twice, with the same
     idempotency key. What has failed four times is left to a person, also after a restart; --retry gives it four
-    attempts more. Without --run and --webhook the gate is all that acts: on quarantine and release.
+    attempts more. Quarantine, restrict and release need no executor: gates carry them out.
     """
-    if command is not None and webhook is not None:
+    if (command is None) == (webhook is None):
         raise CallerError("Say how to act: either --run COMMAND or --webhook URL.")
-    if command is None and webhook is None and not set(action or ()) <= set(GATE_ACTIONS):
-        raise CallerError(f"The gate alone does {' and '.join(GATE_ACTIONS)}. For more, give --run or --webhook.")
+    if needless := SELF_EXECUTING.intersection(action or ()):
+        raise CallerError(
+            f"{min(needless)} is carried out by being decided, and no executor is asked. For more than a gate does, "
+            "name an action of your own in the rules."
+        )
     for wanted in retry or ():
         if not re.fullmatch(r"prop-[0-9]{4,}", wanted):
             raise CallerError(f"--retry {wanted!r:.80} is no proposal. Give an id such as prop-0001.")
     handle = Connection(home=home, endpoint=endpoint).handle()
     configure_logging("debug" if verbose else "info", executor_name(handle))
-    gate, actions = GateFiles(load_genesis(home / "genesis.json"), gate_folder or home / "gate"), action or []
-    if command is not None:
-        act = run_command(shlex.split(command), limit)
-    elif webhook is not None:
-        act = send_webhook(webhook, limit)
-    else:
-        act, actions = set_gate(gate), actions or list(GATE_ACTIONS)
+    follower, actions = Follower(load_genesis(home / "genesis.json"), home / "list", epoch), action or []
+    act = send_webhook(webhook or "", limit) if command is None else run_command(shlex.split(command), limit)
     with ActionLog(home / "actions.log") as log:
         try:
-            until_stopped(_work(home, handle, log, act, actions, gate, retry or []))
+            until_stopped(_work(home, handle, log, act, actions, follower, retry or []))
         except KeyboardInterrupt:
             note("Stopped. An action that was under way is done again at the next start.")
 
 
 async def _work(
-    home: Path, handle: ClusterHandle, log: ActionLog, act: Act, actions: list[str], gate: GateFiles, retry: list[str]
+    home: Path,
+    handle: ClusterHandle,
+    log: ActionLog,
+    act: Act,
+    actions: list[str],
+    follower: Follower,
+    retry: list[str],
 ) -> None:
     name, key = executor_name(handle), SigningKey.load(home / "signing.pem")
     async with AsyncClient(handle) as client:
         for proposal_id in retry:
             await client.get_proposal(proposal_id)  # or it would wait for ever for one that is not there
-        executor = Executor(client, name, key, log, act, gate, actions=actions, retry=retry)
-        note(f"{name} acts on {', '.join(actions) or 'every action'}.")
+        executor = Executor(client, name, key, log, act, follower, actions=actions, retry=retry)
+        note(f"{name} acts on {', '.join(actions) or 'all that is due'}.")
         await executor.run()
 
 

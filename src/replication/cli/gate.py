@@ -12,6 +12,7 @@ from replication.cli.main import ExitCode
 from replication.cli.options import DirectoryOption, GenesisOption, load_trusted
 from replication.cli.output import Answer, note
 from replication.cli.stopping import until_stopped
+from replication.consensus.families import AGENT_FORM, is_agent
 from replication.errors import CallerError
 from replication.node.logs import configure_logging
 
@@ -24,9 +25,8 @@ NOT_STARTED: Final = 126
 
 GateFolderOption = Annotated[
     Path | None,
-    typer.Option("--gate", help="The folder that an executor keeps. Default: gate in --dir, as acp up has it."),
+    typer.Option("--gate", help="The folder that acp latches keeps. Default: gate in --dir, as acp up has it."),
 ]
-MaxAgeOption = Annotated[float, typer.Option(help="Seconds since the executor looked last, at most.", min=0.1)]
 
 
 def gate(
@@ -41,10 +41,10 @@ def gate(
     ] = None,
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
-    max_age: MaxAgeOption = 30.0,
 ) -> Answer | None:
-    """Ask whether a target may run, of certificates on disk: no node is asked. Exit code 0 if it may, 4 if not.
+    """Ask whether an agent may run, by the signed list on this host: no node is asked.
 
+    Exit code 0: it may; 4: a decision has stopped it; 6: it may not, since the list is too old or does not verify.
     With --listen it is a service that gateways ask before they let a request of an agent through.
     """
     if bool(target) == (listen is not None):
@@ -54,13 +54,26 @@ def gate(
 
         configure_logging("info", "gate")
         with suppress(KeyboardInterrupt):
-            until_stopped(serve(open_gate(folder, genesis, directory, max_age), header, listen, health))
+            until_stopped(serve(open_gate(folder, genesis, directory), header, listen, health))
         return None
-    answer = open_gate(folder, genesis, directory, max_age).check(target)
-    ids = [decision.proposal_id for decision in answer.decisions]
-    document = {"target": answer.target, "open": answer.is_open, "state": answer.state, "why": answer.why}
-    line = f"{'OPEN' if answer.is_open else 'CLOSED'}: {answer.target} is {answer.state.value}: {answer.why}"
-    return Answer({**document, "proposal_ids": ids}, line, code=ExitCode.OK if answer.is_open else ExitCode.CONFLICT)
+    return _answer(open_gate(folder, genesis, directory), target)
+
+
+def _answer(gate: Gate, target: str) -> Answer:
+    if not is_agent(target):
+        raise CallerError(f"{target!r:.100} names no agent. A name is {AGENT_FORM}.")
+    answer, age = gate.check(target), gate.age_seconds()
+    document = {
+        **{"target": target, "open": answer.is_open, "state": answer.state, "why": answer.why},
+        "proposal_ids": [latch.proposal_id for latch in answer.decisions],
+        "restrictions": answer.restrictions,
+        "list_age_seconds": age and round(age, 3),
+    }
+    line = f"{'OPEN' if answer.is_open else 'CLOSED'}: {target} is {answer.state.value}: {answer.why}"
+    if not answer.is_open and not answer.decisions:
+        return Answer(document, line, code=ExitCode.UNAVAILABLE)
+    line += f" (the list is {age or 0:.0f} s old)"
+    return Answer(document, line, code=ExitCode.OK if answer.is_open else ExitCode.CONFLICT)
 
 
 def guard(
@@ -72,7 +85,6 @@ def guard(
     ] = 60.0,
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
-    max_age: MaxAgeOption = 30.0,
 ) -> None:
     """Run a program, and end it with all that it has started when a decision stops AGENT, or a name above it.
 
@@ -82,7 +94,7 @@ def guard(
     from replication.agents import guard as guarding
 
     configure_logging("warning", agent)
-    gate = open_gate(folder, genesis, directory, max_age)
+    gate = open_gate(folder, genesis, directory)
     try:
         code = guarding.guard(gate, agent, command, grace)
     except OSError as error:
@@ -91,11 +103,11 @@ def guard(
     raise typer.Exit(code)
 
 
-def open_gate(folder: Path | None, genesis: Path | None, directory: Path | None, max_age: float) -> Gate:
+def open_gate(folder: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
     """The gate in a folder, or that of a cluster on this machine."""
     from replication.agents.gate import Gate  # here, since the gate is closed too where it cannot be imported
 
     trusted = load_trusted(genesis, directory)
     if folder is None and directory is None:
         raise CallerError("Say where the gate is with --gate DIR.")
-    return Gate(trusted, folder or Path(directory or ".") / "gate", max_age_seconds=max_age)
+    return Gate(trusted, folder or Path(directory or ".") / "gate")

@@ -42,6 +42,9 @@ MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout.")]
 DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster folder.")]
+EpochOption = Annotated[
+    str, typer.Option(help="Believe no keys retired before this epoch, as acp status prints it.", metavar="N:DIGEST")
+]
 FolderOption = Annotated[Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster folder.")]
 GenesisOption = Annotated[Path | None, "The genesis file to trust. Default: the one in --dir."]
 OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write to this file instead of stdout.")]

@@ -82,7 +82,8 @@ class Rehearsal:
                 node=incident.proposer,
             )
             latency_ms = (time.perf_counter() - begin) * 1000
-            came_to = Expected(proposal.decision, proposal.status)
+            # Incidents say how the vote ends. What the list carries out is EXECUTED in the same block.
+            came_to = Expected(proposal.decision, ProposalStatus.DECIDED if proposal.approved else proposal.status)
             if incident.expect != came_to:
                 problems.append(f"{came_to}, expected {incident.expect}")
             authorised = await self._save_certificate(proposal)
@@ -108,7 +109,7 @@ class Rehearsal:
 
     def _check_outcomes(self, outcomes: Sequence[Rehearsed]) -> list[Check]:
         total, right = len(outcomes), sum(not outcome.problems for outcome in outcomes)
-        done = sum(one.proposal is not None and one.proposal.status is ProposalStatus.EXECUTED for one in outcomes)
+        done = sum(one.proposal is not None and bool(one.proposal.receipts) for one in outcomes)
         wanted = sum(outcome.incident.execute for outcome in outcomes)
         return [
             Check(right == total, "decisions as expected", f"{right} of {total}"),

@@ -307,17 +307,15 @@ class AsyncClient:
         status: ProposalStatus | str = "",
         *,
         unconfirmed: bool = False,
-        standing: bool = False,
         page_size: int = DEFAULT_PAGE_SIZE,
         **how: Unpack[How],
     ) -> AsyncIterator[ProposalInfo]:
         """All proposals, oldest first, fetched page by page; `timeout_seconds` is for each page.
 
         `unconfirmed`: only what is to be carried out now: approved, not executed with success, and not overtaken by a
-        later decision about the target. `standing`: only what says whether a target may run: the newest decisions about
-        it, and the last one that terminated or released it.
+        later decision about the target.
         """
-        first = api.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed, standing=standing)
+        first = api.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
         return self._items(first, **how)
 
     async def watch(
@@ -403,6 +401,12 @@ class AsyncClient:
                 return self._transport.roster.know(known.latest)
             if known.latest.number == first:  # no concurrent call has extended it meanwhile
                 known.follow(read_links(answer.links))
+
+    async def list_file(self, name: str, unless: str = "", wait_ms: int = 0, **how: Unpack[How]) -> bytes:
+        """A file of the signed list (`verify.listing`), unverified. A head whose SHA-256 is `unless` is held back until
+        it changes, for `wait_ms` at most. Raises `NotFoundError`.
+        """
+        return (await self._ask(api.GetListFileRequest(name, unless, wait_ms), **how)).content
 
     async def audit_entries(
         self, from_sequence: int = 0, page_size: int = DEFAULT_PAGE_SIZE, *, event_type: str = "", **how: Unpack[How]

@@ -92,6 +92,7 @@ class Client:
     summary = _blocking(AsyncClient.summary)
     certificate = _blocking(AsyncClient.certificate)
     epoch = _blocking(AsyncClient.epoch)
+    list_file = _blocking(AsyncClient.list_file)
     follow_epochs = _blocking(AsyncClient.follow_epochs)
     audit_entries = _blocking(AsyncClient.audit_entries)
     audit_head = _blocking(AsyncClient.audit_head)

@@ -23,6 +23,9 @@ EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
 MANY_CHANGES: Final = 10
 """View changes within an hour that draw a warning."""
 
+EXECUTOR_SILENCE_MS: Final = 60_000
+"""An executor that runs asks each member at least four times as often."""
+
 HOUR_MS: Final = 3600 * 1000
 
 
@@ -243,6 +246,10 @@ def _work(found: Observations) -> Iterator[Finding]:
             "clocks that differ.",
         )
     summary, membership = found.summary, found.membership
+    for executor in () if membership is None else membership.executors:
+        if found.asked_ms - executor.asked_ms > EXECUTOR_SILENCE_MS:
+            advice = "Look whether acp executor run runs on its host, and at its log. Gates do not depend on it."
+            yield _warning(executor.id, "this executor has not asked for the list within a minute", advice)
     if summary is not None and summary.unconfirmed and membership is not None:
         nobody = "" if membership.executors else ", and there is no executor that could do it"
         advice = (

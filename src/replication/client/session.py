@@ -174,8 +174,8 @@ class ClusterSession(VotingSession):
     def execute(self, proposal_id: str) -> bool:
         """Record that an approved proposal was carried out, and return whether this call did so.
 
-        Where the cluster has executors, wait until one has done it; False if none has within `EXECUTION_SECONDS`. (The
-        one that `acp up` starts does quarantine and release.)
+        Where the cluster has executors, wait until one has done it; False if none has within `EXECUTION_SECONDS`.
+        Quarantine, restrict and release are carried out by being decided.
         """
         proposal = self._require_proposal(proposal_id)
         if not proposal.approved:

@@ -99,6 +99,8 @@ def carried_out(proposal: ProposalInfo, membership: Membership | None = None) ->
         claim = f"{last.outcome.value}, said by {said_by(last.executor_id, membership)}"
         return f"not yet: {claim}{', does not count' if last.outcome == 'succeeded' else ''}"
     if membership is not None and not membership.executors:
+        if proposal.action == "terminate":
+            return "its gates are closed; nobody ends its processes (the cluster has no executor)"
         return "not yet, as far as the record says; the cluster has no executor"
     return "not yet, no executor has reported"
 

@@ -28,10 +28,14 @@ def visit_of(scope: Message) -> Visit:
 
 
 async def serve_http(
-    application: Any, *places: socket.socket, tls: ssl.SSLContext | None = None, rest_seconds: int = 5
+    application: Any,
+    *places: socket.socket,
+    tls: ssl.SSLContext | None = None,
+    rest_seconds: int = 5,
+    connections: int = 0,
 ) -> None:
     """Serve at these sockets, which listen, until this is cancelled. Connections may rest for `rest_seconds` between
-    requests.
+    requests. `connections` limits their number, where the process needs its open files for more than this.
     """
     config, state = Config(
         application, http="h11", ws="none", lifespan="off", proxy_headers=False, timeout_keep_alive=rest_seconds,
@@ -45,7 +49,7 @@ async def serve_http(
         return made
 
     try:
-        await Listener(protocol, room_for_connections(), tls).serve(*places)
+        await Listener(protocol, connections or room_for_connections(), tls).serve(*places)
     finally:
         for _ in range(2):
             if state.tasks:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Final, TypeVar, cast
 
@@ -153,7 +153,7 @@ def awaited(state: State, member: str) -> list[tuple[int, int]]:
     return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if member not in item.votes]
 
 
-def membership(store: Store) -> api.Membership:
+def membership(store: Store, asked_ms: Mapping[str, int]) -> api.Membership:
     """Who is in the epoch, as the record knows it."""
     state = store.state
     members, newcomers = (
@@ -169,7 +169,7 @@ def membership(store: Store) -> api.Membership:
         )
         for group in (state.epoch.members, state.epoch.newcomers)
     )
-    executors = tuple(_like(api.ExecutorInfo, executor) for executor in state.epoch.executors)
+    executors = tuple(_like(api.ExecutorInfo, one, asked_ms=asked_ms.get(one.id, 0)) for one in state.epoch.executors)
     return api.Membership(state.epoch.number, state.base_height, members, executors, newcomers)
 
 

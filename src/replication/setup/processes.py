@@ -116,7 +116,7 @@ class LocalCluster:
         """Start every node that does not run yet; return the homes of those that were started."""
         started = [home for home in self.homes if running_pid(home) is None]
         for home in started:
-            self.children[home] = spawn_gatekeeper(home) if is_executor(home) else spawn_node(home)
+            self.children[home] = spawn_publisher(home) if is_gate(home) else spawn_node(home)
         return started
 
     def pids(self) -> dict[Path, int]:
@@ -191,10 +191,15 @@ def is_executor(home: Path) -> bool:
     return (home / "executor.crt").exists()
 
 
-def spawn_gatekeeper(home: Path) -> subprocess.Popen[bytes]:
-    """Start the executor of `home`, which keeps the folder ``gate`` of its cluster, and does nothing else."""
-    resolved = home.resolve()
-    verb = (*ACP, "executor", "run", "--home", str(resolved))
-    child = spawn_node(home, (*verb, "--gate", str(resolved.parents[1] / "gate")))
-    NodeHome(home).pid.write_text(str(child.pid), encoding="ascii")
+def is_gate(home: Path) -> bool:
+    """Whether this is the gate folder of a local cluster, which is also the home of the process that keeps it."""
+    return home.name == "gate" and not NodeHome(home).config.exists()
+
+
+def spawn_publisher(gate: Path) -> subprocess.Popen[bytes]:
+    """Start the process that keeps the gate folder of a local cluster up to date."""
+    folder = gate.resolve()
+    folder.mkdir(exist_ok=True)
+    child = spawn_node(gate, (*ACP, "latches", "publish", str(folder), "--dir", str(folder.parent), "--role", "viewer"))
+    NodeHome(gate).pid.write_text(str(child.pid), encoding="ascii")
     return child

@@ -43,9 +43,6 @@ __all__ = ["DEFAULT_RULES", "PolicySettings"]  # for whoever makes clusters: wha
 
 CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR)
 
-GATEKEEPER: Final = "gatekeeper"
-"""The executor of a cluster on one machine: it keeps the folder ``gate`` there, so that agents can be stopped."""
-
 
 def parse_policy(text: str) -> PolicySettings:
     """``manual``, ``cel:FILE`` or ``python:package.module:callable``. Raises `ClusterPlanError`."""
@@ -152,8 +149,7 @@ def configure(home: Path, **settings: Any) -> None:
 
 def local_homes(directory: Path) -> list[Path]:
     """The homes of all processes that `acp up` runs. Raises `OperatorError`."""
-    keeper = directory / "executors" / GATEKEEPER
-    return [*node_homes(directory), *([keeper] if keeper.is_dir() else [])]
+    return [*node_homes(directory), directory / "gate"]
 
 
 def node_homes(directory: Path) -> list[Path]:

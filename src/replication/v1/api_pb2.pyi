@@ -205,7 +205,6 @@ class ListProposalsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
-    STANDING_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """open, decided, executed or expired; empty for all."""
     page_size: _builtins.int
@@ -214,8 +213,6 @@ class ListProposalsRequest(_message.Message):
     """The number of the proposal after which the page begins."""
     unconfirmed: _builtins.bool
     """Only what is to be carried out now: approved, not carried out yet, not overtaken by a later decision about the target."""
-    standing: _builtins.bool
-    """Only what says whether a target may run: the newest decisions about it, and the last that terminated or released it."""
     def __init__(
         self,
         *,
@@ -223,11 +220,10 @@ class ListProposalsRequest(_message.Message):
         page_size: _builtins.int = ...,
         after: _builtins.int = ...,
         unconfirmed: _builtins.bool = ...,
-        standing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "standing", b"standing", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -890,6 +886,51 @@ class ListEpochsRequest(_message.Message):
 Global___ListEpochsRequest: _TypeAlias = ListEpochsRequest  # noqa: Y015
 
 @_typing.final
+class GetListFileRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    UNLESS_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    unless: _builtins.str
+    """The SHA-256 of the head that the caller has. That head is held back until it changes, for wait_ms and 30 s at most."""
+    wait_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        unless: _builtins.str = ...,
+        wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "unless", b"unless", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetListFileRequest: _TypeAlias = GetListFileRequest  # noqa: Y015
+
+@_typing.final
+class ListFile(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTENT_FIELD_NUMBER: _builtins.int
+    content: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        content: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListFile: _TypeAlias = ListFile  # noqa: Y015
+
+@_typing.final
 class VerifyChainRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1419,17 +1460,21 @@ class ExecutorInfo(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     PUBLIC_KEY_FIELD_NUMBER: _builtins.int
+    ASKED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     public_key: _builtins.bytes
+    asked_ms: _builtins.int
+    """When it last asked this node for the list; 0 if not since the node started."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         public_key: _builtins.bytes = ...,
+        asked_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "public_key", b"public_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ms", b"asked_ms", "id", b"id", "public_key", b"public_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -197,12 +197,17 @@ def test_a_client_that_nobody_answers_since_its_certificate_ended() -> None:
 
 def test_what_was_approved_and_not_done_is_found_with_and_without_executors() -> None:
     members = tuple(member(name) for name in NODES)
-    for executors in ((ExecutorInfo("fence-1", b"\x02" * 32),), ()):
+    for executors in ((ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS),), ()):
         found = evidence(membership=Membership(0, 0, members, executors), summary=summary(3))
         what = only(found)[2]
         assert "not carried out, as far as the record says: 3" in what
         assert ("no executor" in what) == (not executors)
         assert diagnose(evidence(membership=Membership(0, 0, members, executors), summary=summary(0))) == []
+
+
+def test_an_executor_that_does_not_ask_is_found() -> None:
+    executors = (ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS - 61_000),)
+    assert "has not asked" in only(evidence(membership=Membership(0, 0, tuple(map(member, NODES)), executors)))[2]
 
 
 def with_size(node: str, size: int, head: str = "ab" * 32) -> ClusterStatus:

@@ -101,7 +101,12 @@ def test_no_quorum_says_why(cause: str, quorum_met: bool, words: str) -> None:
     ("subject", "membership", "words"),
     [
         (approved(), WITH, "not yet, no executor has reported"),
-        (approved(), WITHOUT, "not yet, as far as the record says; the cluster has no executor"),
+        (approved(), WITHOUT, "its gates are closed; nobody ends its processes (the cluster has no executor)"),
+        (
+            replace(approved(), action="escalate"),
+            WITHOUT,
+            "not yet, as far as the record says; the cluster has no executor",
+        ),
         (approved(receipt("fence-1", "failed")), WITH, "not yet: failed, said by fence-1"),
         (
             approved(receipt("node-1", "succeeded")),

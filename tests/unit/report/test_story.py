@@ -195,12 +195,12 @@ def test_an_export_that_does_not_verify_gives_nothing() -> None:
 def test_what_a_later_decision_has_overtaken_waits_for_nobody() -> None:
     """As nodes have it: the story and the store agree on what is to be carried out."""
     record = Recorder()
-    for line in ("release a", "quarantine a", "terminate a", "release b", "escalate a", "quarantine c"):
+    for line in ("terminate b", "terminate a", "terminate a", "release b", "escalate a", "quarantine c"):
         action, target = line.split(" ")
         record.decide(action, target)
-    assert [case.id[-1] for case in story_of(record).unconfirmed] == ["2", "3", "4", "5", "6"]
+    assert [case.id[-1] for case in story_of(record).unconfirmed] == ["3", "5"]
     record.report("prop-0003", "node-2", "failed")
     record.report("prop-0003", "node-2")
     left = [case.id[-1] for case in story_of(record).unconfirmed]
-    assert left == ["4", "5", "6"]
+    assert left == ["5"]
     assert left == [str(row.number) for row in record.book.store.rows(0, 10, due=True)]

@@ -395,7 +395,7 @@ def test_addresses_may_be_given_whole() -> None:
 
 def test_a_cluster_on_one_machine_renews_what_ends_soon(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
-    provision_cluster(directory, nodes=1, executors=["gatekeeper"])
+    provision_cluster(directory, nodes=1, executors=["fence-1"])
     homes = local_homes(directory)
     assert renew_ending(directory, homes) == []
     renew_by(directory, homes[0], days=29)

@@ -1,0 +1,65 @@
+"""The files of the list (`verify.listing`), made from a node's state when somebody asks for them."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import sha256
+from typing import Final
+
+from replication.forms import encode
+from replication.ledger.proofs import links
+from replication.ledger.rulebook import State
+from replication.ledger.store import Store
+from replication.listing import Bucket
+from replication.records import Fresh, QuorumCertificate
+from replication.verify.listing import HEAD_FILE, IMMUTABLE_FILE, ListHead, file_name
+from replication.verify.succession import Epochs
+
+MAX_FILES: Final = 2048
+"""Files of the newest head and of those before it: a follower fetches a list while the next ones are decided."""
+
+
+def list_version(state: State, fresh: QuorumCertificate[Fresh] | None) -> tuple[str, int, int]:
+    """Changes when followers need another head: for another list or epoch, and once an interval; not for each block."""
+    time_ms = max(state.time_ms if state.height else 0, 0 if fresh is None else fresh.record.time_ms)
+    return state.listing.root, state.epoch.number, time_ms // state.epoch.rules.fresh_interval_ms
+
+
+class ListFiles:
+    """The files that one node gives."""
+
+    def __init__(self) -> None:
+        self._version: object = None
+        self._head = b""
+        self._epochs = -1, b""
+        self._files: OrderedDict[str, bytes | Bucket | tuple[str, ...]] = OrderedDict()
+
+    def read(self, store: Store, fresh: QuorumCertificate[Fresh] | None, name: str) -> bytes | None:
+        """The file with this name, if there is one. `fresh` is about the store's last block."""
+        if name == HEAD_FILE:
+            if (version := list_version(store.state, fresh)) != self._version:
+                self._version, self._head = version, self._new_head(store, fresh)
+            return self._head
+        if (named := IMMUTABLE_FILE.fullmatch(name)) and named[1] == "restriction":
+            return store.restriction(named[2])
+        found = self._files.get(name)
+        if isinstance(found, Bucket):
+            return found.text
+        return encode(found) if isinstance(found, tuple) else found
+
+    def _new_head(self, store: Store, fresh: QuorumCertificate[Fresh] | None) -> bytes:
+        listing, epoch = store.state.listing, store.state.epoch.number
+        if self._epochs[0] != epoch:
+            self._epochs = epoch, encode(Epochs(store.genesis.cluster, tuple(links(store, epoch)))) + b"\n"
+        head = ListHead(sha256(self._epochs[1]).hexdigest(), store.head()[1], fresh)
+        self._offer(file_name("epochs", head.epochs), self._epochs[1])
+        self._offer(file_name("digests", listing.root), listing.digests)
+        for bucket in listing.buckets:
+            self._offer(file_name("bucket", bucket.digest), bucket)
+        while len(self._files) > MAX_FILES:
+            self._files.popitem(last=False)
+        return encode(head)
+
+    def _offer(self, name: str, content: bytes | Bucket | tuple[str, ...]) -> None:
+        self._files[name] = content
+        self._files.move_to_end(name)

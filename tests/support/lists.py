@@ -1,0 +1,57 @@
+"""Published lists without a cluster: the files that the nodes of a `Book` would give, with FRESH of a quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec.structs import replace
+from tests.support.book import Book, certify
+
+from replication.agents import list_folder
+from replication.agents.list_folder import ListClock, ListFolder
+from replication.forms import encode
+from replication.ledger.list_files import ListFiles
+from replication.listing import Latch, Listing
+from replication.records import Fresh, Header, QuorumCertificate, SaltedDigest, Signed
+from replication.verify.listing import HEAD_FILE, file_name, read_bucket, read_head
+
+
+def quorum_of(book: Book, record: Fresh, signers: Iterable[str] = ()) -> QuorumCertificate[Fresh]:
+    """Signed by a quorum, or by whom the test wants."""
+    names = list(signers) or book.epoch.ids[: book.epoch.quorum]
+    return QuorumCertificate(record, {name: Signed.by(name, book.keys[name], record).signature for name in names})
+
+
+def fresh_of(book: Book, header: Header) -> QuorumCertificate[Fresh]:
+    """FRESH for a block, by this host's clock."""
+    epoch, now_ms = book.epoch, int(list_folder.wall_ms())
+    return quorum_of(book, Fresh(book.genesis.cluster, epoch.number, epoch.digest, header.height, header.hash, now_ms))
+
+
+def files_of(book: Book, listing: Listing | None = None) -> dict[str, bytes]:
+    """All files by name. With `listing`, the quorum signs that in place of the list of its last block."""
+    node, header = ListFiles(), book.store.head()[0]
+    head = read_head(node.read(book.store, None, HEAD_FILE) or b"")
+    if listing is None:
+        listing = book.store.state.listing
+    else:
+        header = replace(header, state=listing.root)
+        head = replace(head, commit=certify(header, book.epoch, book.keys))
+    files = {file_name("bucket", bucket.digest): bucket.text for bucket in listing.buckets}
+    names = [file_name("epochs", head.epochs)] + [
+        file_name("restriction", item.restriction.digest)
+        for text in files.values()
+        for item in read_bucket(text)
+        if isinstance(item, Latch) and isinstance(item.restriction, SaltedDigest)
+    ]
+    files |= {name: node.read(book.store, None, name) or b"" for name in names}
+    files[file_name("digests", listing.root)] = encode(listing.digests)
+    return {**files, HEAD_FILE: encode(replace(head, fresh=fresh_of(book, header)))}
+
+
+def write_list(files: dict[str, bytes], folder: Path) -> None:
+    """Put them into a folder, unverified."""
+    folder.mkdir(exist_ok=True)
+    others = {name: raw for name, raw in files.items() if name != HEAD_FILE}
+    ListFolder(folder).write(files[HEAD_FILE], others, ListClock())
