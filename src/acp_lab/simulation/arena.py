@@ -163,7 +163,7 @@ class TimedNode(Host):
         if authors:
             self._heard.charge_authors(authors, spent_us / 1000)
         else:
-            self._heard.charge(sender, spent_us / 1000, now_ms, is_wasted=is_wasted)
+            self._heard.charge(sender, raw, spent_us / 1000, now_ms, is_wasted=is_wasted)
         if isinstance(raw, Shot):
             self.world.hit(raw, spent_us, verifications.count - signatures)
 

@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, ClassVar, Final, get_args, get_origin, get_type_hints
+from unittest.mock import patch
 
 from msgspec import Raw, defstruct
 
@@ -148,10 +149,6 @@ class Attacker(Host):
         self._said += 1
         return case, self.made(case, as_it_is)
 
-    def offer(self, said: Any, *, overdue: bool = False) -> CommandOffer:
-        """The offer of a command, with its attachments."""
-        return CommandOffer(Raw(encode(said)), overdue, tuple(map(Raw, self.forger.attachments(said))))
-
     def made(self, case: Case, as_it_is: Any = None) -> Any:
         """What is said in a case now."""
         kind = self.kinds[case.kind]
@@ -251,7 +248,7 @@ class Offers(Sends):
     kinds = kinds(Body)
 
     def say(self, case: Case, said: Any) -> None:
-        super().say(case, self.offer(said, overdue=self.is_again))
+        super().say(case, self.forger.offer(said, overdue=self.is_again))
 
 
 class Hides(Offers):
@@ -297,13 +294,14 @@ class Forges(Sends):
 
     def say(self, case: Case, said: Any) -> None:
         """Past the receiver's inbox, where it would soon have to rest: only the price is wanted here."""
-        message = self.offer(said) if case.kind in Offers.kinds else said
+        message = self.forger.offer(said) if case.kind in Offers.kinds else said
         self.world.hosts[VICTIM].put(partial(self.price, Shot.of(case.name, message, self)))
 
     def price(self, shot: Shot, core: Core, now_ms: int) -> None:
         """Have a member hear a message, in no time of the simulation."""
         work = Work()
-        with work.counted(), suppress(PeerError):
+        # As if it still coordinated: only then is all of it read.
+        with patch.object(core.replica, "takes_blocks_from", lambda _: True), work.counted(), suppress(PeerError):
             core.hear(self.member, shot, now_ms)
         # Without the bytes, whose price is too coarse for this: tests/benchmarks/bench_attacks.py measures all of it.
         checks, result = work.us / SIGNATURE_US, self.world.result
@@ -366,7 +364,7 @@ class Orders(Insider):
 class Pads(Orders):
     """Fills its blocks with copies of one command."""
 
-    times = 3
+    times = 5
     is_one_row = True
 
     @classmethod
@@ -678,7 +676,7 @@ def examine(name: str, flood: Plan = FLOOD) -> RowResult:
         filled = [case for case in cases if is_heard and "each another" in case.change]
         fullest = max(filled, key=lambda case: result.dearest.get(case.name, (0.0, 1)), default=longest)
         for case in dict.fromkeys((fullest, longest)):
-            if result.dearest.get(case.name, (0.0, 1))[0] >= LONG_US:
+            if result.dearest.get(case.name, (0.0, 1))[0] >= LONG_US and len(cases) > 1:
                 floods.insert(0, [case])
         percents, seat = [], way.seats[cases[0].who]
         for again in floods if not found else ():
@@ -698,7 +696,7 @@ def examine(name: str, flood: Plan = FLOOD) -> RowResult:
             result.grown_bytes,
             dearest.name,
             *result.dearest.get(dearest.name, (0.0, 0)),
-            ", and ".join(guilty[:4]),
+            ", and ".join(guilty[:8]),
             "; ".join(found),
             min(percents, default=None),
         )

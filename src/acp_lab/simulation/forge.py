@@ -18,12 +18,14 @@ from typing import Any, Final
 from msgspec import Raw, Struct, inspect
 from msgspec.structs import replace
 
+from replication.consensus.approval import MEMBERSHIP
 from replication.errors import ReplicationError
 from replication.forms import decode, encode, name_of
 from replication.identity.keys import Signer
 from replication.limits import MAX_INTEGER
 from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
+from replication.ordering.messages import CommandOffer
 from replication.records import Disclosure, Inline, SaltedDigest, Signed
 
 Make = Callable[[], Any]
@@ -179,6 +181,10 @@ class Forger:
         digests = (getattr(proposal.evidence, "digest", "") for proposal in getattr(said, "proposals", ()))
         return [self._disclosures[digest] for digest in digests if digest in self._disclosures]
 
+    def offer(self, said: Any, *, overdue: bool = False) -> CommandOffer:
+        """The offer of a command, with its attachments."""
+        return CommandOffer(Raw(encode(said)), overdue, tuple(map(Raw, self.attachments(said))))
+
     def _salted(self, text: Callable[[int], bytes]) -> SaltedDigest:
         disclosure = Disclosure(Raw(text(self._text_room)), "0" * 32)
         self._disclosures[disclosure.salted.digest] = disclosure.line
@@ -319,7 +325,7 @@ class Forger:
             yield " left out", lambda: None
         if isinstance(value, SaltedDigest):  # the text behind it is a part too
             yield from ((f" {name}", partial(self._salted, text)) for name, text in DEAR.items())
-            yield " inline", lambda: Inline(Raw(DEAR["of exponents"](self._text_room)))
+            yield " inline", lambda: Inline(Raw(DEAR["of large numbers"](self._text_room)))
         one = next((one for one in info.types if _is_of(one, value)), None)
         if one is not None:
             yield from self._changes(one, value)
@@ -332,7 +338,12 @@ class Forger:
                 yield _path("", name), lambda make=make: (make(), *value[1:])  # type: ignore[misc]
         yield " filled", lambda: self._filled(info, lambda _: item)
         if info.max_length:
-            yield " overfull", lambda: (item,) * (self.room // (len(encode(item)) + 1))
+            least = Raw(b"0") if isinstance(item, Raw) else item
+            yield " overfull", lambda: (least,) * (self.room // (len(encode(least)) + 1))
+        if isinstance(item, Signed):  # a receiver may check only what bears its own name, and is news to it
+            ahead = _apart(item, ("record", "epoch"), 1) if "epoch" in item.record.__struct_fields__ else item
+            theirs = replace(ahead, signer=self._members[-1])
+            yield " filled, in another's name", lambda: self._filled(info, lambda _: theirs)
         for name, path in _leaves(info.item_type, item):
             yield f" filled, each another {name}", lambda path=path: self._filled(info, partial(_apart, item, path))  # type: ignore[misc]
 
@@ -401,7 +412,9 @@ def _bounded(info: Any, change: Callable[[int], int], now: int) -> int:
 
 
 def _with(value: Any, name: str, make: Make) -> Any:
-    return replace(value, **{name: make()})
+    changed = replace(value, **{name: make()})
+    # Only a change of members may have its evidence inline: under another action it would not even be read.
+    return replace(changed, action=MEMBERSHIP) if isinstance(getattr(changed, name), Inline) else changed
 
 
 def _leaves(info: Any, value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tuple[str, ...]]]:

@@ -287,10 +287,28 @@ WASTED: Final = 10
 """Cost multiplier for invalid messages, which correct members hardly ever send."""
 
 
+USUAL_BATCH_MS: Final = 5.0
+DEAR_BATCH: Final = 4
+"""Cost multiplier for the time that a batch takes beyond the usual: the coordinator, the followers and their policies
+read its evidence one after the other, while the block waits.
+"""
+
+_LANES: Final = {
+    " batches": b'"type":"signedbatch"},"type":"offer"}',
+    " overdue batches": b'"type":"signedbatch"},"overdue":true,"type":"offer"}',
+}
+"""Messages that wait apart from their sender's others, by how their canonical JSON ends. A correct member sends dear
+batches for its clients, and passes on those of a faulty one: its acknowledgements and ballots must not pause for that.
+"""
+
+
+def _lane(sender: str, raw: bytes) -> str:
+    return sender + next((name for name, end in _LANES.items() if raw.endswith(end)), "")
+
+
 @dataclass(slots=True)
 class _Sender:
     size_bytes: int = 0
-    rests_until_ms: float = 0.0
     shrunk: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -302,8 +320,9 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self._waiting: Turns[str, bytes] = Turns()
+        self._waiting: Turns[str, tuple[str, bytes]] = Turns()
         self._senders: defaultdict[str, _Sender] = defaultdict(_Sender)
+        self._rests_until_ms: defaultdict[str, float] = defaultdict(float)
         self._pacer = Pacer(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
         self.length = 0
 
@@ -319,23 +338,28 @@ class Inbox:
         """Queue a message regardless of the limit."""
         self._senders[sender].size_bytes += max(len(raw), LEAST_BYTES)
         self.length += 1
-        self._waiting.add(sender, raw)
+        self._waiting.add(_lane(sender, raw), (sender, raw))
 
     def take(self, now_ms: float) -> tuple[str, bytes] | None:
         """Remove and return the next sender and message; None if the inbox is empty or all senders are paused."""
-        found = self._waiting.take(lambda sender: self._senders[sender].rests_until_ms <= now_ms)
-        if found is not None:
-            self.length -= 1
-            share = self._senders[found[0]]
-            share.size_bytes -= max(len(found[1]), LEAST_BYTES)
-            share.shrunk.set()
-        return found
+        found = self._waiting.take(lambda lane: self._free_ms(lane) <= now_ms)
+        if found is None:
+            return None
+        sender, raw = found[1]
+        self.length -= 1
+        share = self._senders[sender]
+        share.size_bytes -= max(len(raw), LEAST_BYTES)
+        share.shrunk.set()
+        return sender, raw
 
-    def charge(self, sender: str, cost_ms: float, now_ms: float, *, is_wasted: bool = False) -> None:
+    def charge(self, sender: str, raw: bytes, cost_ms: float, now_ms: float, *, is_wasted: bool = False) -> None:
         """Charge a message's processing time to its sender. `is_wasted` marks an invalid message."""
         cost_ms *= WASTED if is_wasted else 1
-        self._waiting.charge(sender, cost_ms)
-        self._senders[sender].rests_until_ms = now_ms + 1000 * self._pacer.delay(sender, now_ms / 1000, cost_ms)
+        lane = _lane(sender, raw)
+        self._waiting.charge(lane, cost_ms)
+        beyond_ms = 0 if lane == sender else max(0, cost_ms - USUAL_BATCH_MS)
+        for name, paid_ms in {lane: DEAR_BATCH * beyond_ms, sender: cost_ms - beyond_ms}.items():
+            self._rests_until_ms[name] = now_ms + 1000 * self._pacer.delay(name, now_ms / 1000, paid_ms)
 
     def charge_authors(self, authors: list[str], cost_ms: float) -> None:
         """Split a block's execution time among the authors of its commands. This lowers priority but never pauses."""
@@ -344,7 +368,11 @@ class Inbox:
 
     def due_ms(self, now_ms: float) -> float:
         """When the next message may be taken; infinity if there is none."""
-        return min((max(now_ms, self._senders[sender].rests_until_ms) for sender in self._waiting), default=inf)
+        return min((max(now_ms, self._free_ms(lane)) for lane in self._waiting), default=inf)
+
+    def _free_ms(self, lane: str) -> float:
+        """When neither a lane nor its sender is paused any more."""
+        return max(self._rests_until_ms[lane], self._rests_until_ms[lane.partition(" ")[0]])
 
 
 # ----------------------------------------------------------------------------------------------------- reads of clients

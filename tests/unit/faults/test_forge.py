@@ -12,7 +12,7 @@ from acp_lab.simulation.forge import Forger, kind_of, kinds
 from acp_lab.simulation.signatures import FastKey
 from replication.forms import Form, Name, decode, encode, name_of
 from replication.ordering.application import Body
-from replication.ordering.messages import MESSAGES, Message
+from replication.ordering.messages import MESSAGES, Message, read_message
 from replication.records import Prepare, Propose, SaltedDigest, Signed, SignedBatch, SignedProposal
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -92,6 +92,12 @@ def test_every_kind_of_message_and_command_is_among_them() -> None:
     assert names(Sends.kinds) == {name_of(kind) for kind in MESSAGES}
     assert Offers.kinds.keys() == kinds(Body).keys()
     assert len(WAYS) >= 8
+
+
+def test_every_kind_of_message_can_be_read(forger: Forger) -> None:
+    for kind in Sends.kinds.values():
+        made = forger.make(kind)
+        assert read_message(encode(made)) == made
 
 
 def test_kinds_are_named_as_their_values(forger: Forger) -> None:
