@@ -1,0 +1,182 @@
+"""Evidence stands beside what is signed: a member that strips, swaps or withholds it gains nothing (PROTOCOL.md §16)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec import Raw
+from msgspec.structs import replace
+from tests.support.small_world import SmallWorld
+
+from acp_lab.simulation.scenario import Faulty
+from replication.errors import PeerError
+from replication.forms import encode
+from replication.ledger.retention import FIRST_PASS_MS
+from replication.ledger.rulebook import DAY_MS, Outcome
+from replication.ordering.limits import MAX_BLOCK_BYTES
+from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed
+from replication.records import (
+    Disclosure,
+    Prepare,
+    Propose,
+    QuorumCertificate,
+    Signed,
+    SignedBatch,
+    SignedProposal,
+)
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+Tamper = Callable[[Any], Any]
+EVIDENCE = Disclosure(Raw(b'{"score":0.97}'), "5a" * 16)
+TAMPERS: dict[str, Tamper] = {
+    "stripped": lambda whole: replace(whole, attachments=()),
+    "swapped": lambda whole: replace(whole, attachments=(Raw(EVIDENCE.line.replace(b"0.97", b"0.01")),)),
+    "padded": lambda whole: replace(whole, attachments=(Raw(EVIDENCE.line),) * 2),
+}
+tampering = pytest.mark.parametrize("tamper", TAMPERS.values(), ids=TAMPERS)
+
+
+def proposal_of(world: Any, member: str, evidence: Disclosure = EVIDENCE, request: str = "once") -> SignedProposal:
+    return SignedProposal(member, request, "quarantine", "agent-7", evidence.salted, 0, 0, world.host(0).local_ms())
+
+
+def command_of(world: Any, evidence: Disclosure = EVIDENCE, request: str = "once") -> Any:
+    batch = SignedBatch.by(
+        "m3", world.keys["m3"], world.genesis.cluster, 0, (proposal_of(world, "m3", evidence, request),)
+    )
+    application = world.core(3).application
+    command = application.admit(encode(batch))
+    application.attach([command], [evidence.line])
+    return command
+
+
+def proposed(world: Any, *commands: Any) -> Proposed:
+    block = world.core(3).replica._new_block(commands, world.host(0).local_ms())
+    return Proposed(Signed.by("m0", world.keys["m0"], Propose(world.genesis.cluster, 0, 0, 1, block.hash)), block)
+
+
+@tampering
+def test_a_tampered_offer_neither_waits_nor_spoils_the_whole_one(tamper: Tamper) -> None:
+    world = SmallWorld()
+    offer, now_ms = CommandOffer.of(command_of(world), overdue=True), world.host(0).local_ms()
+    for waiting in (0, 1):
+        for core in world.cores[:2]:
+            with pytest.raises(PeerError, match="attached"):
+                core.receive("m2", tamper(offer), now_ms)
+            assert core.replica.pending_count == waiting
+            core.receive("m3", offer, now_ms)
+    world.until(lambda: all(host.store.disclosures.get(1) == EVIDENCE for host in world.hosts.values()))
+    assert [(core.replica.view, core.replica.suspected) for core in world.cores] == [(0, "")] * 4
+
+
+@tampering
+def test_a_tampered_agenda_gets_no_vote_and_a_tampered_block_no_prepare(tamper: Tamper) -> None:
+    world = SmallWorld()
+    command, now_ms = command_of(world), world.host(0).local_ms()
+    message = proposed(world, command)
+    for core in (world.core(1), world.core(3)):  # m3 knows the right text, and has executed the block
+        with pytest.raises(PeerError, match="attached"):
+            core.receive("m0", Agenda(1, (tamper(CommandOffer.of(command)),)), now_ms)
+        with pytest.raises(PeerError, match="attached"):
+            core.receive("m0", replace(message, block=tamper(message.block)), now_ms)
+        assert (core.questions(), core.replica.sign_state.prepare) == ([], None)
+
+
+def test_attachments_count_towards_the_size_of_a_block() -> None:
+    """A larger block could be locked, and not fit into the message by which the next coordinator carries it on."""
+    world, large = SmallWorld(), replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
+    commands = [command_of(world, large, f"r{number}") for number in range(MAX_BLOCK_BYTES // 60_000 + 1)]
+    with pytest.raises(PeerError, match="bytes"):
+        world.core(1).receive("m0", proposed(world, *commands), world.host(0).local_ms())
+
+
+@tampering
+def test_a_locked_block_is_carried_on_whole_whoever_answers_first(tamper: Tamper) -> None:
+    world = SmallWorld(faulty=(Faulty(0, ()),))
+    message, now_ms = proposed(world, command_of(world)), world.host(0).local_ms()
+    world.host(0).vanish()
+    for place in (2, 3):
+        world.host(place).receive("m0", message)
+    world.pass_ms(20)
+    record = Prepare(world.genesis.cluster, 0, 0, 1, message.block.hash)
+    lock = QuorumCertificate(
+        record, {name: Signed.by(name, world.keys[name], record).signature for name in ("m0", "m2", "m3")}
+    )
+    world.host(2).receive("m0", lock)
+    world.core(1).receive("m0", lock, now_ms + 20)  # the next coordinator has not seen the block, and asks for it
+    with pytest.raises(PeerError, match="attached"):
+        world.core(1).receive("m0", tamper(message.block), now_ms + 20)
+    world.pass_ms(20)
+    world.host(2).reboot()  # from here on, the text is on disk only
+    world.host(3).reboot()
+    world.until(lambda: all(world.host(place).store.disclosures.get(1) == EVIDENCE for place in (1, 2, 3)))
+    block, certificate = world.host(1).store.block(1)
+    assert (block.hash, certificate and certificate.record.view) == (message.block.hash, 1)
+
+
+@tampering
+def test_what_one_peer_withholds_is_fetched_from_another_before_the_policy_is_asked(tamper: Tamper) -> None:
+    world: Any = SmallWorld(window_ms=0)
+    late, asked, others = world.host(3), list[str](), [world.host(place) for place in range(3)]
+    late.stop()
+    late._decide = lambda _core, digest, _target: asked.append(digest)
+    for host in others:
+        host._decide = lambda *_: None  # the proposal stays open
+        host.serve = lambda height, serve=host.serve: ([(tamper(one), proof) for one, proof in serve(height)[0]], 1)
+    world.propose()
+    world.until(lambda: all(host.told_height for host in others))
+    late.restart()
+    world.until(lambda: late.told_height == 1)
+    late.reboot()
+    assert (late.store.disclosures.get(1), asked) == (None, [])
+    others[1].serve = lambda _height: ([], 0)
+    del others[2].serve
+    world.until(lambda: bool(asked), within_ms=5_000)
+    assert late.store.disclosures.get(1) == others[0].store.disclosures.get(1)
+
+
+def grow_old(world: SmallWorld, *places: int) -> None:
+    for place in places:
+        world.host(place).clock_step_ms += world.genesis.epoch.rules.evidence_days * DAY_MS + FIRST_PASS_MS
+
+
+def test_an_idle_cluster_erases_and_a_new_disk_catches_up_without_the_text() -> None:
+    world = SmallWorld()
+    world.decide()
+    world.pass_ms(100)
+    assert all(host.store.disclosures.get(1) for host in world.hosts.values())
+    grow_old(world, 0, 1, 2, 3)
+    world.until(lambda: not any(host.store.disclosures.get(1) for host in world.hosts.values()))
+    assert not any(b'"score"' in host.disk.serialize() for host in world.hosts.values())
+    world.host(3).wipe()
+    store = world.host(3).store
+    world.until(lambda: store.state.proposals == 1 and store.disclosures.first_missing(0, 0) is None, within_ms=5_000)
+
+
+@pytest.mark.parametrize(("ahead", "erased"), [(["m0"], [1]), (["m0", "m1"], [])])
+def test_nothing_is_erased_by_rules_that_a_correct_member_says_are_over(ahead: list[str], erased: list[int]) -> None:
+    world = SmallWorld()
+    world.decide()
+    world.pass_ms(100)
+    grow_old(world, 3)
+    core, now_ms = world.core(3), world.host(3).local_ms()
+    for member in ahead:
+        core.receive(member, Heartbeat(1, 0, 99, 99, "ab" * 32), now_ms)
+    assert core.ready(now_ms).write.erased == erased
+
+
+def test_a_request_on_record_is_recognised_under_another_salt() -> None:
+    world, answers = SmallWorld(), list[Outcome]()
+
+    def ask(place: int, evidence: Disclosure) -> tuple[str, str]:
+        proposal = proposal_of(world, f"m{place}", evidence)
+        world.host(place).put(lambda core, _: core.propose(lambda _, told: answers.append(told), proposal, evidence))
+        world.until(lambda: bool(answers) and all(host.told_height for host in world.hosts.values()))
+        return answers[0].proposal_id, answers.pop().reason
+
+    assert ask(1, EVIDENCE) == ("prop-0001", "")
+    assert [ask(place, replace(EVIDENCE, salt="00" * 16)) for place in (1, 2)] == [("prop-0001", "DUPLICATE")] * 2
+    assert ask(1, replace(EVIDENCE, evidence=Raw(b'{"a":1}'))) == ("prop-0001", "REQUEST_ID_REUSED")
