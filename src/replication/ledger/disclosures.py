@@ -11,7 +11,7 @@ when it rebalances a B-tree it leaves stale copies of the *moved* rows in the un
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final
 
@@ -93,18 +93,21 @@ class Disclosures:
                 return numbers, number
         return numbers, rows[-1][0] if len(rows) == SCAN_ROWS else 0
 
-    def add(self, block: Block, digests: Iterable[tuple[int, str]]) -> None:
+    def add(self, block: Block, digests: Mapping[int, str]) -> None:
         """Register the salted digests of a committed block, by proposal number. Attachments that match one are stored,
         and all others dropped.
         """
         lines, place = _by_digest(block), (block.height, block.header.time_ms)
-        rows = [(number, *place, digest, self._append(lines.get(digest))) for number, digest in digests]
+        slots = self._append({number: lines[digest] for number, digest in digests.items() if digest in lines})
+        rows = [(number, *place, digest, slots.get(number)) for number, digest in digests.items()]
         self._connection.executemany("INSERT INTO evidence VALUES (?, ?, ?, ?, ?)", rows)
 
     def fill(self, number: int, line: bytes) -> None:
         """Store a disclosure that `found_in` returned, unless it is no longer missing."""
         if self._ask("SELECT 1 FROM evidence WHERE number = ? AND slot IS NULL", number):
-            self._connection.execute("UPDATE evidence SET slot = ? WHERE number = ?", (self._append(line), number))
+            self._connection.execute(
+                "UPDATE evidence SET slot = ? WHERE number = ?", (self._append({number: line})[number], number)
+            )
 
     def erase(self, numbers: Sequence[int]) -> None:
         """Overwrite the disclosures of these proposals, and stop looking for those that are missing."""
@@ -112,17 +115,20 @@ class Disclosures:
         self._connection.executemany(f"UPDATE disclosures SET line = x'' WHERE slot = {slot}", rows)  # noqa: S608  # a constant
         self._connection.executemany("DELETE FROM evidence WHERE number = ?", rows)
 
-    def _append(self, line: bytes | None) -> int | None:
-        if line is None:
-            return None
-        return self._connection.execute("INSERT INTO disclosures (line) VALUES (?)", (line,)).lastrowid
+    def _append(self, lines: Mapping[int, bytes]) -> dict[int, int]:
+        """Store disclosures, and return their slots, both by proposal number."""
+        [(first,)] = self._connection.execute("SELECT IFNULL(MAX(slot), 0) + 1 FROM disclosures")
+        self._connection.executemany("INSERT INTO disclosures VALUES (?, ?)", enumerate(lines.values(), first))
+        return {number: slot for slot, number in enumerate(lines, first)}
 
     def _lines(self, column: str, value: int) -> list[bytes]:
         query = (
             "SELECT number, digest, line FROM evidence LEFT JOIN disclosures USING (slot) "  # noqa: S608  # constants
             f"WHERE {column} = ? AND slot IS NOT NULL ORDER BY number"
         )
-        lines: list[bytes] = self._guarded(lambda: [_checked(*row) for row in self._ask(query, value)])
+        lines: list[bytes] = self._guarded(
+            lambda: [_checked(*row) for row in self._connection.execute(query, (value,)).fetchall()]
+        )
         return lines
 
     def _ask(self, query: str, *values: int) -> list[tuple[Any, ...]]:

@@ -78,9 +78,8 @@ def marks_on_disk(book: Book) -> set[int]:
 
 
 def test_erased_bytes_have_left_the_file_and_its_log(on_disk: Book) -> None:
-    """Rows of many sizes go in another order than they came, which makes SQLite move them if it may."""
     book, rng, due = on_disk, random.Random(1), {}
-    for number in range(1, 161):
+    for number in range(1, 41):
         text = f"<mark {number}>" * rng.choice((1, 3, 5, 10, 20, 40, 1000))
         due[number] = book.decide("terminate", f"agent-{number}", evidence={"log": text})
     assert marks_on_disk(book) == set(due)
@@ -93,18 +92,39 @@ def test_erased_bytes_have_left_the_file_and_its_log(on_disk: Book) -> None:
     assert not [one for one in book.disclosures.values() if one.salt.encode() in left]
 
 
-def test_bodies_of_prepared_blocks_leave_no_trace(on_disk: Book) -> None:
-    book, rng = on_disk, random.Random(1)
-    for number in range(40):
-        body = f"body {rng.random()}"
-        votes: dict[str, bytes | None] = {f"vote {rng.random()}": b"v" * rng.randrange(300) for _ in range(8)}
-        book.store.write(Write(promises={body: f"<mark {number}>".encode() * rng.randrange(50, 900), **votes}))
-        old = rng.sample(sorted(book.store.promises("vote ")), 6)
-        book.store.write(Write(promises=dict.fromkeys([*old, body])))
-        book.decide()
-        promised = book.store.promises("")
-        erase(book)
-        assert (marks_on_disk(book), book.store.promises("")) == (set(), promised)
+def marks_in_memory(store: Store) -> set[int]:
+    return set(map(int, re.findall(rb"<m (\d+)>", store._connection.serialize())))
+
+
+@pytest.mark.parametrize("seed", [2, 7])
+def test_erasing_in_any_order_leaves_no_stale_copy(seed: int) -> None:
+    """With these seeds, deleting the rows leaves copies in rebalanced pages, despite secure_delete (SQLite 3.40)."""
+    store, rng = Book().store, random.Random(seed)
+    lines = {number: b"<m %d>" % number * rng.randrange(1, 60) for number in range(1, 1001)}
+    block = replace(store.block(0)[0], attachments=tuple(map(Raw, lines.values())))
+    store.disclosures.add(block, {number: sha256(line).hexdigest() for number, line in lines.items()})
+    left = set(lines)
+    while left:
+        erased = sorted(rng.sample(sorted(left), 50))
+        store.write(Write(erased=erased))
+        left -= set(erased)
+        assert marks_in_memory(store) == left
+
+
+def test_what_bodies_of_prepared_blocks_leave_behind_is_erased_too() -> None:
+    store, rng, votes = Book().store, random.Random(1), list[str]()
+    for _ in range(5_000):  # until rebalancing has left a part of one behind
+        new = [f"vote {rng.random()}" for _ in range(rng.randrange(30))]
+        store.write(Write(promises={"body": b"<m 1>" * rng.randrange(50, 900), **dict.fromkeys(new, b"v" * 250)}))
+        store.write(Write(promises=dict.fromkeys([*votes, "body"])))
+        votes = new
+        if marks_in_memory(store):
+            break
+    else:
+        pytest.skip("NOT RUN: this SQLite has left nothing behind")
+    promised = store.promises("")
+    store.write(Write(erased=[1]))
+    assert (marks_in_memory(store), store.promises("")) == (set(), promised)
 
 
 @pytest.mark.parametrize(

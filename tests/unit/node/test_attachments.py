@@ -1,4 +1,4 @@
-"""Evidence stands beside what is signed: a member that strips, swaps or withholds it gains nothing (PROTOCOL.md §16)."""
+"""Evidence is not signed itself: a member that strips, swaps or withholds it gains nothing (PROTOCOL.md §16)."""
 
 from __future__ import annotations
 
