@@ -1,8 +1,8 @@
 """What a gate costs: `python -m tests.benchmarks.bench_gate`.
 
-Measured: a question about an agent about whom nothing was decided, one that was released, and one that is quarantined;
-the first question after a decision, whose certificate has to be verified; and questions to `acp gate --listen`. Then
-what `acp guard` takes of a processor, and how long a program and its children live once a certificate is there.
+Measured: a question about an agent three levels deep that is free, and one whose parent is quarantined; the first
+question after a decision, whose list has to be verified; and questions to `acp gate --listen`. Then
+what `acp guard` takes of a processor, and how long a program and its children live once the list is there.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def measure_checks(gate: Gate, agent: str) -> None:
     for _ in range(QUESTIONS):
         answer = gate.check(agent)
     each = (time.perf_counter() - started) / QUESTIONS
-    print(f"gate: an agent that is {answer.state:<11} {each * 1e6:>7.1f} us a question")
+    print(f"gate: three levels deep, {answer.state:<11} {each * 1e6:>7.1f} us a question")
 
 
 def measure_first(fleet: Fleet, gate: Gate) -> None:
@@ -79,9 +79,10 @@ def measure_guard(folder: Path, fleet: Fleet) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as guard:
         assert guard.stdout
         guard.stdout.readline()
-        before = processor_seconds(guard.pid)
+        both = guard.pid, int(subprocess.check_output(["ps", "-o", "pid=", "--ppid", str(guard.pid)]))
+        before = sum(map(processor_seconds, both))
         time.sleep(GUARD_SECONDS)
-        share = (processor_seconds(guard.pid) - before) / GUARD_SECONDS
+        share = (sum(map(processor_seconds, both)) - before) / GUARD_SECONDS
         fleet.decide("terminate", "agent-guarded")
         started = time.perf_counter()
         guard.wait()
@@ -101,7 +102,7 @@ def main() -> None:
         gate = Gate.of(folder)
         fleet.decide("quarantine", "agent-stopped")
         measure_first(fleet, gate)
-        for agent in ("agent-free", "agent-released", "agent-stopped"):
+        for agent in ("agent-free/researcher/2", "agent-stopped/researcher/2"):
             measure_checks(gate, agent)
         measure_service(folder)
         measure_guard(folder, fleet)

@@ -67,6 +67,7 @@ class State:
     hanging: set[str] = field(default_factory=set)
     entries: list[EntryInfo] = field(default_factory=lambda: [entry(number) for number in range(7)])
     epochs: tuple[bytes, ...] = ()
+    withholding_epochs: set[str] = field(default_factory=set)
     certificate: str = '{"format":"made up"}\n'
     muted_for: dict[str, int] = field(default_factory=dict)
     """For how many more questions a node says that it signs nothing."""
@@ -319,7 +320,9 @@ class Service:
         return api.AuditHead(3, HEAD, len(self.state.entries), HEAD)
 
     def list_epochs(self, ask: api.ListEpochsRequest, _context: Any) -> api.EpochPage:
-        return api.EpochPage(self.state.epochs[ask.from_epoch :])
+        return api.EpochPage(
+            () if self.node in self.state.withholding_epochs else self.state.epochs[ask.from_epoch :]
+        )
 
     def verify_chain(self, _ask: api.VerifyChainRequest, _context: Any) -> api.ChainCheck:
         return api.ChainCheck(valid=True, height=3, audit_size=7, audit_head=HEAD)

@@ -12,7 +12,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +25,9 @@ from replication.cli import audit
 from replication.cli.main import ExitCode, main
 from replication.cli.output import print_exactly
 from replication.client import Client, open_folder
+from replication.forms import encode
+from replication.identity.epochs import Amend
+from replication.ledger.proofs import links
 
 
 @dataclass
@@ -97,6 +100,16 @@ def test_status_asks_the_next_node(acp: Run, fake: FakeCluster) -> None:
         fake.start("node-1")
     assert document["members"][0]["height"] == 2, "as another node heard last"
     assert [item["answered"] for item in document["members"]] == [False, True, True, True]
+
+
+def test_no_single_node_chooses_the_epoch_for_new_hosts(
+    acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    book = fake.recorder().book
+    book.decide("membership", "", by="node-1", evidence=Amend(replace(book.epoch.rules, allow_vote_change=True)))
+    monkeypatch.setattr(fake.state, "epochs", tuple(map(encode, links(book.store, 1))))
+    monkeypatch.setattr(fake.state, "withholding_epochs", {"node-1", "node-4"})
+    assert acp("status", "--json").json["epoch_pin"].startswith("1:")
 
 
 def test_status_can_ask_one_node(acp: Run) -> None:

@@ -11,29 +11,40 @@ import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
+from msgspec.structs import replace
 from tests.property.test_record import Stream
+from tests.support.bad_names import BAD_FAMILIES
 from tests.support.book import Book, real_key, rich_book
+from tests.support.lists import files_of, fresh_of, pin_of, quorum_of
 from tests.support.values import changed_at, leaves, other_values
 
+from replication.agents import list_folder
+from replication.agents.gate import Gate
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.forms import encode
+from replication.identity.epochs import Remove
 from replication.identity.rules import Rules
 from replication.verify import VerificationError, verify_certificate
+from replication.verify.listing import HEAD_FILE, read_head
 
 PAGE = Path(__file__).parents[2] / "deploy" / "verify.html"
-Page = Callable[[Book, list[str]], tuple[list[str], str]]
+Page = Callable[[Book, list[Any]], tuple[list[str], str]]
 CASES = 400
 PROGRAM = """
 const fs = require("fs"), vm = require("vm");
 (0, eval)(fs.readFileSync(process.argv[1], "utf8"));
 (async () => {
   const { genesis, certificates } = JSON.parse(fs.readFileSync(0, "utf8")), said = [];
+  const gate = async ({ files, agent, pin, now }) => {
+    const found = await verifyList((name) => files[name], genesis, agent, pin, now);
+    return found.isOpen ? "open" : found.isCurrent ? "closed" : "";
+  };
   let why = "";
   for (const certificate of certificates) {
-    try { said.push((await verify(certificate, genesis)).decision); }
+    try { said.push(certificate.files ? await gate(certificate) : (await verify(certificate, genesis)).decision); }
     catch (error) { said.push(""); why = error.message; }
   }
   console.log(JSON.stringify([said, why]));
@@ -48,13 +59,13 @@ def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
-    """What the page says of certificates, as `judge` does, and why it refused the last."""
+    """What the page says of certificates or lists, as `judge` does, and why it refused the last."""
     if shutil.which("node") is None:
         not_run("node is not installed")
     script = re.findall(r"<script>(.*)</script>", PAGE.read_text(encoding="utf-8"), re.DOTALL)[0]
     (tmp_path / "page.js").write_text(script)
 
-    def ask(book: Book, certificates: list[str]) -> tuple[list[str], str]:
+    def ask(book: Book, certificates: list[Any]) -> tuple[list[str], str]:
         asked = json.dumps({"genesis": book.genesis.raw.decode(), "certificates": certificates})
         command = ["node", "-e", PROGRAM, str(tmp_path / "page.js")]
         answer = subprocess.run(command, input=asked, capture_output=True, text=True, check=False)
@@ -121,6 +132,52 @@ def test_members_may_be_called_as_what_objects_have(page: Page) -> None:
             book.block(book.batch(proposal), *book.votes(proposal, approve=approve, reject=reject))
     said, _ = page(book, certificates(book))
     assert said == ["approved"] * 4 + ["rejected"] * 2 + ["approved"] * 6
+
+
+def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, book = random.Random(7), Book(5, key=real_key)
+    signed_ms = book.now_ms + 3_600_000  # so that only FRESH makes a list young
+    monkeypatch.setattr(list_folder, "wall_ms", lambda: signed_ms)
+    empty = files_of(book)
+    book.decide("quarantine", "crew/a")
+    book.decide("restrict", "crew")
+    book.decide("escalate", "other")
+    before = files_of(book)
+    book.change(Remove("m5"))
+    good, pin, fresh = files_of(book), pin_of(book), fresh_of(book, book.store.head()[0]).record
+    cases: list[tuple[dict[str, Any], str]] = []
+
+    def add(files: dict[str, bytes], agent: str = "crew/a/2", after_ms: int = 0) -> str:
+        (folder := tmp_path / str(len(cases))).mkdir()
+        for name, raw in files.items():
+            (folder / name).write_bytes(raw)
+        monkeypatch.setattr(list_folder, "wall_ms", lambda: signed_ms + after_ms)
+        answer = Gate(book.genesis, folder).check(agent)
+        asked = {
+            "files": {name: raw.decode() for name, raw in files.items()},
+            "agent": agent,
+            "now": signed_ms + after_ms,
+        }
+        cases.append((asked, "open" if answer.is_open else "closed" if answer.decisions else ""))
+        return cases[-1][1]
+
+    def with_head(files: dict[str, bytes], **changes: Any) -> dict[str, bytes]:
+        return good | files | {HEAD_FILE: encode(replace(read_head(files[HEAD_FILE]), **changes))}
+
+    assert [add(good), add(before), add(empty), add(good, "crew/ab"), add(good, "other")] == 2 * ["closed"] + 3 * [
+        "open"
+    ]
+    assert [add(good, "other", ms) for ms in (-5001, -5000, 60_000, 60_001)] == ["", "open", "open", ""]
+    assert not any(add(good, name) for name in ("*", *BAD_FAMILIES))
+    wrong = (replace(fresh, block="0" * 64), replace(fresh, members=book.genesis.epoch.digest), replace(fresh, epoch=0))
+    for certificate in (None, quorum_of(book, fresh, ["m1", "m2"]), *(quorum_of(book, one) for one in wrong)):
+        assert not add(with_head(good, fresh=certificate))
+    assert not add(with_head(good, commit=None))
+    assert not add(with_head(before, fresh=None, epochs=read_head(good[HEAD_FILE]).epochs), after_ms=-3_600_000)
+    for name in rng.choices([name for name, raw in good.items() if raw != b"[]"] + [HEAD_FILE] * 5, k=100):
+        add(good | {name: forged(rng, good[name].decode()).encode()})
+    cases += [(cases[0][0] | {"pin": pin}, "closed"), (cases[1][0] | {"pin": pin}, "")]
+    assert page(book, [asked for asked, _ in cases])[0] == [expected for _, expected in cases]
 
 
 def test_the_page_needs_no_network() -> None:

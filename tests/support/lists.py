@@ -14,6 +14,7 @@ from replication.forms import encode
 from replication.ledger.list_files import ListFiles
 from replication.listing import Latch, Listing
 from replication.records import Fresh, Header, QuorumCertificate, SaltedDigest, Signed
+from replication.verify import Succession
 from replication.verify.listing import HEAD_FILE, file_name, read_bucket, read_head
 
 
@@ -48,6 +49,12 @@ def files_of(book: Book, listing: Listing | None = None) -> dict[str, bytes]:
     files |= {name: node.read(book.store, None, name) or b"" for name in names}
     files[file_name("digests", listing.root)] = encode(listing.digests)
     return {**files, HEAD_FILE: encode(replace(head, fresh=fresh_of(book, header)))}
+
+
+def pin_of(book: Book) -> str:
+    """What `acp status` would give to new hosts."""
+    (links,) = (raw for name, raw in files_of(book).items() if name.startswith("epochs"))
+    return Succession.read(links, book.genesis).pins[-1]
 
 
 def write_list(files: dict[str, bytes], folder: Path) -> None:

@@ -71,8 +71,7 @@ class Follower:
     """
 
     def __init__(self, genesis: Genesis, folder: Path | None = None, pin: str = "") -> None:
-        found = re.fullmatch(r"([0-9]{1,15}):([0-9a-f]{64})", pin or f"0:{genesis.epoch.digest}")
-        if found is None:
+        if pin and not re.fullmatch(r"[0-9]{1,15}:[0-9a-f]{64}", pin):
             raise CallerError(f"{pin!r:.100} names no epoch. Give NUMBER:DIGEST, as acp status prints it.")
         self.known = Succession(genesis)
         self.report: ListReport | None = None
@@ -80,7 +79,7 @@ class Follower:
         self.sources: dict[str, Progress] = {}
         self.changed = asyncio.Event()
         """Set whenever a source has given another list that verifies."""
-        self._pin = int(found[1]), found[2]
+        self._pin = pin or self.known.pins[0]
         self._folder = None if folder is None else ListFolder(folder)
         self._files: dict[str, bytes] = {}
         self._items: dict[str, list[Item]] = {}
@@ -157,9 +156,9 @@ class Follower:
         return report
 
     def _read_epochs(self, raw: bytes) -> Succession:
-        links, (number, digest) = Succession.read(raw, self.known.genesis), self._pin
+        links = Succession.read(raw, self.known.genesis)
         require(links.text == raw, "the links of epochs are padded")
-        require(links.at(number).digest == digest, f"its links do not lead to epoch {number} as --epoch names it")
+        require(self._pin in links.pins, f"its links do not lead to --epoch {self._pin}")
         return links
 
     def _is_newest(self, report: ListReport) -> bool:

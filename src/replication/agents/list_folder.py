@@ -162,7 +162,8 @@ class ListFolder:
 
     def _replace(self, name: str, raw: bytes) -> None:
         draft = self.path / ".draft"
-        with draft.open("wb") as file:
+        draft.unlink(missing_ok=True)  # never written through: it may be a link that somebody put there beforehand
+        with draft.open("xb") as file:
             os.fchmod(file.fileno(), 0o644)
             file.write(raw)
             # Which keys are retired must outlast a power cut. All else is verified when read, and fetched again.

@@ -18,7 +18,7 @@ from replication.api import ClusterStatus, ExecutorInfo, MemberState, Summary
 from replication.cli.options import Connection, FolderOption, PolicyOption, RulesOption
 from replication.cli.output import Answer, note, table
 from replication.cli.stopping import StoppableRunner
-from replication.client import ClusterPicture, RemoteError, merge, open_folder, wait_until_ready
+from replication.client import Client, ClusterPicture, RemoteError, merge, open_folder, wait_until_ready
 from replication.client.standing import ago, count_of
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.identity.addresses import is_loopback, split_address
@@ -30,6 +30,7 @@ from replication.setup.enrolment import renew_ending
 from replication.setup.processes import LocalCluster, is_gate, running_pid, stop_pids
 from replication.setup.provision import local_homes, node_homes, parse_policy, provision_cluster
 from replication.setup.rules_file import read_rules
+from replication.verify import Succession, VerificationError
 
 WATCH_SECONDS = 0.5
 """Interval at which `acp up` checks whether a node has exited."""
@@ -217,12 +218,10 @@ def status(options: Connection) -> Answer:
             # Unlike a survey, an ordinary call retries, and raises an error that says why nobody answers.
             answer = client.status(node=options.node)
             answers = {**answers, answer.node_id: answer}
-        summary, pin, executors = None, "", tuple[ExecutorInfo, ...]()
+        summary, executors = None, tuple[ExecutorInfo, ...]()
         with suppress(RemoteError):
             summary, executors = client.summary(node=options.node), client.members(node=options.node).executors
-        with suppress(ReplicationError):  # without the genesis file nothing is proven, and no digest is shown
-            epoch = client.epoch(node=options.node)
-            pin = f"{epoch.number}:{epoch.digest}"
+        pin = _epoch_pin(client, list(answers))
     picture = merge(answers, preferred=options.node)
     versions = {name: answer.version for name, answer in answers.items()}
     rows = [
@@ -232,6 +231,28 @@ def status(options: Connection) -> Answer:
     members = table("", ("member", "address", "version", ">height", "head", "state"), rows)
     document = {**_document(picture, versions, summary), "epoch_pin": pin, "executors": executors}
     return Answer(document, *_figures(picture, summary), members, *_hosts(pin, executors))
+
+
+def _epoch_pin(client: Client, nodes: Sequence[str]) -> str:
+    """The newest epoch that any of the nodes proves, since one alone could withhold that keys were retired. Empty
+    without the genesis file, and if their proofs contradict each other.
+    """
+    if (genesis := client.handle.genesis) is None:
+        return ""
+    known, pin = Succession(genesis), ""
+    for node in nodes:
+        proven = Succession(genesis)
+        try:
+            client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
+        except ReplicationError:
+            continue
+        try:
+            known.learn(proven)
+        except VerificationError as error:
+            note(f"No --epoch can be given: {error}.")
+            return ""
+        pin = known.pins[-1]
+    return pin
 
 
 def _hosts(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:

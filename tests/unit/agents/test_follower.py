@@ -13,8 +13,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from tests.support.book import START_MS, Book
-from tests.support.lists import files_of
+from tests.support.lists import files_of, pin_of
 from tests.support.waiting import eventually
 
 from replication.agents import follower, list_folder, sources
@@ -24,8 +25,9 @@ from replication.agents.list_folder import ListFolder
 from replication.agents.sources import WebSource
 from replication.cli.latches import ListMetrics
 from replication.errors import CallerError, OperatorError, ReplicationError
+from replication.forms import encode
 from replication.identity.epochs import Remove
-from replication.verify.listing import HEAD_FILE
+from replication.verify.listing import HEAD_FILE, read_head
 
 MAX_AGE_SECONDS = 60
 CLOSED = "unverifiable"
@@ -214,7 +216,7 @@ def test_a_mirror_with_retired_keys(host: Host, knows_by: str, forks: bool) -> N
     host.book.change(Remove("m5"))
     true = host.publish("quarantine agent-7")
     if knows_by == "--epoch":
-        host.restart(f"1:{host.book.epoch.digest}")
+        host.restart(pin_of(host.book))
     else:
         host.pull(true)
     if knows_by == "its folder":
@@ -223,6 +225,25 @@ def test_a_mirror_with_retired_keys(host: Host, knows_by: str, forks: bool) -> N
     host.pull(files_of(thief))
     assert host.state() != "free"
     assert (host.pull(true), host.state()) == ("", "quarantined")
+
+
+def test_retired_keys_cannot_reach_the_pinned_epoch_by_another_block(host: Host) -> None:
+    """They make the same change of members, in a history without the quarantine. No key of the new epoch signs."""
+    thief = Book(5)
+    host.book.decide("quarantine", "agent-7")
+    for book in (thief, host.book):
+        book.change(Remove("m5"))
+    forged = files_of(thief)
+    forged[HEAD_FILE] = encode(replace(read_head(forged[HEAD_FILE]), fresh=None))
+    host.restart(pin_of(host.book))
+    host.pull(forged)
+    assert host.state() == CLOSED
+    assert (host.pull(host.publish()), host.state()) == ("", "quarantined")
+
+
+def test_a_link_in_the_folder_is_not_written_through(host: Host) -> None:
+    (host.folder / ".draft").symlink_to(host.folder / "elsewhere")
+    assert (host.pull(host.publish()), (host.folder / "elsewhere").exists()) == ("", False)
 
 
 def test_retired_keys_cannot_make_a_list_look_old(host: Host) -> None:

@@ -1,0 +1,193 @@
+"""How fast a stop reaches a fleet, and what the fleet costs the cluster: `python -m tests.benchmarks.bench_fleet`.
+
+Four real nodes with the default rules, `acp latches publish`, a real nginx and 20 real followers. This program plays
+5,000 more hosts, each with a connection of its own: they ask as followers do and fetch every file that a new head
+needs, but verify nothing. Times run from just before the last vote is sent. All of it shares this machine's processors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import re
+import resource
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.benchmarks.bench_gate import processor_seconds
+from tests.support import acp_processes
+from tests.support.nginx import NGINX, mirror, running
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
+
+from replication.agents.follower import POLL_SECONDS
+from replication.agents.gate import Gate, GateState
+from replication.client import AsyncClient, open_folder
+from replication.node.config import LatchSettings
+from replication.setup.addresses import pick_free_ports
+from replication.setup.provision import configure
+from replication.verify.listing import HEAD_FILE, file_name
+
+FOLLOWERS, HOSTS = 20, 5_000
+DECISIONS = 7
+IDLE_SECONDS = 20
+"""Two intervals of FRESH."""
+
+
+class PlayedFleet:
+    """Hosts that follow a mirror. `stopped` counts, by target, those that have fetched a whole list with its latch."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self.stopped = Counter[str]()
+        self.statuses = Counter[int]()
+
+    async def host(self) -> None:
+        await asyncio.sleep(random.uniform(0, 5 * POLL_SECONDS))
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+
+        async def get(name: str, etag: str = "") -> tuple[str, bytes]:
+            condition = f"If-None-Match: {etag}\r\n" if etag else ""
+            writer.write(f"GET /{name} HTTP/1.1\r\nHost: mirror\r\n{condition}\r\n".encode())
+            status, etag, length = parse_response(await reader.readuntil(b"\r\n\r\n"))
+            self.statuses[status] += 1
+            return etag, await reader.readexactly(length)
+
+        etag, is_settled, root, buckets, targets = "", False, "", frozenset[str](), set[str]()
+        with closing(writer):
+            while True:
+                began, before = time.monotonic(), etag
+                etag, head = await get(HEAD_FILE, etag if is_settled else "")
+                is_settled = etag == before  # as `WebSource`, which relies on an ETag once it has seen it twice
+                if head and root != (root := root_in(head)):
+                    known, buckets = buckets, buckets_in((await get(file_name("digests", root)))[1])
+                    fetched = [(await get(file_name("bucket", digest)))[1] for digest in buckets - known]
+                    new = {item["target"] for bucket in fetched for item in json.loads(bucket)} - targets
+                    self.stopped.update(new)
+                    targets |= new
+                await asyncio.sleep(began + POLL_SECONDS - time.monotonic())
+
+
+# Parsed once for all hosts, each of which would have a processor of its own.
+@cache
+def parse_response(raw: bytes) -> tuple[int, str, int]:
+    status, headers = int(raw.split()[1]), dict(re.findall(r"(\S+): (.*)\r", raw.decode()))
+    assert status in (200, 304), raw
+    return status, headers["ETag"], int(headers.get("Content-Length", 0))
+
+
+@cache
+def root_in(head: bytes) -> str:
+    return str(json.loads(head)["commit"]["record"]["header"]["state"])
+
+
+@cache
+def buckets_in(digests: bytes) -> frozenset[str]:
+    return frozenset(json.loads(digests))
+
+
+async def wait_for(condition: Callable[[str], bool], agent: str) -> None:
+    async with asyncio.timeout(WAIT_SECONDS):
+        while not condition(agent):  # gates are files, and announce nothing
+            await asyncio.sleep(0.002)
+
+
+async def time_stops(client: AsyncClient, prefix: str, is_stopped: Callable[[str], bool]) -> str:
+    """Quarantine some agents; how long it took from the last vote until `is_stopped`."""
+    times = []
+    for number in range(DECISIONS):
+        proposal = await client.propose("quarantine", agent := f"{prefix}-{number}")
+        for node in ("node-1", "node-2"):
+            await client.vote(proposal.id, "approve", node=node)
+        await client.status(node="node-3")  # connects
+        await asyncio.sleep(random.uniform(0.2, 1))
+        began = time.monotonic()
+        await asyncio.gather(client.vote(proposal.id, "approve", node="node-3"), wait_for(is_stopped, agent))
+        times.append(1000 * (time.monotonic() - began))
+    return f"median {statistics.median(times):,.0f} ms, worst of {DECISIONS} {max(times):,.0f} ms"
+
+
+async def idle_cost(client: AsyncClient, groups: dict[str, list[int]]) -> str:
+    """The share of a processor that each process of a group takes on average, and how the record grows."""
+
+    async def height() -> int:
+        return max(member.height for member in (await client.status()).members)
+
+    def used() -> dict[str, float]:
+        return {name: statistics.mean(map(processor_seconds, pids)) for name, pids in groups.items()}
+
+    await asyncio.sleep(POLL_SECONDS)
+    blocks, before = await height(), used()
+    await asyncio.sleep(IDLE_SECONDS)
+    shares = ", ".join(f"{name} {(now - before[name]) / IDLE_SECONDS:.2%}" for name, now in used().items())
+    return f"{shares} of a processor; {await height() - blocks} new blocks"
+
+
+def follow(stack: ExitStack, cluster: Path, port: int, folder: Path) -> int:
+    """Start a real follower and wait for its first list; its process id."""
+    words = ("latches", "follow", f"http://127.0.0.1:{port}", "--gate", str(folder), "--dir", str(cluster))
+    process = stack.enter_context(running(acp_processes.start(*words, log=folder.with_suffix(".log"))))
+    until((folder / HEAD_FILE).exists, "the follower has a list")
+    return int(process.pid)
+
+
+def are_closed(gates: Sequence[Gate], agent: str) -> bool:
+    return all(gate.check(f"{agent}/researcher/2").state is GateState.QUARANTINED for gate in gates)
+
+
+async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
+    folder, (port,) = cluster.directory.parent, pick_free_ports(1)
+    async with AsyncClient(open_folder(cluster.directory, "admin")) as client, asyncio.TaskGroup() as group:
+        with ExitStack() as briefly:
+            follow(briefly, cluster.directory, node_port, folder / "near")
+            gates = [Gate(cluster.genesis, folder / "near")]
+            took = await time_stops(client, "near", lambda agent: are_closed(gates, agent))
+        print(f"fleet: last vote to the closed gate of a host that follows a node: {took}")
+
+        words = ("latches", "publish", str(folder / "list"), "--home", str(cluster.home("node-1")))
+        publisher = stack.enter_context(running(acp_processes.start(*words, log=folder / "publish.log")))
+        web = stack.enter_context(mirror(folder / "list", f"127.0.0.1:{port}", 2 * HOSTS))
+        until((folder / "list" / HEAD_FILE).exists, "the list is published")
+        groups = {"a node": [*map(cluster.pid, cluster.ids)], "publisher": [publisher.pid], "nginx": [web]}
+        print(f"fleet: idle with 0 hosts: {await idle_cost(client, groups)}")
+
+        folders, fleet = [folder / f"host-{number}" for number in range(FOLLOWERS)], PlayedFleet(port)
+        groups["a follower"] = [follow(stack, cluster.directory, port, each) for each in folders]
+        gates = [Gate(cluster.genesis, each) for each in folders]
+        hosts = [group.create_task(fleet.host()) for _ in range(HOSTS)]
+
+        def is_stopped(agent: str) -> bool:
+            return fleet.stopped[agent] == HOSTS and are_closed(gates, agent)
+
+        await wait_for(is_stopped, "near-0")
+        began, before = time.monotonic(), fleet.statuses.copy()
+        print(f"fleet: idle with {FOLLOWERS} + {HOSTS:,} hosts: {await idle_cost(client, groups)}")
+        answers = fleet.statuses - before
+        rate = answers.total() / (time.monotonic() - began)
+        print(f"fleet: {rate:,.0f} requests a second, {answers[304] / answers.total():.0%} of them not modified")
+        print(f"fleet: last vote to the last host behind nginx: {await time_stops(client, 'far', is_stopped)}")
+        for host in hosts:
+            host.cancel()
+
+
+def main() -> None:
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    if NGINX is None or most < 2 * HOSTS:
+        print(f"NOT RUN: the fleet needs nginx and {2 * HOSTS} open files")
+        return
+    resource.setrlimit(resource.RLIMIT_NOFILE, (2 * HOSTS, most))
+    with TemporaryDirectory(prefix="bench-fleet-") as folder, ExitStack() as stack:
+        cluster, (port,) = stack.enter_context(made_cluster(Path(folder, "cluster"), start=False)), pick_free_ports(1)
+        configure(cluster.home("node-2"), latches=LatchSettings(f"127.0.0.1:{port}"))
+        cluster.start()
+        asyncio.run(measure(cluster, stack, port))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,46 @@
+"""A real nginx, and the processes that publish and follow the list through it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from tests.support.real_cluster import WAIT_SECONDS, until
+
+NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/usr/local/sbin")
+MIRROR = Path(__file__).parents[2] / "deploy" / "examples" / "mirror" / "nginx.conf"
+
+
+@contextmanager
+def running(process: Any) -> Iterator[Any]:
+    """End a process when the block is left."""
+    try:
+        yield process
+    finally:
+        process.terminate()
+        process.wait(WAIT_SECONDS)
+
+
+@contextmanager
+def nginx(servers: str, connections: int = 512) -> Iterator[int]:
+    """Run nginx as one process, with `servers` in its http block; its process id. The caller checks `NGINX`."""
+    assert NGINX
+    temporary = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    main = f"daemon off; master_process off; pid pid; events {{ worker_connections {connections}; }}"
+    with TemporaryDirectory() as folder:
+        Path(folder, "nginx.conf").write_text(f"{main} http {{ access_log off; {temporary}\n{servers}}}")
+        with running(subprocess.Popen([NGINX, "-p", folder, "-c", "nginx.conf", "-e", "log"])) as process:
+            until(lambda: process.poll() is not None or Path(folder, "pid").exists(), "nginx runs")
+            assert process.poll() is None, Path(folder, "log").read_text()
+            yield process.pid
+
+
+def mirror(folder: Path, address: str, connections: int = 512) -> AbstractContextManager[int]:
+    """The handbook's mirror of a folder, at HOST:PORT."""
+    return nginx(MIRROR.read_text().replace("8080", address).replace("/var/lib/acp-list", str(folder)), connections)
