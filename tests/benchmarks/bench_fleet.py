@@ -8,6 +8,7 @@ needs, but verify nothing. Times run from just before the last vote is sent. All
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import random
 import re
@@ -67,7 +68,7 @@ class PlayedFleet:
                 is_settled = etag == before  # as `WebSource`, which relies on an ETag once it has seen it twice
                 if head and root != (root := root_in(head)):
                     known, buckets = buckets, buckets_in((await get(file_name("digests", root)))[1])
-                    fetched = [(await get(file_name("bucket", digest)))[1] for digest in buckets - known]
+                    fetched = [(await get(file_name("bucket", digest)))[1] for digest in added(known, buckets)]
                     new = {item["target"] for bucket in fetched for item in json.loads(bucket)} - targets
                     self.stopped.update(new)
                     targets |= new
@@ -90,6 +91,11 @@ def root_in(head: bytes) -> str:
 @cache
 def buckets_in(digests: bytes) -> frozenset[str]:
     return frozenset(json.loads(digests))
+
+
+@cache
+def added(known: frozenset[str], buckets: frozenset[str]) -> frozenset[str]:
+    return buckets - known
 
 
 async def wait_for(condition: Callable[[str], bool], agent: str) -> None:
@@ -166,6 +172,7 @@ async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
             return fleet.stopped[agent] == HOSTS and are_closed(gates, agent)
 
         await wait_for(is_stopped, "near-0")
+        gc.freeze()  # or all hosts would pause together while this program walks their objects
         began, before = time.monotonic(), fleet.statuses.copy()
         print(f"fleet: idle with {FOLLOWERS} + {HOSTS:,} hosts: {await idle_cost(client, groups)}")
         answers = fleet.statuses - before

@@ -320,9 +320,7 @@ class Service:
         return api.AuditHead(3, HEAD, len(self.state.entries), HEAD)
 
     def list_epochs(self, ask: api.ListEpochsRequest, _context: Any) -> api.EpochPage:
-        return api.EpochPage(
-            () if self.node in self.state.withholding_epochs else self.state.epochs[ask.from_epoch :]
-        )
+        return api.EpochPage(() if self.node in self.state.withholding_epochs else self.state.epochs[ask.from_epoch :])
 
     def verify_chain(self, _ask: api.VerifyChainRequest, _context: Any) -> api.ChainCheck:
         return api.ChainCheck(valid=True, height=3, audit_size=7, audit_head=HEAD)

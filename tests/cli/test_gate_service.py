@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from typing import Any, NoReturn
 
 import pytest
 from tests.support.fleet import Fleet
+from tests.support.nginx import NGINX, nginx
 from tests.support.real_cluster import run_acp, until
 
 from replication.agents.gate import Gate
@@ -140,30 +140,13 @@ def test_an_address_that_is_taken(fleet: Fleet) -> None:
         assert run_acp(*command, "127.0.0.1:0").code == 8
 
 
-@contextmanager
-def nginx(folder: Path, ports: dict[str, int], not_run: Callable[[str], NoReturn]) -> Iterator[None]:
-    """A real nginx with the example, whose ports are replaced."""
-    program = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/local/bin:/usr/bin")
-    if program is None:
-        not_run("nginx is not installed")
+def gateway(ports: dict[str, int]) -> str:
+    """The example for nginx, with other ports."""
     example = EXAMPLE.read_text()
     for written, port in ports.items():
         assert f"127.0.0.1:{written};" in example
         example = example.replace(f"127.0.0.1:{written}", f"127.0.0.1:{port}")
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    places = "".join(f"{kind}_temp_path {folder}/{kind};\n" for kind in kinds)
-    settings = folder / "nginx.conf"
-    http = f"http {{\naccess_log off;\n{places}{example}}}\n"
-    settings.write_text(f"daemon off;\npid {folder}/pid;\nerror_log stderr;\nevents {{}}\n{http}")
-    with (folder / "nginx.log").open("wb") as log:
-        process = subprocess.Popen([program, "-p", str(folder), "-c", str(settings)], stderr=log)
-    try:
-        until(lambda: process.poll() is not None or (folder / "pid").exists(), "nginx runs")
-        assert process.poll() is None, (folder / "nginx.log").read_text()
-        yield
-    finally:
-        process.send_signal(signal.SIGTERM)
-        process.wait(60)
+    return example
 
 
 @pytest.fixture
@@ -186,7 +169,9 @@ def backend(fleet: Fleet) -> Iterator[int]:
 def test_agents_behind_nginx(fleet: Fleet, backend: int, not_run: Callable[[str], NoReturn]) -> None:
     front, port = pick_free_ports(2)
     seven, eight = (("Authorization", f"Bearer key-of-agent-{number}") for number in (7, 8))
-    with nginx(fleet.folder, {"8080": front, "8081": backend, "8090": port}, not_run):
+    if NGINX is None:
+        not_run("nginx is not installed")
+    with nginx(gateway({"8080": front, "8081": backend, "8090": port})):
         assert ask(front, eight)[0] == 500, "nobody gets through while the gate does not answer"
         with service(fleet, f"127.0.0.1:{port}"):
             assert [ask(front, agent)[0] for agent in (seven, eight)] == [200, 200]

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 from urllib.request import urlopen
 
 import pytest
 from tests.support import acp_processes
+from tests.support.nginx import NGINX, mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
 from replication.agents.gate import Gate, GateState
@@ -39,15 +37,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def keep() -> Iterator[Callable[[Any], None]]:
-    """Takes processes, and ends them with the test."""
-    with ExitStack() as stack:
-
-        def take(process: Any) -> None:
-            stack.callback(process.wait, WAIT_SECONDS)
-            stack.callback(process.terminate)
-
-        yield take
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as ending_with_the_test:
+        yield ending_with_the_test
 
 
 def address_of(cluster: Cluster) -> str:
@@ -71,9 +63,11 @@ def test_a_node_answers_who_waits_with_the_next_fresh(cluster: Cluster) -> None:
     connection.close()
 
 
-def test_a_host_follows_a_node(cluster: Cluster, keep: Callable[[Any], None], tmp_path: Path) -> None:
+def test_a_host_follows_a_node(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
     gate, place = Gate(cluster.genesis, tmp_path), ("--gate", str(tmp_path), "--dir", str(cluster.directory))
-    keep(acp_processes.start("latches", "follow", f"http://{address_of(cluster)}", *place, log=tmp_path / "log"))
+    stack.enter_context(
+        running(acp_processes.start("latches", "follow", f"http://{address_of(cluster)}", *place, log=tmp_path / "log"))
+    )
     for action, state in (("quarantine", "quarantined"), ("release", "free"), ("restrict", "restricted")):
         assert cluster.decide("crew", action).status == "executed"
         until(lambda: gate.check("crew/2").state == state, state)  # noqa: B023  # called at once
@@ -85,9 +79,10 @@ def test_a_host_follows_a_node(cluster: Cluster, keep: Callable[[Any], None], tm
 
 
 def test_the_way_of_the_handbook(
-    cluster: Cluster, keep: Callable[[Any], None], tmp_path: Path, not_run: Callable[[str], NoReturn]
+    cluster: Cluster, stack: ExitStack, tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
-    nginx = shutil.which("nginx") or not_run("nginx is not installed")
+    if NGINX is None:
+        not_run("nginx is not installed")
     web, metrics = (f"127.0.0.1:{port}" for port in pick_free_ports(2))
     here = {
         "/var/lib/acp/%i": str(cluster.home("node-1")),
@@ -95,21 +90,16 @@ def test_the_way_of_the_handbook(
         "/etc/acp": str(cluster.directory),
         "$ACP_PUBLISH": f"--watch http://{web} --metrics {metrics}",
         "$ACP_FOLLOW": f"http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
-        "8080": web,
     }
 
     def localised(name: str) -> str:
         return re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], (DEPLOY / name).read_text())
 
-    temporary = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    server = localised("examples/mirror/nginx.conf")
-    main = f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {temporary}\n{server}}}"
-    (tmp_path / "nginx.conf").write_text(main)
-    keep(subprocess.Popen([nginx, "-p", tmp_path, "-c", "nginx.conf", "-e", os.devnull]))
+    stack.enter_context(mirror(tmp_path / "list", web))
     for name in ("acp-publish@.service", "acp-follow.service"):
         unit = dict(re.findall(r"^(\w+)=(.*)$", localised(f"systemd/{name}"), re.M))
         assert unit["StateDirectoryMode"] == "0755", "the web server and the agents are other users"
-        keep(acp_processes.start(*unit["ExecStart"].split()[1:], log=tmp_path / f"{name}.log"))
+        stack.enter_context(running(acp_processes.start(*unit["ExecStart"].split()[1:], log=tmp_path / f"{name}.log")))
 
     gate = Gate(cluster.genesis, tmp_path / "gate")
     until(lambda: gate.check("agent-7").is_open, "the host has the list")
