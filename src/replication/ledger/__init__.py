@@ -3,11 +3,12 @@
     command --rulebook--> entries --evolve--> state          `execution` does this for a block, `store` writes it down
 
 * `rulebook`: what each command may do, and what each entry changes. *Change a voting rule here, and in `verify.replay`
-  as well.*
+  as well.* Its `Effects` say what a block has done.
 * `execution`: executes a block, and chooses what goes into one. `commands` reads what members send. `application` is
   all this as `ordering` sees it.
 * `store`: one SQLite file a node, with the record and what the member has promised. `audit` checks it while the node
   works.
+* `disclosures`: the text of evidence, which can be erased. `retention` says when, and fetches what is missing.
 * `proofs`: certificates of decisions, and exports of the record.
 
 The same blocks give the same entries on every node: time is that of the block, and nothing else from outside comes in.

@@ -21,7 +21,7 @@ STEP_MS: Final = 200
 PASS_MS: Final = 600_000
 """Pause between two passes of erasing."""
 
-FIRST_PASS_MS: Final = 30_000
+FIRST_PASS_MS: Final = 5_000
 """Delay after a start, in which a node that was away learns whether the rules have changed."""
 
 ASK_AGAIN_MS: Final = 60_000
@@ -51,15 +51,16 @@ class Retention:
     def __init__(self, disclosures: Disclosures) -> None:
         self._disclosures = disclosures
         self._holders: defaultdict[str, _Holder] = defaultdict(_Holder)
-        self._erase_ms: int | None = None
+        self._first_ms: int | None = None
+        self._erase_ms = 0
         self._erased_up_to = 0
         self._ask_ms = 0
 
     def take_expired(self, now_ms: int, cutoff_ms: int) -> list[int]:
         """Numbers of the proposals whose evidence the caller has to erase now."""
-        if self._erase_ms is None:
-            self._erase_ms = now_ms + FIRST_PASS_MS
-        if now_ms < self._erase_ms:
+        if self._first_ms is None:
+            self._first_ms = now_ms + FIRST_PASS_MS
+        if now_ms < max(self._first_ms, self._erase_ms):
             return []
         numbers, self._erased_up_to = self._disclosures.expired(self._erased_up_to, cutoff_ms)
         self._erase_ms = now_ms + (STEP_MS if self._erased_up_to else PASS_MS)

@@ -5,6 +5,7 @@ nothing is done twice, and who was released is not ended by an old decision.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager
@@ -159,6 +160,17 @@ def test_a_forged_certificate_holds_up_nothing(bench: Bench, caplog: pytest.LogC
     bench.rounds()
     assert bench.acts == ["terminate agent-7"]
     assert "is not acted upon" not in caplog.text
+
+
+def test_nothing_is_done_without_the_evidence(bench: Bench) -> None:
+    whole = bench.nodes.text(bench.nodes.decide("terminate agent-7"))
+    for member in MEMBERS:
+        bench.nodes.lies[member, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", whole)
+    bench.rounds()
+    assert bench.acts == []
+    bench.nodes.lies = {(LIAR, "certificate"): bench.nodes.lies[LIAR, "certificate"]}
+    bench.rounds()
+    assert bench.acts == ["terminate agent-7"]
 
 
 def test_the_certificate_of_another_decision_is_not_acted_upon(bench: Bench) -> None:

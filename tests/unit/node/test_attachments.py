@@ -153,7 +153,10 @@ def test_an_idle_cluster_erases_and_a_new_disk_catches_up_without_the_text() -> 
     assert not any(b'"score"' in host.disk.serialize() for host in world.hosts.values())
     world.host(3).wipe()
     store = world.host(3).store
-    world.until(lambda: store.state.proposals == 1 and store.disclosures.first_missing(0, 0) is None, within_ms=5_000)
+    world.until(
+        lambda: store.state.proposals == 1 and store.disclosures.first_missing(0, 0) is None,
+        within_ms=FIRST_PASS_MS + 1_000,
+    )
 
 
 @pytest.mark.parametrize(("ahead", "erased"), [(["m0"], [1]), (["m0", "m1"], [])])
