@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.floods import FLOODS, ROWS, flooding, memory_bytes
+from tests.support.floods import FLOODS, OF_MEMBERS, ROWS, flooding, memory_bytes
 from tests.support.odd_requests import odd_requests
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
@@ -118,7 +118,7 @@ def test_every_flood_is_judged() -> None:
     assert ANSWERS.keys() == FLOODS.keys()
 
 
-@pytest.mark.parametrize("kind", ANSWERS)
+@pytest.mark.parametrize("kind", [*sorted(FLOODS.keys() - OF_MEMBERS), *sorted(OF_MEMBERS - {"table"}), "table"])
 def test_a_flood_is_survived(attacked: Cluster, kind: str) -> None:
     pid = attacked.pid("node-1")
     before = memory_bytes(pid)

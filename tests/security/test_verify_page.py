@@ -167,7 +167,7 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
     assert [add(good), add(before), add(empty), add(good, "crew/ab"), add(good, "other")] == 2 * ["closed"] + 3 * [
         "open"
     ]
-    assert [add(good, "other", ms) for ms in (-5001, -5000, 60_000, 60_001)] == ["", "open", "open", ""]
+    assert [add(good, "other", ms) for ms in (-10_001, -10_000, 60_000, 60_001)] == ["", "open", "open", ""]
     assert not any(add(good, name) for name in ("*", *BAD_FAMILIES))
     wrong = (replace(fresh, block="0" * 64), replace(fresh, members=book.genesis.epoch.digest), replace(fresh, epoch=0))
     for certificate in (None, quorum_of(book, fresh, ["m1", "m2"]), *(quorum_of(book, one) for one in wrong)):

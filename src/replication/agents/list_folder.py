@@ -68,7 +68,8 @@ class ListClock:
     def require_fresh(self, report: ListReport) -> None:
         """Raise ListUnusableError if a list is older than the rules allow, or ahead of the host's clock."""
         rules, age, ahead_ms = report.epoch.rules, self.age_seconds(report), report.time_ms - wall_ms()
-        if ahead_ms > rules.clock_bound_ms:
+        # A faulty coordinator may date a block one bound ahead of the members, and this host may be one behind them.
+        if ahead_ms > 2 * rules.clock_bound_ms:
             raise ListUnusableError("ahead", f"the list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Set it")
         if age * 1000 > rules.max_list_age_ms:
             raise ListUnusableError(

@@ -12,6 +12,9 @@ all end by one rule: *when what is expected is there, or the grace is over.*
 The grace follows from what the last block took, and the coordinator's is twice the members', so that what they send at
 the last moment still comes in time. For proposals and batches it runs from the last commit, and anew while they keep
 coming: a single client, or a request to an idle cluster, never waits. None of this matters for safety.
+
+What one member can withhold alone (its batch, or the ballot that would settle a split vote) the coordinator awaits for
+about a block's time: otherwise one proposal a round would slow a quick cluster down to the floor of the grace.
 """
 
 from __future__ import annotations
@@ -20,6 +23,9 @@ from typing import Final
 
 MOST_GRACES: Final = 4
 """However things keep coming, a step ends after so many times its grace."""
+
+PROPOSAL_MS: Final = 3
+"""How much longer batches are awaited for each proposal under way: its client is answered, and asks again."""
 
 
 class Gathering:
@@ -37,6 +43,10 @@ class Gathering:
         """Restart the grace, if `count` things are more than were there before."""
         if count > self._count:
             self._count, self.until_ms = count, min(now_ms + self._grace_ms, self._latest_ms)
+
+    def end_by(self, time_ms: int) -> None:
+        """Cut the grace short."""
+        self.until_ms = min(self.until_ms, time_ms)
 
     def waits(self, count: int, now_ms: int) -> bool:
         """Whether it goes on, with `count` things there."""

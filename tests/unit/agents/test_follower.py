@@ -278,8 +278,9 @@ def test_a_gate_measures_the_time_itself_without_the_note_of_a_follower(host: Ho
 
 
 def test_a_list_from_the_future(host: Host) -> None:
+    """A coordinator may date a block 5 s ahead of the members, and a host may be 5 s behind them."""
     host.pull(host.publish())
-    for host.set_back_ms, state in ((5000, "free"), (5001, CLOSED), (0, "free")):
+    for host.set_back_ms, state in ((10_000, "free"), (10_001, CLOSED), (0, "free")):
         assert host.state() == state
 
 

@@ -9,6 +9,7 @@ import pytest
 from tests.support.small_world import SmallWorld
 
 from acp_lab.simulation.host import Host
+from replication.consensus.model import VoteValue
 from replication.errors import PeerError
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Message, Proposed
 from replication.ordering.rhythm import MOST_GRACES, Gathering, grace_ms
@@ -133,3 +134,30 @@ def test_messages_grow_with_the_members_and_not_with_their_square() -> None:
     assert kinds.total() - kinds[CommandOffer] - kinds[Heartbeat] <= 12 * 6 * blocks, "nothing is repeated"
     assert kinds[Heartbeat] <= 13 * 10 * 3, "ten a second and member"
     assert {len(core.in_contact(world.host(0).local_ms())) for core in world.cores} == {12}
+
+
+@pytest.mark.parametrize("target", ["agreed", "split"])
+def test_a_member_that_proposes_and_never_votes_leaves_a_client_half_its_decisions(
+    target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def decide(host: Host, _core: Any, digest: str, about: str) -> None:
+        value = VoteValue.REJECT if (host.member, about) == ("m2", "split") else VoteValue.APPROVE
+        if host.member != "m3":
+            host.put(lambda core, now_ms: core.chosen(digest, value, "as seen", now_ms))
+
+    def ask_again(host: Host, _answer: Any) -> None:
+        if host.member == "m1":
+            decided[-1] += 1
+            world.propose(1)
+
+    monkeypatch.setattr(Host, "policy_us", 1)
+    monkeypatch.setattr(Host, "_decide", decide)
+    world, decided = SmallWorld(sync_us=(100, 200)), [0]
+    monkeypatch.setattr(world.checkers, "acknowledged", ask_again)
+    world.propose(1)
+    world.pass_ms(300)
+    decided.append(0)
+    for _ in range(5):
+        world.propose(3, target=target)
+        world.pass_ms(60)
+    assert 2 * decided[1] >= decided[0] > 10
