@@ -107,7 +107,7 @@ class Bucket:
 class Listing:
     """The whole list. Immutable: a change copies one bucket and shares all others."""
 
-    def __init__(self, buckets: tuple[Bucket, ...]) -> None:
+    def __init__(self, buckets: list[Bucket]) -> None:
         self.buckets = buckets
 
     @classmethod
@@ -116,7 +116,7 @@ class Listing:
         lines: list[dict[Key, bytes]] = [{} for _ in range(BUCKETS)]
         for item in items:
             lines[bucket_of(item.name)][key_of(item)] = encode(item)
-        return cls(tuple(map(Bucket, lines)))
+        return cls(list(map(Bucket, lines)))
 
     @cached
     def digests(self) -> tuple[str, ...]:
@@ -150,8 +150,10 @@ class Listing:
                     yield key, new.lines.get(key)
 
     def _with_bucket(self, number: int, lines: Mapping[Key, bytes]) -> Listing:
-        return Listing((*self.buckets[:number], Bucket(lines), *self.buckets[number + 1 :]))
+        buckets = self.buckets.copy()
+        buckets[number] = Bucket(lines)
+        return Listing(buckets)
 
 
-EMPTY: Final = Listing((Bucket({}),) * BUCKETS)
+EMPTY: Final = Listing([Bucket({})] * BUCKETS)
 """The list of a new cluster."""

@@ -196,7 +196,7 @@ def test_the_record_verifies_and_an_edit_shows(session: Session) -> None:
 def story(session: Session) -> dict[str, object]:
     """A session from its beginning, and what it says of itself in the end."""
     for votes in ("yyy", "yyy", "nnn", "yynn", "aa"):
-        decide(session, votes)
+        decide(session, votes, "escalate")  # a quarantine is carried out by a cluster itself
     assert session.execute("prop-0001")
     heading, _, *lines = session.render().splitlines()
     facts = session.summary()

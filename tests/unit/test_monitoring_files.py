@@ -19,7 +19,7 @@ from tests.support.recorder import make_genesis
 from tests.support.snapshots import snapshot
 
 from replication.agents.follower import Follower, Progress
-from replication.agents.sources import Source
+from replication.agents.sources import ListSource
 from replication.cli.latches import ListMetrics
 from replication.node.monitoring import node_metrics
 
@@ -41,7 +41,7 @@ def known() -> dict[str, set[str]]:
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     follower = Follower(make_genesis())
-    follower.sources["a"] = Progress(Source())
+    follower.sources["a"] = Progress(ListSource())
     registry.register(ListMetrics({"gate": follower}))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
     return {sample.name: set(sample.labels) for sample in samples} | {"up": set()}

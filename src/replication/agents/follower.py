@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from replication.agents.list_folder import ListClock, ListFolder, ListUnusableError
-from replication.agents.sources import FolderSource, Source
+from replication.agents.sources import FolderSource, ListSource
 from replication.errors import CallerError, ReplicationError
 from replication.forms import encode
 from replication.identity.genesis import Genesis
@@ -54,7 +54,7 @@ _log = logging.getLogger(__name__)
 class Progress:
     """What one source has given: its last verified list, and why its last attempt failed."""
 
-    source: Source
+    source: ListSource
     report: ListReport | None = None
     problem: str = ""
     head: bytes = b""
@@ -101,7 +101,7 @@ class Follower:
             return error
         return self._unwritten
 
-    async def run(self, sources: Callable[[], Iterable[Source]]) -> None:
+    async def run(self, sources: Callable[[], Iterable[ListSource]]) -> None:
         """Follow until cancelled. `sources` is asked again and again, since members come and go. Raises OperatorError
         or OSError if the folder cannot be had.
         """

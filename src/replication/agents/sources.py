@@ -37,7 +37,7 @@ class SourceError(PeerError, reason="LIST_SOURCE_FAILED"):
     """A source did not give a file."""
 
 
-class Source:
+class ListSource:
     """Gives files by name, unverified. `waits`: it answers a request for the head when that has changed."""
 
     name: str
@@ -51,7 +51,7 @@ class Source:
         """Close connections, and make the next request an unconditional one."""
 
 
-class FolderSource(Source):
+class FolderSource(ListSource):
     """What an earlier run has left."""
 
     def __init__(self, folder: ListFolder) -> None:
@@ -61,7 +61,7 @@ class FolderSource(Source):
         return self._folder.read(name)
 
 
-class NodeSource(Source):
+class NodeSource(ListSource):
     """One member, asked with a client certificate."""
 
     waits = True
@@ -84,14 +84,14 @@ class NodeSource(Source):
         self._head = b""
 
 
-def nodes_of(client: AsyncClient, epoch: Epoch) -> list[Source]:
+def nodes_of(client: AsyncClient, epoch: Epoch) -> list[ListSource]:
     """The nodes that a client was given, and the members of an epoch unless it is the client of one node."""
     given = [endpoint.member_id for endpoint in client.handle.endpoints]
     members = epoch.ids if client.handle.may_learn else ()
     return [NodeSource(client, member) for member in dict.fromkeys((*given, *members))]
 
 
-class WebSource(Source):
+class WebSource(ListSource):
     """A folder at an http or https address, asked by conditional requests over connections that are kept.
 
     Redirects are not followed: a mirror must not be able to aim a fleet at somebody else. Raises CallerError.

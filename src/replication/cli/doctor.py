@@ -18,7 +18,7 @@ from cryptography import x509
 
 from replication.agents.follower import Follower, Progress
 from replication.agents.list_folder import ListFolder
-from replication.agents.sources import FolderSource, Source, WebSource
+from replication.agents.sources import FolderSource, ListSource, WebSource
 from replication.api import ClusterStatus
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
@@ -53,7 +53,7 @@ def doctor(
     At nodes, quorum, records, clocks, certificates, published lists, and files here. Exit code 4 if something is.
     """
     handle = options.handle()
-    sources: list[Source] = [WebSource(url) for url in published or ()]
+    sources: list[ListSource] = [WebSource(url) for url in published or ()]
     if options.directory is not None and (options.directory / "gate").is_dir():
         sources.append(FolderSource(ListFolder(options.directory / "gate")))
     evidence = examine(handle, min(SURVEY_SECONDS, options.timeout))
@@ -65,11 +65,11 @@ def doctor(
     return Answer(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
 
 
-async def _lists(genesis: Genesis | None, sources: Sequence[Source]) -> list[Finding]:
+async def _lists(genesis: Genesis | None, sources: Sequence[ListSource]) -> list[Finding]:
     return list(filter(None, await asyncio.gather(*(_list_at(genesis, source) for source in sources))))
 
 
-async def _list_at(genesis: Genesis | None, source: Source) -> Finding | None:
+async def _list_at(genesis: Genesis | None, source: ListSource) -> Finding | None:
     """Fetch a whole list as a new host would, and say how old it is."""
     if genesis is None:
         raise UsageError("A published list is verified with the genesis file. Give --dir or --home.")

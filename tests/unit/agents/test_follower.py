@@ -310,7 +310,7 @@ def test_mirrors_that_hang_lag_or_lie_delay_nothing(
 def test_a_slow_mirror_does_not_put_its_list_over_a_newer_one(host: Host) -> None:
     old, new = host.publish(), host.publish("quarantine agent-7")
 
-    class Slow(sources.Source):
+    class Slow(sources.ListSource):
         async def get(self, name: str) -> bytes:
             if name.startswith("digests"):
                 async with Mirror(new).serving() as quick:
@@ -337,6 +337,7 @@ def test_two_heads_of_one_second_may_share_an_etag(host: Host, monkeypatch: pyte
 
 def test_a_list_that_cannot_be_written_closes_the_gate_at_once(host: Host) -> None:
     host.pull(host.publish())
+    assert host.state() == "free"
     (host.folder / ".draft").mkdir()
     files = host.publish("quarantine agent-7")
     assert "cannot be written" in host.pull(files)

@@ -12,6 +12,7 @@ from tests.support.book import Book, Forgery
 
 from replication.identity.merkle import merkle_root
 from replication.ledger import store
+from replication.ledger.audit import audit
 from replication.listing import EMPTY, Due, Latch, Listing, Person
 from replication.verify import VerificationError, verify_export
 
@@ -98,3 +99,5 @@ def test_a_start_restores_the_list_or_finds_it_damaged(damage: str, monkeypatch:
     connection.execute(damage)
     with pytest.raises(store.StoreDamagedError, match="its list"):
         store.Store.attach(connection, book.genesis)
+    with pytest.raises(store.StoreDamagedError, match="its list"):
+        list(audit(book.store))  # as a node finds it while it runs

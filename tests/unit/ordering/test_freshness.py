@@ -11,6 +11,7 @@ from tests.support.small_world import SmallWorld
 
 from replication.forms import MalformedError, encode
 from replication.identity.rules import Rules
+from replication.listing import Listing, Person
 from replication.ordering.freshness import Freshness
 from replication.ordering.messages import ProofError, read_message
 from replication.records import Commit, Fresh, QuorumCertificate, Signed
@@ -66,6 +67,15 @@ def test_who_may_have_forgotten_a_commit_signs_no_fresh() -> None:
     replica: Any = world.core(1).replica
     replica.tick(world.host(1).local_ms())
     assert replica._freshness.own is None
+
+
+def test_a_block_that_names_another_list_is_refused() -> None:
+    world = SmallWorld()
+    world.core(0).application.state.listing = Listing.of([Person("mallory", {})])
+    world.propose(1)
+    followers = [core.replica for core in world.cores[1:]]
+    world.until(lambda: any(replica.view or replica.sign_state.prepare for replica in followers))
+    assert any(replica.view for replica in followers)
 
 
 class Collecting:
