@@ -109,6 +109,7 @@ def test_a_program_that_may_run(guard: Callable[..., Guarded]) -> None:
     process = guard("no-such-program")
     assert process.communicate()[1] == "no-such-program cannot be run: No such file or directory\n"
     assert process.returncode == 127
+    assert guard("true", agent="crew-7/").wait(60) == 2, "not 75: trying again would not help"
 
 
 @pytest.mark.parametrize(("target", "launcher"), [("agent-7", "plain"), ("*", None)], indirect=["launcher"])

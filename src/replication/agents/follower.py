@@ -57,6 +57,7 @@ class Progress:
     source: ListSource
     report: ListReport | None = None
     problem: str = ""
+    logged: set[type[Exception]] = field(default_factory=set)
     head: bytes = b""
     epochs: tuple[str, bytes, Succession] | None = None
     files: dict[str, bytes] = field(default_factory=dict)
@@ -231,14 +232,16 @@ class Follower:
         try:
             await self.pull(progress)
         except Exception as error:  # also what nobody foresaw: one source must not end the others
-            if not progress.problem:
+            # Once for each kind, so that a mirror cannot fill the log, nor a first HTTP 404 hide a wrong --epoch.
+            if type(error) not in progress.logged:
+                progress.logged.add(type(error))
                 _log.warning("%s gives no list: %.300s", progress.source.name, error)
             progress.problem = str(error) or repr(error)
             progress.source.reset()
         else:
             if progress.problem:
                 _log.info("%s gives the list again", progress.source.name)
-            progress.problem = ""
+            progress.problem, progress.logged = "", set()
 
     def _log_change(self, before: str | None) -> str:
         """Log when the list becomes usable or unusable; returns the cause of the latter."""

@@ -60,8 +60,7 @@ def gate(
 
 
 def _answer(gate: Gate, target: str) -> Answer:
-    if not is_agent(target):
-        raise CallerError(f"{target!r:.100} names no agent. A name is {AGENT_FORM}.")
+    _require_agent(target)
     answer, age = gate.check(target), gate.age_seconds()
     document = {
         **{"target": target, "open": answer.is_open, "state": answer.state, "why": answer.why},
@@ -93,6 +92,7 @@ def guard(
     """
     from replication.agents import guard as guarding
 
+    _require_agent(agent)
     configure_logging("warning", agent)
     gate = open_gate(folder, genesis, directory)
     try:
@@ -101,6 +101,11 @@ def guard(
         note(f"{command[0]} cannot be run: {error.strerror}")
         code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_STARTED
     raise typer.Exit(code)
+
+
+def _require_agent(name: str) -> None:
+    if not is_agent(name):
+        raise CallerError(f"{name!r:.100} names no agent. A name is {AGENT_FORM}.")
 
 
 def open_gate(folder: Path | None, genesis: Path | None, directory: Path | None) -> Gate:

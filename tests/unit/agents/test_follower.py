@@ -307,6 +307,24 @@ def test_mirrors_that_hang_lag_or_lie_delay_nothing(
     assert caplog.text.count("gives no list: head.json: HTTP 404") == 1
 
 
+def test_a_wrong_epoch_is_logged_though_the_mirror_had_failed_before(
+    host: Host, caplog: pytest.LogCaptureFixture
+) -> None:
+    host.restart(f"1:{'0' * 64}")
+    mirror = Mirror({})
+
+    async def run() -> None:
+        async with mirror.serving() as source:
+            following = asyncio.create_task(host.follower.run(lambda: [source]))
+            await eventually(lambda: "HTTP 404" in caplog.text)
+            mirror.files = host.publish()
+            await eventually(lambda: "do not lead to --epoch 1:" in caplog.text)
+            following.cancel()
+            await asyncio.wait([following])
+
+    host.run(run())
+
+
 def test_a_slow_mirror_does_not_put_its_list_over_a_newer_one(host: Host) -> None:
     old, new = host.publish(), host.publish("quarantine agent-7")
 
