@@ -44,7 +44,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: ADDRESS, value: "$(NAME).acp:7001"}
             - {name: ACP_INBOX, value: /exchange}
-            - {name: ACP_METRICS, value: "0.0.0.0:9101"}
+            - {name: ACP_METRICS, value: "0.0.0.0:9101"} # "[::]:9101" where pods have only IPv6
           securityContext: &hardened
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

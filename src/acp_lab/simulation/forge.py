@@ -167,7 +167,7 @@ class Forger:
         for part in reversed(list(parts_of(message, self.name))):
             if _sort_of(part) not in self._newest or any(getattr(part, name) != () for name in part.__struct_fields__):
                 self._newest[_sort_of(part)] = part
-            self._disclosures |= {sha256(one).hexdigest(): bytes(one) for one in getattr(part, "attachments", ())}
+            self._disclosures |= {one.salted.digest: one.line for one in getattr(part, "attachments", ())}
             for name in (*part.__struct_fields__, "digest"):
                 value = getattr(part, name, None)
                 if isinstance(value, int | str):
@@ -183,7 +183,7 @@ class Forger:
 
     def offer(self, said: Any, *, overdue: bool = False) -> CommandOffer:
         """The offer of a command, with its attachments."""
-        return CommandOffer(Raw(encode(said)), overdue, tuple(map(Raw, self.attachments(said))))
+        return CommandOffer(Raw(encode(said)), overdue, tuple(map(Raw, self.attachments(said))))  # type: ignore[arg-type]  # as text
 
     def _salted(self, text: Callable[[int], bytes]) -> SaltedDigest:
         disclosure = Disclosure(Raw(text(self._text_room)), "0" * 32)
@@ -268,7 +268,7 @@ class Forger:
     def _another(self, info: Any) -> str:
         """A text that nobody has said yet."""
         text = f"{next(self._count):064x}"
-        return text if info.pattern is None or re.search(info.pattern, text) else self.name
+        return next((one for one in (text, text[32:]) if re.search(info.pattern or "", one)), self.name)
 
     # Changing.
 

@@ -143,4 +143,4 @@ def _checked(number: int, digest: str, line: bytes) -> bytes:
 
 
 def _by_digest(block: Block) -> dict[str, bytes]:
-    return {sha256(line).hexdigest(): bytes(line) for line in block.attachments}
+    return {sha256(one.line).hexdigest(): one.line for one in block.attachments}

@@ -60,6 +60,8 @@ def configure_logging(level: str, node: str, stream: TextIO | None = None, form:
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(LineFormatter(node, form))
+    # gRPC logs an error with a traceback when a caller leaves just as it is answered, which any caller can repeat.
+    handler.addFilter(lambda record: not str(record.msg).startswith("ExecuteBatchError raised in core"))
     logging.basicConfig(handlers=[handler], force=True)
     set_log_level(level)
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec import Raw
@@ -101,7 +102,7 @@ def test_erasing_in_any_order_leaves_no_stale_copy(seed: int) -> None:
     """With these seeds, deleting the rows leaves copies in rebalanced pages, despite secure_delete (SQLite 3.40)."""
     store, rng = Book().store, random.Random(seed)
     lines = {number: b"<m %d>" % number * rng.randrange(1, 60) for number in range(1, 1001)}
-    block = replace(store.block(0)[0], attachments=tuple(map(Raw, lines.values())))
+    block = replace(store.block(0)[0], attachments=tuple(SimpleNamespace(line=line) for line in lines.values()))
     store.disclosures.add(block, {number: sha256(line).hexdigest() for number, line in lines.items()})
     left = set(lines)
     while left:

@@ -33,8 +33,8 @@ Tamper = Callable[[Any], Any]
 EVIDENCE = Disclosure(Raw(b'{"score":0.97}'), "5a" * 16)
 TAMPERS: dict[str, Tamper] = {
     "stripped": lambda whole: replace(whole, attachments=()),
-    "swapped": lambda whole: replace(whole, attachments=(Raw(EVIDENCE.line.replace(b"0.97", b"0.01")),)),
-    "padded": lambda whole: replace(whole, attachments=(Raw(EVIDENCE.line),) * 2),
+    "swapped": lambda whole: replace(whole, attachments=(replace(EVIDENCE, evidence=Raw(b'{"score":0.01}')),)),
+    "padded": lambda whole: replace(whole, attachments=(EVIDENCE,) * 2),
 }
 tampering = pytest.mark.parametrize("tamper", TAMPERS.values(), ids=TAMPERS)
 
