@@ -273,6 +273,8 @@ class Service:
 
     def list_proposals(self, ask: api.ListProposalsRequest, _context: Any) -> api.ProposalPage:
         known = [item for key, item in self.state.proposals.items() if key not in self.state.forgotten]
+        if ask.before:
+            return api.ProposalPage(tuple(listed(item) for item in known[: ask.before - 1][::-1] if item.decided), 0)
         wanted = [item for item in known if ask.status in ("", item.status)]
         page = wanted[ask.after : ask.after + (ask.page_size or 100)]
         end = ask.after + len(page)

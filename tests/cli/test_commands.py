@@ -241,9 +241,9 @@ def test_proposals_and_show(acp: Run) -> None:
         assert acp("show", name, "--json").json["target"] == "agent-1"
     shown = acp("show", "prop-0001").out
     assert "agent-1" in shown
-    assert "3 must take a side, and 2 of them with more than half of their weight approve" in shown
+    assert "it takes 3 votes for or against, most of them for" in shown
     acp("propose", "membership", "--wait")
-    assert "and 3 of them with more than half of their weight approve" in acp("show", "3").out
+    assert "most of them for (at least 3)" in acp("show", "3").out
     missing = acp("show", "prop-0099", "--json")
     assert (missing.code, missing.out) == (ExitCode.NOT_FOUND, "")
 

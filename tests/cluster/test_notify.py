@@ -49,10 +49,10 @@ def test_from_a_proposal_to_what_was_not_carried_out(make_cluster: MakeCluster) 
         with notifier(home):
             made = client.propose("terminate", "agent-42 <!channel> @here", {"score": 0.97}, node="node-1")
             until(lambda: "prop-0001" in noted(home), "people hear of it")
-            assert people.titles[1] == "prop-0001 waits for the vote of node-2"
-            first, proposer, missing, _, command, link = people.taken[1]["message"].split("\n")
-            assert first == "terminate agent-42 [<]!channel> [@]here"
-            assert proposer == "proposed by node-1"
+            matter = 'terminate "agent-42 [<]!channel> [@]here"'
+            assert people.titles[1] == f"{matter}: your vote is needed"
+            proposer, missing, command, link = people.taken[1]["message"].split("\n")
+            assert proposer == "prop-0001, proposed by node-1"
             assert missing.startswith("needs 3 more approvals from node-1, node-2, node-3 or node-4; ")
             assert "the vote closes in 59 min" in missing
             assert link == "https://votes.example/proposals/prop-0001"
@@ -64,6 +64,6 @@ def test_from_a_proposal_to_what_was_not_carried_out(make_cluster: MakeCluster) 
                 client.vote(made.id, "approve", node=node)
             until(lambda: len(people.taken) == 4, "people hear of the end")
         assert value(metrics_port(cluster, "node-2"), "acp_votes_awaited") == 0
-        assert people.titles[2:] == ["prop-0001 is decided: approved", "prop-0001 was approved and is not carried out"]
+        assert people.titles[2:] == [f"{matter}: approved", f"{matter}: approved, but not carried out"]
         assert "carried out: not yet, no executor has reported" in people.taken[3]["message"]
     assert "secret-path" not in (cluster.directory / "notify.log").read_text()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
@@ -20,8 +21,8 @@ class Webhook:
 
     @property
     def titles(self) -> list[str]:
-        """Of the messages that were taken."""
-        return [message["title"] for message in self.taken]
+        """Of the messages that were taken, without their deadlines."""
+        return [re.sub(r" by ..:.. UTC( on \d+ \w+)?", "", message["title"]) for message in self.taken]
 
     def take(self, _method: str, _path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
         if self.status == 200:

@@ -131,7 +131,8 @@ def _finished(home: Path, done: enrolment.Enrolled) -> Answer:
     """The answer after a bundle was installed, with the next step."""
     if done.renewed:
         is_node = done.identity.role is Role.NODE
-        then = "A running node takes it up within seconds" if is_node else "Start again whatever runs with the old one"
+        running = "A running node takes it up within seconds; other settings, such as --metrics, when it restarts"
+        then = running if is_node else "Start again whatever runs with the old one"
         said = f"{home} has a new certificate. {then}."
     elif done.identity.role is Role.EXECUTOR:
         said = f"Start it: acp executor run --home {quoted(home)} --run COMMAND"
@@ -141,7 +142,8 @@ def _finished(home: Path, done: enrolment.Enrolled) -> Answer:
         said = f"{done.identity.name} is a member. Start it: acp node run --home {quoted(home)}"
     else:
         said = (
-            f"Start it: acp node run --home {quoted(home)}. It follows the record until `acp members add` lets it in."
+            f"Start it: acp node run --home {quoted(home)}. It follows the record until the members let it in "
+            "(acp members add, or acp members replace)."
         )
     return Answer({"home": home, "name": done.identity.name, "renewed": done.renewed}, said=said)
 

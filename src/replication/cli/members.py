@@ -148,7 +148,7 @@ def _change(
     evidence, window_ms = json.loads(encode(change)), to_milliseconds(window, "--window")
     proposal = ask(client, MEMBERSHIP, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
     if not proposal.decided:
-        said = news(f"{proposal.id} is proposed", proposal, membership)
+        said = news(f"{proposal.id} is proposed", proposal, membership, client.epochs_for(proposal))
         return Answer(proposal, said=(*said, "The change is made as soon as the voters have approved it."))
     if not proposal.approved:
         raise CallerError(f"The voters did not approve {proposal.id}: {proposal.decision.value}. Nothing was changed.")

@@ -12,7 +12,7 @@ from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer
 from replication.errors import CallerError, OperatorError
-from replication.identity.private_files import read_private, require_safe_way
+from replication.identity.private_files import MIN_PASSPHRASE, read_private, require_safe_way
 from replication.node.config import read_config
 from replication.node.home import check_access
 from replication.printing import quoted
@@ -20,7 +20,9 @@ from replication.setup import backups
 from replication.setup.contact import ask_health
 
 HomeOption = Annotated[Path, typer.Option(envvar="ACP_HOME", help="The node's home, such as DIR/node-1.")]
-PassphraseOption = Annotated[Path | None, "File with the passphrase, mode 0600. Default: ask."]
+PassphraseOption = Annotated[
+    Path | None, f"File with the passphrase ({MIN_PASSPHRASE} characters or more), mode 0600. Default: ask."
+]
 
 
 def run(home: HomeOption) -> None:
@@ -135,4 +137,11 @@ def _passphrase(file: Path | None, *, new: bool) -> str:
             "The backup's keys are sealed with a passphrase, and nobody is here to ask. Give a file with "
             "--passphrase-file FILE" + (", or leave the keys out with --record-only." if new else ".")
         )
-    return str(typer.prompt("Passphrase of the backup", hide_input=True, confirmation_prompt=new, err=True))
+    return str(
+        typer.prompt(
+            f"Passphrase of the backup ({MIN_PASSPHRASE} characters or more)",
+            hide_input=True,
+            confirmation_prompt=new,
+            err=True,
+        )
+    )

@@ -225,6 +225,9 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
 
     @functools.wraps(function)
     def run(as_json: bool = False, **given: Any) -> int:
+        for value in given.values():
+            if isinstance(value, Path) and str(value).startswith("--"):  # as in `--html --help`
+                raise CallerError(f"{value} stands where the name of a file belongs. Give one before it.")
         given |= {"as_json": as_json} if has_json else {}
         connection = {item.name: given.pop(item.name) for item in shared}
         if not shared:

@@ -23,12 +23,12 @@ from replication.cli.options import (
     to_milliseconds,
     typed,
 )
-from replication.cli.output import Answer, confirm, note, table
+from replication.cli.output import Answer, confirm, is_seen, note, table
 from replication.cli.views import now_ms
 from replication.client import Client, new_request_id
 from replication.client.errors import DeadlineExceededError, UnavailableError, UndecidedError
-from replication.client.standing import SHOWN, deadline, outlook, waiting_for
-from replication.errors import CallerError
+from replication.client.standing import SHOWN, deadline, is_carried_out, outlook, waiting_for
+from replication.errors import CallerError, ReplicationError
 from replication.limits import MAX_EVIDENCE_BYTES
 
 POLL_SECONDS: Final = 1.0
@@ -55,12 +55,13 @@ def inbox(
     first, there = waiting[0].id, typed(ctx)
     whose = there if me else f"{there} --node ID"
     shown = waiting if every else waiting[:SHOWN]
+    known = client.epochs_for(*shown)
     said = ["", f"Look:  acp show {first}{there}", f"Vote:  acp vote {first} approve{whose}"]
     if len(shown) < len(waiting):
         said.append(f"{len(waiting) - len(shown)} more are less urgent:  acp inbox --all{there}")
     return Answer(
         [_listed(item) for item in waiting],
-        table("", ("proposal", "time left", "what"), map(views.waiting, shown)),
+        table("", ("proposal", "time left", "what"), (views.waiting(item, known) for item in shown)),
         said=said,
     )
 
@@ -90,7 +91,7 @@ def show(client: Client, proposal_id: ProposalArgument) -> Answer:
     """
     proposal = client.get_proposal(proposal_id)
     membership = client.members()
-    return Answer(proposal, *views.whole(proposal, membership))
+    return Answer(proposal, *views.whole(proposal, membership, client.epochs_for(proposal)))
 
 
 def propose(
@@ -118,6 +119,7 @@ def propose(
     # Read before the write: an error afterwards would suggest that the proposal was not made.
     membership = client.members()
     proposal = ask(client, action, target, content, wait=wait, request_id=request_id, **times)
+    proposal = _with_receipt(client, proposal, membership)
     return Answer(proposal, said=views.news(f"{proposal.id} is proposed", proposal, membership))
 
 
@@ -172,12 +174,23 @@ def vote(
         is_known = client.handle.genesis is not None
         may_change = is_known and client.epoch().rules.allow_vote_change
         final = " It cannot be taken back." if is_known and not may_change else ""
-        confirm(f"Vote {value} as {voter}?{final}", *views.whole(about, membership))
+        confirm(f"Vote {value} as {voter}?{final}", *views.whole(about, membership, client.epochs_for(about)))
     proposal = client.vote(proposal_id, value, reason, request_id=request_id)
     if wait:
         proposal = _decided(client, proposal, membership)
+    proposal = _with_receipt(client, proposal, membership)
     said = views.news(f"{voter} voted {value} on {proposal.id}", proposal, membership)
     return Answer({"vote": proposal.vote_of(voter), "proposal": proposal}, said=said)
+
+
+def _with_receipt(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:
+    """On a terminal, give executors a moment to report: "not carried out" would be out of date before it is read."""
+    end = time.monotonic() + (POLL_SECONDS if membership.executors and is_seen() else 0)
+    with suppress(ReplicationError):  # the write has succeeded, whatever happens here
+        while is_carried_out(proposal) is False and not proposal.receipts and time.monotonic() < end:
+            time.sleep(POLL_SECONDS / 10)
+            proposal = client.get_proposal(proposal.id, timeout_seconds=POLL_SECONDS)
+    return proposal
 
 
 def _decided(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:

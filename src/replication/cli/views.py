@@ -11,22 +11,24 @@ from rich.console import RenderableType
 from replication.api import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import pairs, table
 from replication.client import standing
-from replication.consensus.approval import MEMBERSHIP
+from replication.client.matter import matter_of
 from replication.consensus.rules import approvals_required
-from replication.forms import MalformedError, decode, encode
-from replication.identity.epochs import Approvable
-from replication.report.entries import change_text
+from replication.verify import Succession
+
+MAX_DETAIL = 100
+"""Characters of a receipt's detail that are shown; --json has all."""
 
 
-def facts(proposal: ProposalInfo, membership: Membership) -> dict[str, object]:
+def facts(proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> dict[str, object]:
     """The lines of `acp show`, by label. Empty values are not printed."""
     tally, is_open = proposal.tally, not proposal.decided
+    matter = matter_of(proposal, known)
+    evidence = standing.without_evidence(proposal) if proposal.evidence is None else proposal.evidence
     return {
         "proposal": proposal.id,
-        "action": proposal.action,
-        "target": proposal.target,
-        "change": _change(proposal),
-        "evidence": standing.without_evidence(proposal) if proposal.evidence is None else proposal.evidence,
+        "what": matter.headline,
+        "changes": [f"{name}: from {old} to {new}" for name, old, new in matter.differences],
+        "evidence": "" if matter.differences else evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {proposal.proposer_id}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
         "why": "" if tally is None else standing.why(tally),
@@ -37,36 +39,36 @@ def facts(proposal: ProposalInfo, membership: Membership) -> dict[str, object]:
     }
 
 
-def whole(proposal: ProposalInfo, membership: Membership) -> list[RenderableType]:
+def whole(proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> list[RenderableType]:
     """The full view of a proposal: facts, votes and receipts."""
     silent = [one.id for one in membership.members if proposal.vote_of(one.id) is None]
     votes = [(vote.voter_id, vote.value.value, ago(vote.voted_ms), vote.reason) for vote in proposal.votes]
     votes += [(name, "did not vote" if proposal.decided else "waiting", "", "") for name in silent]
     receipts = [
-        (standing.said_by(one.executor_id, membership), one.outcome, ago(one.executed_ms), one.detail)
+        (standing.said_by(one.executor_id, membership), one.outcome, ago(one.executed_ms), _cut(one.detail))
         for one in proposal.receipts
     ]
     return [
-        pairs({name: value for name, value in facts(proposal, membership).items() if value}),
+        pairs({name: value for name, value in facts(proposal, membership, known).items() if value}),
         table("Votes", ("voter", "vote", "when", "reason"), votes),
         table("Carried out", ("said by", "outcome", "when", "detail"), receipts),
     ]
 
 
-def news(done: str, proposal: ProposalInfo, membership: Membership) -> list[str]:
+def news(done: str, proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> list[str]:
     """The two lines printed after a write: what was `done`, and the proposal's state."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
     stands = standing.outlook(proposal, now_ms(), membership) or decided
     receipt = standing.carried_out(proposal, membership)
     return [
-        f"{done}: {proposal.action} {proposal.target}".strip(),
+        f"{done}: {matter_of(proposal, known).headline}",
         f"{proposal.id} {stands}.{f' Carried out: {receipt}.' if receipt else ''}",
     ]
 
 
-def waiting(proposal: ProposalInfo) -> tuple[object, ...]:
+def waiting(proposal: ProposalInfo, known: Succession | None) -> tuple[object, ...]:
     """A row of `acp inbox`: id, time left, and what is needed."""
-    what = [f"{proposal.action} {proposal.target}", f"{_votes(proposal)} {standing.needs(proposal.missing)}"]
+    what = [matter_of(proposal, known).headline, f"{_votes(proposal)} {standing.needs(proposal.missing)}"]
     return proposal.id, standing.duration(standing.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
 
 
@@ -89,6 +91,10 @@ def ago(time_ms: int) -> str:
     return standing.ago(time_ms, now_ms()) if time_ms else ""
 
 
+def _cut(detail: str) -> str:
+    return detail if len(detail) <= MAX_DETAIL else f"{detail[:MAX_DETAIL]}..."
+
+
 def _votes(proposal: ProposalInfo) -> str:
     """The votes so far, such as "2 approve, 1 reject."; empty if there are none."""
     counts = Counter(vote.value.value for vote in proposal.votes)
@@ -99,12 +105,15 @@ def _votes(proposal: ProposalInfo) -> str:
 def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
     """The tally and the requirements for approval, in one line."""
     critical = ", as the action is critical" if tally.is_critical else ""
-    share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "more than half"
+    share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "most"
+    weighed = " by weight" if len({member.weight for member in membership.members}) > 1 else ""
+    least = approvals_required(tally.is_critical, tally.total_voters)
+    floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise the majority implies it
     return (
         f"{tally.approve_count} approve, {tally.reject_count} reject, {tally.abstain_count} abstain of "
-        f"{tally.total_voters}{_set_aside(proposal, tally, membership)}; at least {tally.quorum_required} must take a "
-        f"side, and {approvals_required(tally.is_critical, tally.total_voters)} of them with {share} of their weight "
-        f"approve{critical}"
+        f"{tally.total_voters}{_set_aside(proposal, tally, membership)}; it takes "
+        f"{standing.count_of(tally.quorum_required, 'vote')} for or against, "
+        f"{share} of them{weighed} for{floor}{critical}"
     )
 
 
@@ -115,13 +124,3 @@ def _set_aside(proposal: ProposalInfo, tally: TallyInfo, membership: Membership)
     if tally.abstain_count <= abstaining:
         return ""
     return f", as {proposal.proposer_id} proposed it and so counts as abstaining"
-
-
-def _change(proposal: ProposalInfo) -> str:
-    """A membership proposal's change in words; empty for other or malformed proposals."""
-    if proposal.action != MEMBERSHIP:
-        return ""
-    try:
-        return change_text(decode(encode(proposal.evidence), Approvable))  # type: ignore[arg-type]  # a union is no type
-    except MalformedError:
-        return ""

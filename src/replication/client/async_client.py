@@ -45,6 +45,7 @@ from replication.client.errors import (
     UsageError,
 )
 from replication.client.transport import Transport
+from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
 from replication.consensus.errors import InvalidRequestError
 from replication.forms import encode
@@ -318,6 +319,14 @@ class AsyncClient:
         first = api.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
         return self._items(first, **how)
 
+    async def decisions(
+        self, before: int, search: str = "", page_size: int = DEFAULT_PAGE_SIZE, **how: Unpack[How]
+    ) -> api.ProposalPage:
+        """One page of decided proposals with numbers below `before`, newest first, whose " ACTION TARGET DECISION "
+        contains `search`. A call searches a bounded span, so even an empty page may name a `next` to go on before.
+        """
+        return await self._ask(api.ListProposalsRequest(page_size=page_size, before=before, search=search), **how)
+
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None
     ) -> AsyncGenerator[EntryInfo, None]:
@@ -385,6 +394,15 @@ class AsyncClient:
         known = self._succession()
         await self.follow_epochs(known, **how)
         return known.latest
+
+    async def epochs_for(self, *proposals: ProposalInfo, **how: Unpack[How]) -> Succession | None:
+        """The verified epochs to compare changes with (`matter.matter_of`); None if no proposal is a change, or there
+        is no genesis file.
+        """
+        if self.handle.genesis is None or all(one.action != MEMBERSHIP for one in proposals):
+            return None
+        await self.epoch(**how)
+        return self._known
 
     def _succession(self) -> Succession:
         if self.handle.genesis is None:

@@ -88,7 +88,7 @@ def _unreachable(found: Observations) -> Iterator[Finding]:
             "warning" if found.answers else "critical",
             node,
             f"it does not answer: {problem}",
-            "Look whether its process runs (systemctl status acp-node@ID, node.log), then at the "
+            "Look whether its process runs (node.log in its home after acp up, else its service), then at the "
             "network and firewall between here and its address.",
         )
 

@@ -15,15 +15,21 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Final
+from zoneinfo import ZoneInfo
 
 from msgspec import Meta, Struct
 
 from replication.api import Membership, ProposalInfo, plain
+from replication.client.matter import matter_of
 from replication.client.standing import carried_out, outlook, why
 from replication.printing import printable, printable_json
+from replication.verify import Succession
 
 MAX_SHOWN: Final = 10
 """Notices spelled out in one message; the rest are only counted."""
+
+MAX_MATTER: Final = 100
+"""Characters of a title before its verdict, which a long name must not push out of sight."""
 
 MAX_EVIDENCE: Final = 600
 """Characters of evidence in a notice."""
@@ -41,6 +47,8 @@ _OBEYED: Final = re.compile(
 class Occasion(StrEnum):
     """The events that can be notified, least urgent first."""
 
+    OVER = "over"
+    """The cause of an incident is gone. Only pagers are told, whatever the settings."""
     DECIDED = "decided"
     """A proposal that was notified as waiting is decided."""
     WAITS = "waits"
@@ -56,8 +64,8 @@ class Occasion(StrEnum):
     def severity(self) -> str:
         """Apprise's type of message. The type checker reports an event that is missing here."""
         match self:
-            case Occasion.DECIDED:
-                return "info"
+            case Occasion.DECIDED | Occasion.OVER:
+                return "success"  # which resolves an incident
             case Occasion.WAITS | Occasion.HALF_TIME:
                 return "warning"
             case Occasion.NOT_CARRIED_OUT | Occasion.CANNOT_DECIDE:
@@ -68,6 +76,7 @@ class Settings(Struct, frozen=True):
     """notify.toml: `urls` as apprise takes them, which are secrets; `console` is the address that links begin with.
 
     A proposal waits for people once policies had `policy_seconds` for it. Executors have `executor_seconds`.
+    Deadlines are given in `timezone`, such as Europe/Berlin.
     """
 
     urls: Annotated[tuple[str, ...], Meta(min_length=1)]
@@ -76,15 +85,27 @@ class Settings(Struct, frozen=True):
     evidence: bool = False
     policy_seconds: Annotated[float, Meta(ge=0)] = 10
     executor_seconds: Annotated[float, Meta(ge=0)] = 300
+    timezone: str = "UTC"
+
+    def __post_init__(self) -> None:
+        try:
+            self.local(0)
+        except (KeyError, ValueError, OSError):
+            raise ValueError(f"timezone must be a name such as Europe/Berlin, not {self.timezone!r:.80}") from None
+
+    def local(self, at_ms: int) -> dt.datetime:
+        """A time in `timezone`. UTC needs no zone database on the host."""
+        return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC if self.timezone == "UTC" else ZoneInfo(self.timezone))
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for all others."""
+    """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for others, `known` for a change."""
 
     event: Occasion
     proposal: ProposalInfo | None = None
     problem: str = ""
+    known: Succession | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,44 +134,49 @@ class Speaker:
         return next((event for event in wanted if event not in told), None)
 
     def message(self, notices: Sequence[Notice], membership: Membership | None, now_ms: int) -> tuple[str, str]:
-        """Title and body of one message. Untrusted text is on a line of its own, or last on its line."""
-        parts = [(self._headline(notice), self._details(notice, membership, now_ms)) for notice in notices[:MAX_SHOWN]]
+        """Title and body of one message."""
+        parts = [
+            (self._headline(notice, now_ms), self._details(notice, membership, now_ms))
+            for notice in notices[:MAX_SHOWN]
+        ]
         if len(notices) == 1:
             return parts[0][0], "\n".join(parts[0][1])
         paragraphs = ["\n".join((headline, *details)) for headline, details in parts]
         if len(notices) > MAX_SHOWN:
             paragraphs.append(f"And {len(notices) - MAX_SHOWN} more: acp proposals{self.options}")
-        return f"{len(notices)} notices", "\n\n".join(paragraphs)
+        urgent = max(notices[:MAX_SHOWN], key=lambda notice: list(Occasion).index(notice.event))
+        return f"{self._headline(urgent, now_ms)} (and {len(notices) - 1} more)", "\n\n".join(paragraphs)
 
-    def _headline(self, notice: Notice) -> str:
+    def _headline(self, notice: Notice, now_ms: int) -> str:
         proposal = notice.proposal
-        if proposal is None or notice.event is Occasion.CANNOT_DECIDE:
-            return "No decision is possible, as far as is known here"
-        whose = f"the vote of {self.member}" if self.member else "votes"
-        match notice.event:
-            case Occasion.WAITS:
-                return f"{proposal.id} waits for {whose}"
-            case Occasion.HALF_TIME:
-                return f"{proposal.id} still waits for {whose}, and half of its time is gone"
-            case Occasion.DECIDED:
-                return f"{proposal.id} is decided: {proposal.decision.replace('_', ' ')}"
-            case Occasion.NOT_CARRIED_OUT:
-                return f"{proposal.id} was approved and is not carried out"
+        if proposal is None:
+            is_over = notice.event is Occasion.OVER
+            return "Decisions are possible again" if is_over else "No decision is possible, as far as is known here"
+        matter = matter_of(proposal, notice.known).headline
+        matter = harmless(matter if len(matter) <= MAX_MATTER else f"{matter[:MAX_MATTER]}...")
+        if proposal.decided:
+            late = ", but not carried out" if notice.event is Occasion.NOT_CARRIED_OUT else ""
+            return f"{matter}: {proposal.decision.replace('_', ' ')}{late}"
+        end = self.settings.local(proposal.ends_ms)
+        day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
+        still = "still " if notice.event is Occasion.HALF_TIME else ""
+        return f"{matter}: your vote is {still}needed by {end:%H:%M %Z}{day}"
 
     def _details(self, notice: Notice, membership: Membership | None, now_ms: int) -> list[str]:
         proposal = notice.proposal
         if proposal is None:
             return [harmless(notice.problem), f"acp doctor{self.options}"]
-        lines = [f"{proposal.action} {proposal.target}", f"proposed by {proposal.proposer_id}"]
+        changes = matter_of(proposal, notice.known).differences
+        lines = [f"{proposal.id}, proposed by {proposal.proposer_id}"]
+        lines += [f"{name.replace('.', ' ')}: from {old} to {new}" for name, old, new in changes[:MAX_SHOWN]]
         if not proposal.decided:
-            end = dt.datetime.fromtimestamp(proposal.ends_ms / 1000, dt.UTC)
-            lines += [outlook(proposal, now_ms, membership), f"ends at {end:%H:%M:%S} UTC on {end:%d %B %Y}"]
+            lines.append(outlook(proposal, now_ms, membership))
         elif proposal.approved:
             lines.append(f"carried out: {carried_out(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:
             lines.append(why(proposal.tally))
         shown = [harmless(line) for line in lines if line]
-        if self.settings.evidence and proposal.evidence is not None:
+        if self.settings.evidence and proposal.evidence is not None and not changes:
             text = json.dumps(plain(proposal.evidence), ensure_ascii=False)
             more = "..." if len(text) > MAX_EVIDENCE else ""
             shown.append(f"evidence: {_disarmed(printable_json(text[:MAX_EVIDENCE]))}{more}")

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -45,6 +45,9 @@ TROUBLE_SECONDS: Final = 60.0
 CLUSTER: Final = "cluster"
 """Key in `NoticeService.told` for events that concern no proposal."""
 
+INCIDENT: Final = "{incident}"
+"""In a URL, stands for the key by which a pager ties the messages about one proposal into one incident."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -56,9 +59,17 @@ class NoticeService:
     name: str
     key: str
     send: Callable[..., Awaitable[object]]
-    """Takes `title`, `body` and `notify_type` (info, warning or failure); returns true if the message was delivered."""
+    """Takes `title`, `body`, `notify_type` and the key of the `incident`; returns true if the message was delivered."""
+    is_pager: bool = False
     told: dict[str, list[str]] = field(default_factory=dict)
     """The events already sent, by proposal id."""
+
+    def close(self, about: str, proposal: ProposalInfo | None = None) -> list[Notice]:
+        """Forget a subject that can cause no more notices, unless its incident has to be resolved first."""
+        if self.is_pager and about in self.told and Occasion(self.told[about][-1]).severity != "success":
+            return [Notice(Occasion.OVER, proposal)]
+        self.told.pop(about, None)
+        return []
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,15 +88,21 @@ def services(settings: Settings) -> list[NoticeService]:
     for name in ("apprise", "urllib3"):  # they log addresses with their secrets
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
     asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=settings.console)
+
+    async def send(url: str, incident: str = "acp-test", **message: Any) -> object:
+        service = apprise.Apprise(url.replace(INCIDENT, incident), asset=asset)
+        # As plain text, where the service has that; else apprise escapes what would be mark-up.
+        return await service.async_notify(body_format="text", timeout=SEND_SECONDS, **message)
+
     found = []
     for number, url in enumerate(settings.urls, start=1):
+        if url.startswith("pagerduty://") and "dedup=" not in url:
+            url += f"{'&' if '?' in url else '?'}action=map&dedup={INCIDENT}"
         service = apprise.Apprise(asset=asset)
-        if not service.add(url):
+        if not service.add(url.replace(INCIDENT, "acp-test")):
             raise UsageError(f"Address {number} of urls is none that apprise knows. Its documentation lists them.")
         name = f"{service[0].service_name} (address {number})"
-        # As plain text, where the service has that; else apprise escapes what would be mark-up.
-        send = partial(service.async_notify, body_format="text", timeout=SEND_SECONDS)
-        found.append(NoticeService(name, sha256(url.encode()).hexdigest()[:16], send))
+        found.append(NoticeService(name, sha256(url.encode()).hexdigest()[:16], partial(send, url), INCIDENT in url))
     return found
 
 
@@ -102,6 +119,9 @@ class Notifier:
         self._view: _Situation | None = None
         """None while no node answers."""
         self._trouble = ""
+        # Not from a node's answer: an incident's key has to be the same while none answers.
+        genesis = client.handle.genesis
+        self._cluster = (genesis.cluster if genesis else sha256(client.handle.authority).hexdigest())[:12]
         self._well_at = time.monotonic()
         """When the cluster was last seen able to decide, in monotonic seconds."""
         if state.exists():
@@ -154,9 +174,11 @@ class Notifier:
         pause = PAUSE_SECONDS
         while True:
             notices = self._collect_due(service)
+            # A pager gets a message for each incident, and no more in one turn than others get in one message.
+            messages = [[notice] for notice in notices[:MAX_SHOWN]] if service.is_pager else [notices]
             if not notices:
                 await asyncio.sleep(LOOK_SECONDS)
-            elif await self._tell(service, notices):
+            elif any([await self._tell(service, message) for message in messages]):
                 pause = PAUSE_SECONDS
                 await asyncio.sleep(pause)
             else:
@@ -168,8 +190,11 @@ class Notifier:
         """The notices due for a service. Also prunes `told` of subjects that can cause no more."""
         notices = []
         if not self._trouble:
-            service.told.pop(CLUSTER, None)
-        elif time.monotonic() >= self._well_at + TROUBLE_SECONDS and CLUSTER not in service.told:
+            notices += [] if self._view is None else service.close(CLUSTER)  # None: no node was asked yet
+        elif (
+            time.monotonic() >= self._well_at + TROUBLE_SECONDS
+            and service.told.get(CLUSTER, [""])[-1] != Occasion.CANNOT_DECIDE
+        ):
             wanted = Occasion.CANNOT_DECIDE in self._speaker.settings.events
             notices += [Notice(Occasion.CANNOT_DECIDE, problem=self._trouble)] * wanted
         if (view := self._view) is None:
@@ -180,7 +205,7 @@ class Notifier:
             if event is not None:
                 notices.append(Notice(event, proposal))
             elif proposal.decided and about not in view.undone:
-                service.told.pop(about, None)
+                notices += service.close(about, proposal)
         return notices
 
     async def _tell(self, service: NoticeService, notices: list[Notice]) -> bool:
@@ -189,14 +214,17 @@ class Notifier:
         shown = [await self._detailed(notice) for notice in notices[:MAX_SHOWN]] + notices[MAX_SHOWN:]
         membership = None if self._view is None else self._view.membership
         title, text = self._speaker.message(shown, membership, time.time_ns() // 1_000_000)
+        subjects = [CLUSTER if notice.proposal is None else notice.proposal.id for notice in notices]
+        if severity == "success" and not service.is_pager:
+            severity = "info"  # chats would show a rejection with a green tick
         try:
-            if not await service.send(title=title, body=text, notify_type=severity):
+            incident = f"acp-{self._cluster}-{subjects[0]}"
+            if not await service.send(title=title, body=text, notify_type=severity, incident=incident):
                 return False
         except Exception as error:  # whatever a service does must not stop the others
             logger.warning("%s raised %s", service.name, type(error).__name__)  # its text may name the address
             return False
-        for notice in notices:
-            about = CLUSTER if notice.proposal is None else notice.proposal.id
+        for about, notice in zip(subjects, notices, strict=True):
             service.told.setdefault(about, []).append(notice.event)
         write_private(self._state, msgspec.json.encode({each.key: each.told for each in self._services}))
         logger.info("%s was told: %s", service.name, title)
@@ -208,5 +236,5 @@ class Notifier:
             with suppress(ReplicationError):
                 found = await self._client.get_proposal(notice.proposal.id)
                 if found.decided == notice.proposal.decided:  # otherwise the next poll reports the decision
-                    return Notice(notice.event, found)
+                    return Notice(notice.event, found, known=await self._client.epochs_for(found))
         return notice

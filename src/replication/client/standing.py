@@ -35,9 +35,9 @@ def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None =
         return f"can no longer be approved; {_end(proposal, now_ms)}"
     if proposal.missing:
         return f"needs {_needed(proposal.missing)}; {_end(proposal, now_ms)}"
-    end, change = _end(proposal, now_ms), f"{_silent(proposal, membership)} can still change that"
+    end, change = _end(proposal, now_ms), f"{yet_to_vote(proposal, membership)} can still change that"
     if proposal.ends_ms == proposal.expires_ms:
-        return f"nothing is missing, but {change}; {end}"
+        return f"ends without an approval when {end}; {change}"
     return f"would be approved as it stands when {end}; {change}"
 
 
@@ -172,7 +172,7 @@ def _end(proposal: ProposalInfo, now_ms: int) -> str:
     return f"{what} in {duration(at_ms - now_ms)}"
 
 
-def _silent(proposal: ProposalInfo, membership: Membership | None) -> str:
+def yet_to_vote(proposal: ProposalInfo, membership: Membership | None) -> str:
     """Who has not voted yet."""
     if membership is None:
         return "votes that are missing"

@@ -11,6 +11,7 @@ from msgspec import Raw
 
 from replication import __version__, api
 from replication.consensus.analysis import AgreementCounts, find_blocs
+from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum
 from replication.forms import encode
@@ -47,7 +48,7 @@ def id_of(number: int) -> str:
 
 def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInfo:
     """A proposal with everything on record, and what it lacks. One that is only `listed` comes without its evidence
-    and, once it is decided, without its details.
+    (unless it is a change, which nothing else describes) and, once it is decided, without its details.
     """
     said = store.proposal_of(row.entry)
     item = store.state.open.get(said.digest)
@@ -71,7 +72,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
         said,
         id=id_of(row.number),
         proposer_id=said.proposer,
-        evidence=None if listed else _evidence(store, row.number, said),
+        evidence=None if listed and said.action != MEMBERSHIP else _evidence(store, row.number, said),
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,

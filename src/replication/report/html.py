@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
@@ -31,8 +32,11 @@ OUTCOMES: Final = {"approved": "good", "rejected": "bad", "open": "open"}
 SAID: Final = {"approve": "approved", "reject": "rejected", "abstain": "abstained"}
 """Vote values in the past tense."""
 
-SHORT_JSON: Final = 60
-"""JSON of up to this many characters is shown on one line."""
+MAX_DEPTH: Final = 4
+"""Levels of evidence that are laid out. What lies deeper is shown as JSON: a phone has no room to indent it."""
+
+_LINK: Final = re.compile(r"https://[a-z0-9.-]+(?::\d+)?(?:[/?#][\w/?#%&=+~:@.,;!-]*)?", re.ASCII)
+"""An address whose host is what it seems: ASCII, with no user name before it."""
 
 
 class Markup(markupsafe.Markup):
@@ -71,7 +75,9 @@ def templates(package: str) -> Environment:
         lstrip_blocks=True,
         finalize=lambda value: value if isinstance(value, markupsafe.Markup) else printable(str(value)),
     )
-    found.globals.update(SAID=SAID, evidence=evidence, outcome=outcome, reach=reach, titled=titled)
+    found.globals.update(
+        SAID=SAID, differences=differences, evidence=evidence, outcome=outcome, reach=reach, titled=titled
+    )
     return found
 
 
@@ -121,19 +127,37 @@ def reach(action: str, target: str) -> Markup:
     return Markup(f'<p class="faint">{said}</p>')
 
 
-def evidence(found: Mapping[str, Any]) -> Markup:
-    """All of a proposal's evidence: text as it was written, everything else as JSON."""
-    shown = "".join(f'<dt class="theirs">{text(name)}</dt>{_value(value)}' for name, value in found.items())
+def differences(rows: Iterable[tuple[str, str, str]]) -> Markup:
+    """Settings with their old and new values; empty if there are none."""
+    row = Markup('<dt>{}</dt><dd class="theirs">from <del>{}</del> to <ins>{}</ins></dd>')
+    shown = join(row.format(*map(text, one)) for one in rows)
+    return Markup(f'<dl class="evidence">{shown}</dl>' if shown else "")
+
+
+def evidence(found: Mapping[str, Any], depth: int = 1) -> Markup:
+    """All of a proposal's evidence, `summary` first, with nested values laid out and https addresses as links."""
+    names = sorted(found, key=lambda name: name != "summary")
+    shown = "".join(f'<dt class="theirs">{text(name)}</dt>{_value("dd", found[name], depth)}' for name in names)
     return Markup(f'<dl class="evidence">{shown}</dl>')
 
 
-def _value(value: Any) -> str:
-    shown = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-    if not isinstance(value, str) and len(shown) > SHORT_JSON:
-        shown = json.dumps(value, ensure_ascii=False, indent=2)
-    lines = shown.split("\n")
-    kind = "theirs lines" if len(lines) > 1 else "theirs"
-    return f'<dd class="{kind}">{join(lines, Markup("<br>"))}</dd>'
+def _value(tag: str, value: Any, depth: int) -> str:
+    if value and depth < MAX_DEPTH:
+        if isinstance(value, dict):
+            return f"<{tag}>{evidence(value, depth + 1)}</{tag}>"
+        if isinstance(value, list):
+            return f"<{tag}><ul>{''.join(_value('li', item, depth + 1) for item in value)}</ul></{tag}>"
+    lines = (value if value and isinstance(value, str) else json.dumps(value, ensure_ascii=False)).split("\n")
+    shown = "<br>".join(" ".join(map(_linked, line.split(" "))) if "https:" in line else text(line) for line in lines)
+    return f'<{tag} class="{"theirs lines" if lines[1:] else "theirs"}">{shown}</{tag}>'
+
+
+def _linked(word: str) -> Markup:
+    address = word.rstrip(".,;:!?)")
+    if not _LINK.fullmatch(address):
+        return text(word)
+    link = Markup('<a href="{0}" target="_blank" rel="noopener noreferrer">{0}</a>')
+    return link.format(address) + word[len(address) :]
 
 
 def moment(at_ms: float, form: str = "%Y-%m-%d %H:%M:%S UTC") -> str:

@@ -205,6 +205,8 @@ class ListProposalsRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     status: _builtins.str
     """open, decided, executed or expired; empty for all."""
     page_size: _builtins.int
@@ -213,6 +215,12 @@ class ListProposalsRequest(_message.Message):
     """The number of the proposal after which the page begins."""
     unconfirmed: _builtins.bool
     """Only what is to be carried out now: approved, not carried out yet, not overtaken by a later decision about the target."""
+    before: _builtins.int
+    """If not 0, instead of status, after and unconfirmed: decided proposals below this number, newest first. One call looks at
+    20,000 at most; `next` of the answer, also of an empty one, is the `before` to go on with.
+    """
+    search: _builtins.str
+    """With before: only those whose " ACTION TARGET DECISION " contains this, in upper or lower case."""
     def __init__(
         self,
         *,
@@ -220,10 +228,12 @@ class ListProposalsRequest(_message.Message):
         page_size: _builtins.int = ...,
         after: _builtins.int = ...,
         unconfirmed: _builtins.bool = ...,
+        before: _builtins.int = ...,
+        search: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before", "page_size", b"page_size", "search", b"search", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

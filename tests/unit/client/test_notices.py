@@ -61,11 +61,9 @@ def said(settings: Settings = SETTINGS, **facts: Any) -> str:
 
 def test_the_words() -> None:
     assert said(replace(SETTINGS, console="https://votes.example/")).split("\n") == [
-        "prop-0007 waits for the vote of node-2",
-        "terminate agent-42",
-        "proposed by node-1",
+        "terminate agent-42: your vote is needed by 13:56 UTC",
+        "prop-0007, proposed by node-1",
         "needs 1 more vote for or against from node-2; the vote closes in 10 min",
-        "ends at 13:56:40 UTC on 12 January 1970",
         "acp show prop-0007 --home /home/2",
         "https://votes.example/proposals/prop-0007",
     ]
@@ -101,12 +99,20 @@ def test_evidence_is_sent_only_if_wanted() -> None:
 )
 def test_text_of_others_does_nothing(text: str, shown: str) -> None:
     assert harmless(text) == shown
-    assert shown.split(" ")[0] in said(action="x", target=text).split("\n")[1]
+    assert shown.replace("*", "every agent") in said(action="x", target=text).split("\n")[0]
 
 
 def test_a_burst_is_one_message() -> None:
     notices = [Notice(Occasion.WAITS, replace(OPEN, id=f"prop-{number:04d}")) for number in range(1, 41)]
     title, text = Speaker(SETTINGS).message(notices, None, BEGAN_MS)
-    assert title == "40 notices"
-    assert text.count("waits for votes\nterminate agent-42\n") == MAX_SHOWN
+    assert title == "terminate agent-42: your vote is needed by 13:56 UTC (and 39 more)"
+    assert text.count("terminate agent-42: ") == MAX_SHOWN
     assert text.endswith("\n\nAnd 30 more: acp proposals")
+
+
+def test_a_deadline_is_in_the_readers_time_and_names_another_day() -> None:
+    assert "by 02:56 +13 on 14 January\n" in said(
+        replace(SETTINGS, timezone="Etc/GMT-13"), closes_ms=BEGAN_MS + 87_000_000
+    )
+    with pytest.raises(ValueError, match="such as Europe/Berlin"):
+        Settings(("x",), timezone="Berlin")

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from apprise.plugins import pagerduty
 from msgspec.structs import replace
 from tests.support.webhooks import Webhook, webhook
 
@@ -23,20 +24,21 @@ from replication.client.notifier import Notifier, services
 from replication.errors import OperatorError
 
 MINUTE_MS = 60_000
+WAITS = "terminate a-{}: your vote is needed".format
 
 
 class Record:
     """What a node would answer."""
 
     def __init__(self) -> None:
-        self.handle = SimpleNamespace(check=lambda: None)
+        self.handle = SimpleNamespace(check=lambda: None, genesis=SimpleNamespace(cluster="c" * 64))
         self.proposals: dict[str, ProposalInfo] = {}
         self.is_away = False
 
     def open(self, number: int) -> str:
         name, now_ms = f"prop-{number:04d}", time.time_ns() // 1_000_000
         self.proposals[name] = ProposalInfo(
-            *(name, "node-1", "terminate", "agent-42", {}, ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"),
+            *(name, "node-1", "terminate", f"a-{number}", {}, ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"),
             *("", now_ms, now_ms + 10 * MINUTE_MS, 0, 0),
         )
         return name
@@ -53,12 +55,15 @@ class Record:
     async def members(self) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
 
+    async def epochs_for(self, _: ProposalInfo) -> None:
+        return None
+
     async def get_proposal(self, name: str) -> ProposalInfo:
         return self.proposals[name]
 
     async def list_proposals(self, status: str = "", *, unconfirmed: bool = False) -> AsyncIterator[ProposalInfo]:
         for proposal in list(self.proposals.values()):
-            if proposal.approved if unconfirmed else proposal.status == status:
+            if proposal.status == ("decided" if unconfirmed else status):
                 yield proposal
 
 
@@ -102,8 +107,8 @@ def test_each_thing_is_said_once(record: Record, tmp_path: Path) -> None:
         asyncio.run(run(record, state, people, until=lambda: is_noted(second)))
         third = record.open(3)  # nothing else is left to say before it
         asyncio.run(run(record, state, people, until=lambda: is_noted(third)))
-        assert people.titles == ["prop-0001 waits for votes", "2 notices", "prop-0003 waits for votes"]
-        assert "prop-0001 is decided: approved\n" in people.taken[1]["message"]
+        assert people.titles == [WAITS(1), f"{WAITS(2)} (and 1 more)", WAITS(3)]
+        assert "terminate a-1: approved\n" in people.taken[1]["message"]
         assert people.taken[0]["type"] == "warning"
     assert state.stat().st_mode & 0o777 == 0o600
     assert "127.0.0.1" not in state.read_text()
@@ -125,8 +130,8 @@ def test_who_is_away_holds_up_nobody_and_hears_what_is_still_so(
             return bool(away.taken)
 
         asyncio.run(run(record, tmp_path / "state", here, away, until=goes_on))
-        assert here.titles == ["prop-0001 waits for votes", "prop-0002 waits for votes"]
-        assert away.titles == ["2 notices"]
+        assert here.titles == [WAITS(1), WAITS(2)]
+        assert away.titles == [f"{WAITS(1)} (and 1 more)"]
     assert "JSON (address 2) did not take a message" in caplog.text
     assert "secret-path" not in caplog.text
 
@@ -151,3 +156,33 @@ def test_a_damaged_file_is_no_empty_one(record: Record, tmp_path: Path) -> None:
     (tmp_path / "state").write_text('{"a')
     with pytest.raises(OperatorError, match="is damaged"):
         Notifier(record, Speaker(Settings(("x",))), [], tmp_path / "state")  # type: ignore[arg-type]  # not used
+
+
+def test_pagerduty_has_one_incident_a_proposal_and_each_is_resolved(
+    record: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = tmp_path / "state"
+    with webhook() as pager:
+        monkeypatch.setitem(pagerduty.PAGERDUTY_API_LOOKUP, "us", pager.url.replace("json", "http"))
+        pager.url = "pagerduty://routing@token"
+
+        def events_until(noted: str) -> list[str]:
+            """Each time from a notifier that has just started."""
+            pager.taken.clear()
+            settings: dict[str, Any] = {"executor_seconds": 0, "events": tuple(Occasion)}
+            asyncio.run(
+                run(record, state, pager, until=lambda: state.exists() and noted in state.read_text(), **settings)
+            )
+            return [
+                f"{one['event_action']} {one['dedup_key'].removeprefix('acp-cccccccccccc-')}" for one in pager.taken
+            ]
+
+        first, second = record.open(1), record.open(2)
+        assert events_until(second) == [f"trigger {first}", f"trigger {second}"]
+        record.approve(first)
+        assert events_until("not-carried-out") == [f"resolve {first}", f"trigger {first}"]
+        record.is_away = True
+        assert events_until("cannot-decide") == ["trigger cluster"]
+        record.is_away = False
+        record.proposals[first] = replace(record.proposals[first], status=ProposalStatus.EXECUTED)
+        assert events_until('"not-carried-out","over"') == ["resolve cluster", f"resolve {first}"]

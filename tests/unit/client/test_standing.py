@@ -75,10 +75,10 @@ def test_what_an_open_proposal_needs(missing: tuple[MissingInfo, ...], words: st
 
 def test_a_vote_without_a_window_is_not_said_to_be_approved_at_its_end() -> None:
     unlimited = proposal("node-1", "node-2", "node-3", closes_ms=0, expires_ms=NOW_MS + 60_000)
-    words = "nothing is missing, but node-4 can still change that; "
-    assert outlook(unlimited, NOW_MS, WITHOUT) == words + "it expires in 1 min"
+    words = "ends without an approval when it expires in {}; node-4 can still change that"
+    assert outlook(unlimited, NOW_MS, WITHOUT) == words.format("1 min")
     void = replace(unlimited, closes_ms=NOW_MS + 9_000, expires_ms=NOW_MS + 5_000)
-    assert outlook(void, NOW_MS, WITHOUT) == words + "it expires in 5 s"
+    assert outlook(void, NOW_MS, WITHOUT) == words.format("5 s")
     assert outlook(approved(), NOW_MS, WITHOUT) == ""
 
 

@@ -15,6 +15,7 @@ from replication.printing import printable
 from replication.report.html import (
     Markup,
     document,
+    evidence,
     join,
     milliseconds,
     moment,
@@ -94,3 +95,22 @@ def test_a_page_that_cannot_be_written(tmp_path: Path) -> None:
     save(tmp_path / "new" / "page.html", "x")
     with pytest.raises(OperatorError, match="could not be written"):
         save(tmp_path / "new", "x")
+
+
+def test_evidence_begins_with_its_summary_and_is_laid_out() -> None:
+    shown = evidence({"calls": [{"tool": "curl"}], "summary": "It left."})
+    assert shown.index("It left.") < shown.index("calls")
+    assert '<li><dl class="evidence"><dt class="theirs">tool</dt>' in shown
+
+
+def test_only_plain_https_addresses_are_links() -> None:
+    link = '<a href="https://logs.example/a?b=1&amp;c" target="_blank" rel="noopener noreferrer">'
+    assert link in evidence({"a": "See https://logs.example/a?b=1&c."})
+    others = ["http://a.example", "javascript:alert(1)//https://a", "https://good.example@evil.example"]
+    others += [
+        'https://a.example/"onclick="x',
+        "https://g\u043eod.example",
+        "https://a.example\\@b",
+        "https://a/\u202e",
+    ]
+    assert "<a " not in evidence({"a": others})

@@ -116,12 +116,12 @@ def test_members_rules_coordinators_and_liars() -> None:
         ("node-4", "voted approve and reject"),
     ]
     assert [(change.epoch, change.what) for change in story.changes] == [
-        (1, "replace node-2 by node-6 at f:1, weight 1"),
+        (1, "replace node-2 by node-6: a new key, address f:1"),
         (2, "add node-5 at e:1"),
         (3, "node-5 joins"),
         (4, "remove node-4"),
         (5, "node-3 is back with a new disk"),
-        (6, "other rules"),
+        (6, "change the rules: default_window_ms from 0 to 3600000 (2 settings differ)"),
     ]
     assert [change.proposal_id != "" for change in story.changes] == [True, True, False, True, False, True]
     assert [(turn.epoch, turn.what, turn.who) for turn in story.turns] == [(6, "view 2", "node-3")]
