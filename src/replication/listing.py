@@ -15,9 +15,9 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, TypeVar
 
-from replication.forms import Digest, Form, Name, Number, cached, decode, encode, name_of
+from replication.forms import Digest, Form, Name, Number, Part, cached, decode, encode, name_of
 from replication.identity.merkle import leaf_hash, node_hash
-from replication.records import Inline, SaltedDigest
+from replication.records import Inline, Place, PublicKey, SaltedDigest
 
 BUCKETS: Final = 256
 
@@ -51,11 +51,42 @@ class Due(_Listed, frozen=True, tag="due"):
         return self.proposal_id  # not the target: many decisions about one agent would fill one bucket
 
 
+class ListedDevice(Part, frozen=True):
+    """A device's Ed25519 key. `places` are the consoles that can use it, or could have made it (`ledger.people`)."""
+
+    key: PublicKey
+    label: Name
+    places: tuple[Place, ...]
+
+
 class Person(Form, frozen=True, tag="person"):
-    """A person's name, with the Ed25519 public key of each device by the device's name."""
+    """A person with their devices, oldest first. `sequence` is that of the entry which last changed them; `added`
+    counts the devices that they have added since their enrolment.
+    """
 
     name: Name
-    keys: dict[Name, bytes]
+    devices: tuple[ListedDevice, ...]
+    sequence: Number
+    added: Number
+
+    def device(self, key: bytes) -> ListedDevice | None:
+        """The device with this key."""
+        return next((one for one in self.devices if one.key == key), None)
+
+
+def count_places(devices: Iterable[tuple[str, ...]]) -> int:
+    """How many places an attacker needs at least, to sign with devices of different people that have these `places`.
+
+    Counts devices that have no place in common. Greedy, so it may count too few where devices have several places, but
+    never too many. (The exact number is a minimum hitting set, which is NP-hard.)
+    """
+    taken: set[str] = set()
+    count = 0
+    for places in sorted(devices, key=lambda places: (len(places), places)):
+        if taken.isdisjoint(places):
+            taken.update(places)
+            count += 1
+    return count
 
 
 Item = Latch | Due | Person

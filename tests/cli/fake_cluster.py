@@ -253,6 +253,9 @@ class Service:
     def record_execution(self, ask: api.RecordExecutionRequest, context: Any) -> ProposalInfo:
         return self.executed(self.find(ask.proposal_id, context), self.node, ask.outcome.value, ask.detail)
 
+    def list_people(self, _ask: api.ListPeopleRequest, _context: Any) -> api.People:
+        return api.People(())
+
     def report_execution(self, ask: api.ReportExecutionRequest, context: Any) -> ProposalInfo:
         signed = decode(ask.receipt, Signed)
         record = signed.record

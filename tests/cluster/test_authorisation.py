@@ -36,6 +36,8 @@ CALLS = {
     "replication.v1.VotingService/CloseProposal": {"operator", "admin", "node"},
     "replication.v1.VotingService/RecordExecution": {"operator", "admin"},
     "replication.v1.VotingService/ReportExecution": {"executor", "admin"},
+    "replication.v1.VotingService/SubmitStatement": EVERYBODY,
+    "replication.v1.ClusterService/ListPeople": EVERYBODY,
     "replication.v1.VotingService/GetProposal": EVERYBODY,
     "replication.v1.VotingService/ListProposals": EVERYBODY,
     "replication.v1.VotingService/Watch": EVERYBODY,

@@ -19,6 +19,7 @@ from tests.property.test_record import Stream
 from tests.support.bad_names import BAD_FAMILIES
 from tests.support.book import Book, real_key, rich_book
 from tests.support.lists import files_of, fresh_of, pin_of, quorum_of
+from tests.support.people import Phone, people_book
 from tests.support.values import changed_at, leaves, other_values
 
 from replication.agents import list_folder
@@ -184,3 +185,22 @@ def test_the_page_needs_no_network() -> None:
     page = PAGE.read_text(encoding="utf-8")
     assert "default-src 'none'" in page
     assert not re.search(r"https?:|\bsrc=|@import|fetch\(|import\(", page)
+
+
+def test_both_judges_want_the_signature_of_each_person_who_was_counted(page: Page) -> None:
+    book = people_book()
+    text = book.certificate(4).decode()
+    whole = json.loads(text)
+    anna, bob = whole["approvals"]
+    cluster, digest = book.genesis.cluster, bob["record"]["proposal"]
+    others = (
+        Phone(cluster, "bob", label="stolen").approval(digest),
+        Phone(cluster, "bob").approval(digest, "reject"),
+        Phone(cluster, "bob").approval("0" * 64),
+        Phone("0" * 64, "bob").approval(digest),
+        bob | {"signature": anna["signature"]},
+        anna,
+    )
+    forged = [encode(whole | {"approvals": found}).decode() for found in ([anna], *([anna, one] for one in others))]
+    texts = [text, *forged]
+    assert page(book, texts)[0] == [judge(book, one) for one in texts] == ["approved"] + [""] * len(forged)

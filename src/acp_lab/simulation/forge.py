@@ -212,6 +212,8 @@ class Forger:
                 return Raw(b"{}")
             case inspect.BoolType():
                 return False
+            case inspect.LiteralType():
+                return info.values[0]
             case inspect.EnumType():
                 return next(iter(info.cls))
             case inspect.IntType():

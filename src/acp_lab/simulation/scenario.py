@@ -123,6 +123,8 @@ class Scenario:
     syncs_ms: tuple[int, ...] = ()
     paced: int = 0
     is_unanimous: bool = False
+    statements: int = 0
+    """How often people act. If they do, the rules require them, and the last member follows them."""
 
     def describe(self) -> str:
         """All parameters that differ from a calm run, in a few lines."""

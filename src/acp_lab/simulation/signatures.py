@@ -17,6 +17,8 @@ from typing import Any, Final
 from replication import records
 from replication.identity import epochs, genesis
 from replication.identity.keys import verifications
+from replication.ledger import people
+from replication.verify import people as judge
 
 _SCHEME: Final = b"signatures of a simulation"
 
@@ -45,6 +47,8 @@ _REPLACED: Final[tuple[tuple[ModuleType, str, Any], ...]] = (
     (records, "verify", fast_verify),
     (epochs, "verify", fast_verify),
     (epochs, "admit_public_key", lambda _key: None),
+    (people, "admit_public_key", lambda _key: None),
+    (judge, "admit_public_key", lambda _key: None),
     (genesis, "check_authority", lambda _pem: None),
 )
 

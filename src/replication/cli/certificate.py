@@ -122,7 +122,12 @@ def _proven(report: CertificateReport) -> Iterable[RenderableType]:
         "signed by": ", ".join(report.signers),
         "cluster": report.cluster,
     }
-    return words, pairs(facts), table("Votes", ("voter", "vote"), report.votes.items()), words
+    for deed, name in ("proposed", report.asked_by), ("closed", report.closed_for):
+        facts |= {deed: f"{report.proposer} says: for {name}"} if name else {}
+    orders = {voter: f"{voter} says: for {name}" for voter, name in report.voted_for.items()}
+    rows = [(voter, value, orders.get(voter, "")) for voter, value in report.votes.items()]
+    rows += [(f"@{name}", value, "signed on their own device") for name, value in report.approvals.items()]
+    return words, pairs(facts), table("Votes", ("voter", "vote", "whose word"), rows), words
 
 
 def load_epochs(path: Path, trusted: Genesis) -> Succession:

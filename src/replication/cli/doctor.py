@@ -28,6 +28,7 @@ from replication.client.diagnosis import Finding, Observations, diagnose, shorte
 from replication.errors import ReplicationError
 from replication.identity.genesis import Genesis
 from replication.printing import quoted
+from replication.verify import VerificationError
 
 SURVEY_SECONDS = 3.0
 FREE_BYTES = 1 << 30
@@ -92,7 +93,7 @@ async def _list_at(genesis: Genesis | None, source: ListSource) -> Finding | Non
 def examine(handle: ClusterHandle, seconds: float) -> Observations:
     """Survey all nodes with a timeout of `seconds` per call, and probe the ports of those that do not answer."""
     asked_ms = time.time_ns() // 1_000_000
-    membership = summary = None
+    membership = summary = people = rules = None
     changes_ms: list[int] = []
     with Client(handle, rounds=1, timeout_seconds=seconds) as client:
         answers = client.survey(timeout_seconds=seconds, up_to_date=True)
@@ -103,7 +104,9 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
                 start = max(0, client.audit_head().audit_size - RECENT_ENTRIES)
                 page = client.audit_entries(start, PAGE_SIZE, event_type="coordinator")
                 changes_ms = [entry.time_ms for entry in page.items]
-            except RemoteError as error:
+                people = client.people()
+                rules = None if handle.genesis is None else client.epoch().rules
+            except (RemoteError, VerificationError) as error:
                 note(f"The record could not be asked: {error}")
         hashes = _hashes(client, answers, seconds)
     addresses = {member.id: member.address for answer in answers.values() for member in answer.members}
@@ -123,6 +126,8 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
         client_expires_ms=_expiry_ms(handle.certificate),
         changes_ms=changes_ms,
         hashes=hashes,
+        people=people,
+        rules=rules,
     )
 
 

@@ -30,6 +30,7 @@ from replication.errors import CallerError
 from replication.forms import encode
 from replication.identity.epochs import Add, Amend, Approvable, ExecutorIdentity, Hire, Member, Remove, Replace
 from replication.identity.roles import Role
+from replication.records import Dismiss, Enrol
 from replication.setup.enrolment import read_request
 from replication.setup.rules_file import read_rules
 
@@ -65,14 +66,14 @@ def add(
     member, role = _asked(request, Role.NODE, Role.EXECUTOR)
     if role is Role.EXECUTOR:
         hired = ExecutorIdentity(member.id, member.public_key, member.possession)
-        return _change(client, member.id, Hire(hired), window, wait)
+        return propose_change(client, member.id, Hire(hired), window, wait)
     then = f"{member.id} joins as soon as its node runs and has caught up."
-    return _change(client, member.id, Add(changed(member, weight=weight)), window, wait, then)
+    return propose_change(client, member.id, Add(changed(member, weight=weight)), window, wait, then)
 
 
 def remove(client: Client, member_id: MemberArgument, window: WindowOption = None, wait: WaitOption = False) -> Answer:
     """Propose to remove a member, an executor, or an approved member that has not joined yet."""
-    return _change(client, member_id, Remove(member_id), window, wait)
+    return propose_change(client, member_id, Remove(member_id), window, wait)
 
 
 def replace(
@@ -91,7 +92,7 @@ def replace(
     newcomer = None if request is None else _asked(request, Role.NODE)[0]
     seat = _seat(client, member_id)
     member = changed(seat, address=address) if newcomer is None else changed(newcomer, weight=seat.weight)
-    return _change(client, member_id, Replace(member_id, member), window, wait)
+    return propose_change(client, member_id, Replace(member_id, member), window, wait)
 
 
 def reweight(
@@ -103,7 +104,7 @@ def reweight(
 ) -> Answer:
     """Propose another voting weight for a member."""
     member = changed(_seat(client, member_id), weight=weight)
-    return _change(client, member_id, Replace(member_id, member), window, wait)
+    return propose_change(client, member_id, Replace(member_id, member), window, wait)
 
 
 def show_rules(client: Client) -> Answer:
@@ -121,7 +122,7 @@ def propose_rules(
 ) -> Answer:
     """Propose other voting rules. What FILE leaves out is as in a new cluster, not as it is now."""
     rules = read_rules(file)
-    return _change(client, "rules", Amend(rules), window, wait)
+    return propose_change(client, "rules", Amend(rules), window, wait)
 
 
 def _toml(table: Mapping[str, Any], path: str = "") -> list[str]:
@@ -140,8 +141,8 @@ def _toml(table: Mapping[str, Any], path: str = "") -> list[str]:
     return lines
 
 
-def _change(
-    client: Client, subject: str, change: Approvable, window: float | None, wait: bool, then: str = ""
+def propose_change(
+    client: Client, subject: str, change: Approvable | Enrol | Dismiss, window: float | None, wait: bool, then: str = ""
 ) -> Answer:
     """Propose a change, which the record makes once it is approved. `then` says what still has to happen."""
     membership = client.members()

@@ -50,7 +50,10 @@ GenesisOption = Annotated[Path | None, "The genesis file to trust. Default: the 
 OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write to this file instead of stdout.")]
 PolicyOption = Annotated[
     str,
-    typer.Option(help="How the voters decide: manual, cel:FILE or python:package.module:callable.", metavar="POLICY"),
+    typer.Option(
+        help="How the voters decide: manual, cel:FILE, python:package.module:callable or people:GROUP:YES:NO.",
+        metavar="POLICY",
+    ),
 ]
 RequestIdOption = Annotated[str | None, "Repeating a request with the same id does nothing twice."]
 RulesOption = Annotated[Path | None, "Voting rules (TOML): shares, windows, and what approval needs."]

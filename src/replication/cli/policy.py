@@ -118,8 +118,10 @@ def _subject(file: Path | None, entry: str | None, home: Path | None) -> tuple[P
         return chosen, "", Rules().voting
     files = NodeHome(home)
     config = read_config(files.config)
-    if config.policy.kind == "manual":
-        raise OperatorError(f"{files.config}: the policy of {config.id} is manual: people vote. Give --file.")
+    if not config.policy.is_program:
+        raise OperatorError(
+            f"{files.config}: the policy of {config.id} is {config.policy.kind}: people vote. Give --file."
+        )
     return config.policy, config.id, load_genesis(files.genesis).epoch.voting
 
 

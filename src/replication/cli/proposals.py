@@ -13,6 +13,7 @@ import typer
 
 from replication.api import Membership, ProposalInfo, json_object
 from replication.cli import views
+from replication.cli.key_file import KeyFile
 from replication.cli.options import (
     Connection,
     ProposalArgument,
@@ -80,7 +81,7 @@ def proposals(
 
 def _listed(proposal: ProposalInfo) -> dict[str, object]:
     """A listed proposal for --json. Fields that lists do not carry are omitted, lest they be read as empty."""
-    left_out = {"evidence", "tally", "receipts", *(("votes", "missing") if proposal.decided else ())}
+    left_out = {"evidence", "tally", "receipts", *(("votes", "approvals", "missing") if proposal.decided else ())}
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in left_out}
 
 
@@ -160,12 +161,21 @@ def vote(
     wait: WaitOption = False,
     request_id: RequestIdOption = None,
     yes: YesOption = False,
+    device: Annotated[Path | None, typer.Option(help="Your key file: sign under your own name.", metavar="KEY")] = None,
 ) -> Answer:
-    """Cast the vote of one member.
+    """Vote as a member, or under your own name.
 
-    Its node signs it: say whose with --node, or with --home on its own host, which always works. A node may have a list
-    of those who may have it vote from elsewhere.
+    A member's node signs its vote: say whose with --node, or with --home on its own host, which always works. A node
+    may have a list of those who may have it vote from elsewhere. With --device you sign yourself, through any node.
     """
+    if device is not None:
+        if value == "abstain":
+            raise CallerError("A person says approve or reject. To abstain, say nothing.")
+        own, membership = KeyFile(client, device), client.members()
+        proposal = own.say(proposal_id, value, reason, ask=not yes)
+        proposal = _decided(client, proposal, membership) if wait else proposal
+        said = views.news(f"{own.person.name} said {value} on {proposal.id}", proposal, membership)
+        return Answer({"person": own.person.name, "proposal": proposal}, said=said)
     voter = client.handle.single().member_id
     # Read before the write: an error afterwards would suggest that the vote was not cast.
     membership = client.members()

@@ -19,7 +19,7 @@ import hmac
 import json
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict, TypeVar, Unpack
 
@@ -37,7 +37,10 @@ from replication.api import (
 )
 from replication.client.connection import ClusterHandle, Endpoint
 from replication.client.errors import (
+    ConflictError,
     DeadlineExceededError,
+    InvalidArgumentError,
+    NotFoundError,
     RemoteError,
     ResponseError,
     UnavailableError,
@@ -299,6 +302,14 @@ class AsyncClient:
         """
         return await self._ask(api.ReportExecutionRequest(encode(receipt)), **how)
 
+    async def submit_statement(self, statement: bytes, **how: Unpack[How]) -> api.StatementInfo:
+        """Submit what a person's device has signed (`records.Statement` as canonical JSON). It is idempotent, so any
+        node may take it, and a viewer's certificate is enough.
+
+        Raises `NotFoundError` for an unknown device or proposal, `ConflictError` when the rules refuse it.
+        """
+        return await self._ask(api.SubmitStatementRequest(statement), **how)
+
     async def get_proposal(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
         """One proposal with votes, tally and receipts. Raises `NotFoundError`."""
         return await self._ask_about(api.GetProposalRequest(proposal_id), **how)
@@ -465,6 +476,53 @@ class AsyncClient:
     async def members(self, **how: Unpack[How]) -> api.Membership:
         """The members of the current epoch, with their keys, and who is proven faulty."""
         return await self._ask(api.ListMembersRequest(), **how)
+
+    async def people(self, **how: Unpack[How]) -> tuple[api.PersonInfo, ...]:
+        """The enrolled people with their devices, by name, as one node tells them."""
+        return (await self._ask(api.ListPeopleRequest(), **how)).items
+
+    async def agreed(
+        self, request: api.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
+    ) -> Any:
+        """The answer to an idempotent request that f + 1 members give alike: one is correct, though perhaps behind.
+
+        Asks all members again and again until such an answer `is_wanted`. Raises `UnavailableError` after `seconds`,
+        and a refusal as soon as a commit quorum refuses, f + 1 of them for that reason.
+        """
+        epoch, request = await self.epoch(), _checked(request)
+        if epoch.max_faulty and not self.handle.may_learn:
+            raise UsageError("Several members have to confirm this. Use a client's certificate, and leave out --node.")
+        answers: dict[str, Any] = {}
+        refusals: dict[str, str] = {}
+        problems: dict[str, str] = {}
+
+        async def keep_asking(node: str) -> Any:
+            while True:
+                try:
+                    found = answers[node] = await self._ask(request, seconds, node)
+                    if list(answers.values()).count(found) > epoch.max_faulty and is_wanted(found):
+                        return found
+                except (ConflictError, InvalidArgumentError, NotFoundError) as error:
+                    refusals[node] = error.reason
+                    if len(refusals) >= epoch.quorum and list(refusals.values()).count(error.reason) > epoch.max_faulty:
+                        raise
+                except (RemoteError, ResponseError, UsageError) as error:
+                    problems[node] = f" {node}: {error}"
+                await asyncio.sleep(0.1)
+
+        tasks = [asyncio.create_task(keep_asking(node)) for node in epoch.ids]
+        try:
+            done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        if not done:
+            raise UnavailableError(
+                f"Fewer than {epoch.max_faulty + 1} members confirm this. See acp status, and try again."
+                + min(problems.values(), default="")
+            )
+        return done.pop().result()
 
     async def status(self, **how: Unpack[How]) -> ClusterStatus:
         """The cluster as one node sees it."""

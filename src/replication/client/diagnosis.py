@@ -12,8 +12,12 @@ from functools import partial
 from itertools import combinations
 from typing import Final
 
-from replication.api import ClusterStatus, Membership, MemberState, Summary
+from replication.api import ClusterStatus, Membership, MemberState, PersonInfo, Summary
 from replication.client.survey import ClusterPicture, merge
+from replication.consensus.approval import PERSON
+from replication.identity.addresses import is_loopback
+from replication.identity.rules import Rules
+from replication.listing import count_places
 
 CLOCK_BOUND_MS: Final = 1_000
 """Clock skew that draws a warning. NTP keeps hosts within milliseconds."""
@@ -63,6 +67,8 @@ class Observations:
     client_expires_ms: int | None = None
     changes_ms: Sequence[int] = ()
     hashes: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
+    people: Sequence[PersonInfo] | None = None
+    rules: Rules | None = None
 
 
 def shorter_lengths(answers: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
@@ -79,6 +85,7 @@ def diagnose(found: Observations) -> list[Finding]:
     if found.answers:
         picture = merge(found.answers)
         findings += [*_quorum(picture), *_nodes(found, picture), *_members(found), *_records(found), *_work(found)]
+        findings += [*_few_hands(found, picture.status), *_followers(found, picture.status), *_required(found)]
     return sorted(findings, key=lambda finding: (finding.severity != "critical", finding.subject))
 
 
@@ -91,6 +98,57 @@ def _unreachable(found: Observations) -> Iterator[Finding]:
             "Look whether its process runs (node.log in its home after acp up, else its service), then at the "
             "network and firewall between here and its address.",
         )
+
+
+def _few_hands(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+    """Whether f or fewer certificates can cast the votes of a quorum. The policy `people` always takes f + 1 people.
+
+    Greedy set cover: what it reports is so, and with f above 1 it may miss a combination.
+    """
+    if all(is_loopback(member.address.rpartition(":")[0].strip("[]")) for member in cluster.members):
+        return  # on one machine, whoever has that has every vote anyway
+    nodes: defaultdict[str, set[str]] = defaultdict(set)
+    for node, status in found.answers.items():
+        for name in status.may_vote:
+            nodes[name].add(node)
+    moved, names = nodes.pop("*", set()), list[str]()
+    while nodes and len(names) < cluster.f and len(moved) < cluster.tally_quorum:
+        names.append(max(sorted(nodes), key=lambda name: len(nodes[name] - moved)))
+        moved.update(nodes.pop(names[-1]))
+    if cluster.f and len(moved) >= cluster.tally_quorum:
+        yield _warning(
+            "cluster",
+            f"{' with '.join(names) or 'any operator'} can cast the votes of a quorum: {', '.join(sorted(moved))}",
+            f"It should take {cluster.f + 1} people. Shorten may_vote in config.toml, or use the policy people.",
+        )
+
+
+def _followers(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+    """Nodes whose policy waits for more people, or more places, than there are."""
+    for node, status in found.answers.items():
+        if status.follows is None or found.people is None:
+            continue
+        group, needed = status.follows.group, max(status.follows.approve, status.follows.reject, cluster.f + 1)
+        there = [person for person in found.people if group in person.groups]
+        if len(there) < needed:
+            what = f"its policy waits for {needed} people of the group {group}, and {len(there)} are enrolled"
+            yield _warning(node, what, "Name them in the rules as @NAME, and enrol them: acp people enrol.")
+        elif count_places(min((one.places for one in who.devices), key=len, default=()) for who in there) <= cluster.f:
+            what = f"its policy waits for keys of {cluster.f + 1} places, and the group {group} has fewer"
+            yield _warning(node, what, "Enrol some with a key file, or at a console on another host.")
+
+
+def _required(found: Observations) -> Iterator[Finding]:
+    """Actions that cannot be approved, because too few of the people whom they need are enrolled."""
+    if found.rules is None or found.people is None:
+        return
+    enrolled = {PERSON + person.name for person in found.people}
+    for action in sorted(found.rules.actions):
+        for rule in found.rules.approval.group_rules(action):
+            absent = rule.people - enrolled
+            if len(rule.voters - absent) < rule.approvals:
+                what = f"{action} needs {rule.approvals} of {rule.group}; not enrolled: {', '.join(sorted(absent))}"
+                yield _warning("cluster", what, "Enrol them (acp people enrol), or change the rules.")
 
 
 def _quorum(picture: ClusterPicture) -> Iterator[Finding]:

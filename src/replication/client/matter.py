@@ -19,6 +19,7 @@ from replication.consensus.approval import MEMBERSHIP
 from replication.forms import MalformedError, decode, encode
 from replication.identity.epochs import Add, Amend, Approvable, Hire, Member, Remove, Replace
 from replication.identity.rules import Rules
+from replication.records import Device, DeviceSigned, Dismiss, Enrol
 from replication.verify import Succession
 
 NOT_SET: Final = "not set"
@@ -76,7 +77,7 @@ def describe(
     """As `matter_of`, from the parts. `rules` and `members` are those before a change, as far as they are known."""
     if action == MEMBERSHIP:
         try:
-            return describe_change(decode(encode(evidence), Approvable), rules, members)  # type: ignore[arg-type]  # a union
+            return describe_change(decode(encode(evidence), Approvable | Enrol | Dismiss), rules, members)  # type: ignore[arg-type]  # a union
         except MalformedError:
             return Matter("change members or rules")
     whom = "every agent" if target == "*" else _name(target)
@@ -87,7 +88,9 @@ def describe(
     return Matter(deed, refusal=_REFUSALS.get(action, "Do not do it"))
 
 
-def describe_change(change: Approvable, rules: Rules | None = None, members: Iterable[Member] = ()) -> Matter:
+def describe_change(
+    change: Approvable | Enrol | Dismiss, rules: Rules | None = None, members: Iterable[Member] = ()
+) -> Matter:
     """A change in words, with every setting that differs from `rules` and `members`."""
     match change:
         case Add(member):
@@ -104,6 +107,10 @@ def describe_change(change: Approvable, rules: Rules | None = None, members: Ite
             deed = f"change {old}" if old == member.id else f"replace {old} by {member.id}"
             news = ("a new key" if name == "key" else f"{name} {new}" for name, _, new in found if name != "name")
             return Matter(deed, ", ".join(news), found)
+        case Enrol(device):
+            return Matter(f"enrol {change.person}", f"their only device will be {device_text(device)}")
+        case Dismiss(person):
+            return Matter(f"dismiss {person}")
         case Amend(wanted):
             return Matter("change the rules") if rules is None else _amendment(rules, wanted)
 
@@ -111,6 +118,11 @@ def describe_change(change: Approvable, rules: Rules | None = None, members: Ite
 def fingerprint(key: bytes) -> str:
     """The first 80 bits of a public key's SHA-256, grouped for comparing by eye."""
     return sha256(key).digest()[:10].hex("-", 2)
+
+
+def device_text(claim: DeviceSigned[Device]) -> str:
+    """A new device in words."""
+    return f"{claim.record.label} (key {fingerprint(claim.key)}, in {claim.record.place or 'a key file'})"
 
 
 def _name(text: str) -> str:

@@ -19,6 +19,9 @@ from replication.consensus.model import ACTION_FORM, is_action
 MEMBERSHIP: Final = "membership"
 """The action of a proposal to change who votes, or by which rules."""
 
+PERSON: Final = "@"
+"""Marks a person where members are named too, as in a group: ``@anna``. No member of a cluster has it in its name."""
+
 MAX_GROUPS: Final = 32
 MAX_ACTIONS: Final = 256
 """Bounds on the size of the rules; every poll evaluates its groups."""
@@ -31,6 +34,11 @@ class GroupRule:
     group: str
     voters: frozenset[str]
     approvals: int
+
+    @property
+    def people(self) -> frozenset[str]:
+        """Those of the group who are people, with their mark."""
+        return frozenset(name for name in self.voters if name.startswith(PERSON))
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import NamedTuple
 
-from replication.consensus.approval import NOTHING_MORE, ApprovalRules, GroupRule, Missing
+from replication.consensus.approval import NOTHING_MORE, PERSON, ApprovalRules, GroupRule, Missing
 from replication.consensus.canonical import is_text
 from replication.consensus.errors import InvalidConfigError, InvalidRequestError, UnknownVoterError, shown
 from replication.consensus.model import EVERY_TARGET, Decision, ProposalAction, TallyResult, VoteValue
@@ -236,7 +236,7 @@ class Poll:
     that.
     """
 
-    __slots__ = ("_abstaining", "_electorate", "_heads", "_weights", "terms", "votes")
+    __slots__ = ("_abstaining", "_electorate", "_heads", "_weights", "people", "terms", "votes")
 
     def __init__(
         self, electorate: Electorate, rules: VotingRules, action: str, target: str | None = None, proposer: str = ""
@@ -244,6 +244,8 @@ class Poll:
         self.terms = _terms(electorate, rules, action, target == EVERY_TARGET)
         self.votes: dict[str, VoteValue] = {}
         """The latest vote by voter, in the order of first votes. Change it only through `cast`."""
+        self.people: Mapping[str, VoteValue] = {}
+        """What people have said, by marked name. It counts in groups only. Copies share it: replace it as a whole."""
         self._electorate = electorate
         self._heads = {_APPROVE: 0, _REJECT: 0, _ABSTAIN: 0}
         self._weights = self._heads.copy()  # in units of 1 / electorate.scale
@@ -322,6 +324,7 @@ class Poll:
             lacking = rule.approvals - self._approvals_of(rule)
             if lacking > 0:
                 there = tuple(voter for voter in outstanding if voter in rule.voters)
+                there += tuple(sorted(rule.people.difference(self.people, self._electorate.ids)))
                 found.append(Missing(f"group {rule.group}", lacking, there))
         return tuple(found)
 
@@ -354,14 +357,16 @@ class Poll:
 
     def _approvals_of(self, rule: GroupRule, outstanding: VoteValue | None = None) -> int:
         """The approvals in a group; former members do not count."""
-        there = (voter for voter in rule.voters if voter in self._electorate.scaled)
-        return sum(self.votes.get(voter, outstanding) is _APPROVE for voter in there)
+        # A person who is not enrolled is outstanding too: they may be enrolled before the window closes.
+        there = (name for name in rule.voters if name in self._electorate.scaled or name.startswith(PERSON))
+        return sum((self.votes.get(name) or self.people.get(name, outstanding)) is _APPROVE for name in there)
 
     def copy(self) -> Poll:
         """Return an independent poll with the same votes."""
         twin = Poll.__new__(Poll)
         twin.terms, twin._electorate, twin._abstaining = self.terms, self._electorate, self._abstaining
         twin.votes, twin._heads, twin._weights = self.votes.copy(), self._heads.copy(), self._weights.copy()
+        twin.people = self.people
         return twin
 
     def result(self, proposal_id: str, hash_chain_valid: bool = True, decision: Decision | None = None) -> TallyResult:

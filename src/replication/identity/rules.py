@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
-from replication.consensus.approval import MEMBERSHIP, NOTHING_MORE, ApprovalRules
+from replication.consensus.approval import MEMBERSHIP, NOTHING_MORE, PERSON, ApprovalRules
 from replication.consensus.model import ProposalAction
 from replication.consensus.rules import VotingRules, commit_quorum, max_byzantine_faults
+from replication.identity.names import is_id
 
 KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), MEMBERSHIP})
 """The actions that every cluster accepts."""
@@ -160,10 +161,18 @@ class Rules:
         indispensable: set[str] = set()
         for rule in self.approval.group_rules(action):
             there = rule.voters.intersection(members)
+            if action != MEMBERSHIP:
+                there |= {name for name in rule.people if is_id(name.removeprefix(PERSON))}
+            elif rule.people and rule.approvals > len(there):
+                raise ValueError(
+                    f"{MEMBERSHIP} would need people of the group {rule.group}. It is how people are enrolled, so lost "
+                    "phones would lock the cluster for good. Require them by action, such as "
+                    f"approval.actions.terminate.requires.{rule.group}"
+                )
             if rule.approvals > len(there):
                 raise ValueError(
                     f"{action} needs {rule.approvals} of the group {rule.group} to approve, and {len(there)} of the "
-                    "group are members: change the rules first"
+                    f"group are members, or people (written {PERSON}name): change the rules first"
                 )
             indispensable |= there if rule.approvals == len(there) else set()
         if not self.approval.proposer_counts and action != MEMBERSHIP and indispensable.issuperset(members):

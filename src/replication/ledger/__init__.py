@@ -9,6 +9,7 @@
 * `store`: one SQLite file a node, with the record and what the member has promised. `audit` checks it while the node
   works.
 * `disclosures`: the text of evidence, which can be erased. `retention` says when, and fetches what is missing.
+* `people`: what devices may change, and how a member follows its people.
 * `proofs`: certificates of decisions, and exports of the record.
 
 The same blocks give the same entries on every node: time is that of the block, and nothing else from outside comes in.

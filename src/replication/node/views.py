@@ -11,7 +11,7 @@ from msgspec import Raw
 
 from replication import __version__, api
 from replication.consensus.analysis import AgreementCounts, find_blocs
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import MEMBERSHIP, PERSON
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum
 from replication.forms import encode
@@ -24,6 +24,7 @@ from replication.node.driver import Driver
 from replication.node.fairness import PAGE_BYTES
 from replication.records import (
     Cast,
+    CountedApproval,
     Entry,
     InclusionProof,
     Receipt,
@@ -57,20 +58,27 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
     facts: dict[str, Any] = {}
     if item is not None:
         facts["votes"] = tuple(_vote(vote.ballot, vote.entry, said.digest) for vote in item.votes.values())
+        facts["approvals"] = _approvals(store, item.approvals)
         facts["missing"] = tuple(
             api.MissingInfo(lack.condition, lack.count, lack.voters) for lack in item.poll.missing()
         )
     elif not listed:
         cast_in = [store.entry(vote.entry) for vote in _data(tally, Tally).votes.values()]
         facts["votes"] = tuple(_vote(_data(entry, Cast).ballot, entry.sequence, said.digest) for entry in cast_in)
+        facts["approvals"], close = _approvals(store, _data(tally, Tally).approvals), _data(tally, Tally).close
         facts["tally"] = tally and _like(
-            api.TallyInfo, tally.data, decision=Decision(row.decision), entry=tally.sequence
+            api.TallyInfo,
+            tally.data,
+            decision=Decision(row.decision),
+            entry=tally.sequence,
+            asked_by="" if close is None else close.record.asked_by,
         )
         facts["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
     return _like(
         api.ProposalInfo,
         said,
         id=id_of(row.number),
+        entry=row.entry,
         proposer_id=said.proposer,
         evidence=None if listed and said.action != MEMBERSHIP else _evidence(store, row.number, said),
         status=ProposalStatus(row.status),
@@ -174,7 +182,17 @@ def membership(store: Store, asked_ms: Mapping[str, int]) -> api.Membership:
     return api.Membership(state.epoch.number, state.base_height, members, executors, newcomers)
 
 
-def status(driver: Driver, name: str, certificate_expires_ms: int) -> api.ClusterStatus:
+def people(state: State) -> api.People:
+    """Who is enrolled, by name."""
+    found = []
+    for name, person in sorted(state.people.items()):
+        devices = tuple(_like(api.DeviceInfo, one) for one in person.devices)
+        groups = (group for group, names in state.epoch.rules.approval.groups.items() if PERSON + name in names)
+        found.append(api.PersonInfo(name, devices, person.sequence, tuple(sorted(groups))))
+    return api.People(tuple(found))
+
+
+def status(driver: Driver, name: str, certificate_expires_ms: int, may_vote: Sequence[str] | None) -> api.ClusterStatus:
     """The cluster as this node sees it: its own numbers exactly, those of the others as they told them last."""
     core, now_ms = driver.core, time.time_ns() // 1_000_000
     replica, state, epoch = core.replica, core.application.state, core.application.epoch
@@ -202,6 +220,8 @@ def status(driver: Driver, name: str, certificate_expires_ms: int) -> api.Cluste
         version=__version__,
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
+        follows=core.voter.follows and _like(api.FollowsInfo, core.voter.follows),
+        may_vote=("*",) if may_vote is None else tuple(may_vote),
         certificate_expires_ms=certificate_expires_ms,
     )
 
@@ -245,7 +265,16 @@ def _data(found: Entry | None, kind: type[T]) -> T:
 def _vote(ballot: SignedBallot, entry: int, digest: str) -> api.VoteInfo:
     votes: tuple[SignedVote, ...] = ballot.votes
     vote = next(vote for vote in votes if vote.proposal == digest)
-    return api.VoteInfo(ballot.signer, VoteValue(vote.value), vote.reason, vote.revision, vote.voted_ms, entry)
+    value = VoteValue(vote.value)
+    return api.VoteInfo(ballot.signer, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.asked_by)
+
+
+def _approvals(store: Store, counted: Mapping[str, CountedApproval]) -> tuple[api.ApprovalInfo, ...]:
+    found = []
+    for word in sorted(counted.values(), key=lambda word: word.entry):
+        said = store.approval_of(word.entry).record
+        found.append(_like(api.ApprovalInfo, said, value=VoteValue(word.value), key=word.key, entry=word.entry))
+    return tuple(found)
 
 
 def _receipt(found: Entry) -> api.ReceiptInfo:

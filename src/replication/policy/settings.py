@@ -6,29 +6,48 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from replication.consensus.model import is_action
 from replication.settings import refuse_setting, require_one_of
 
-_POLICIES: Final = {"manual": None, "cel": "file", "python": "entry"}
-"""Each kind of policy, and the one key that says what it runs."""
+_POLICIES: Final = {"manual": (), "cel": ("file",), "python": ("entry",), "people": ("group", "approve", "reject")}
+"""Each kind of policy, and the keys that it needs."""
 
 _ENTRY: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class PolicySettings:
-    """How the voter decides: `kind` manual, cel (rules in `file`, relative to the home), python (`entry`)."""
+    """How the voter decides: `kind` manual, cel (rules in `file`, relative to the home), python (`entry`), or
+    people (the other keys: `ledger.people.PeoplePolicy`).
+    """
 
     kind: str = "manual"
     file: str | None = None
     entry: str | None = None
+    group: str | None = None
+    approve: int | None = None
+    reject: int | None = None
+    changes: bool = False
 
     def __post_init__(self) -> None:
         require_one_of("kind", self.kind, _POLICIES)
-        for key in ("file", "entry"):
-            value, needed = getattr(self, key), key == _POLICIES[self.kind]
+        for key, count in ("approve", self.approve), ("reject", self.reject):
+            if count is not None and not 1 <= count <= 1000:
+                refuse_setting(key, count, "it must be a number of people, from 1 to 1000")
+        if self.changes and self.kind != "people":
+            refuse_setting("changes", self.changes, f'a policy of kind "{self.kind}" does not use it')
+        if self.group and not is_action(self.group):
+            refuse_setting("group", self.group, "it must be the name of a group in the cluster's rules")
+        for key in ("file", "entry", "group", "approve", "reject"):
+            value, needed = getattr(self, key), key in _POLICIES[self.kind]
             if needed != bool(value) or (not needed and value is not None):
                 refuse_setting(key, value, f'a policy of kind "{self.kind}" {"needs" if needed else "does not use"} it')
         if self.file is not None and not self.file.isprintable():
             refuse_setting("file", self.file, "it must be the path of a file, relative to the node's home or absolute")
         if self.entry is not None and _ENTRY.fullmatch(self.entry) is None:
             refuse_setting("entry", self.entry, 'it must be "package.module:callable"')
+
+    @property
+    def is_program(self) -> bool:
+        """Whether rules or code judge, in a process of their own. Otherwise people do."""
+        return self.kind in ("cel", "python")

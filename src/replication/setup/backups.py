@@ -153,7 +153,7 @@ def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredHo
 def elsewhere(config: NodeConfig) -> list[str]:
     """Warnings about files that the node needs but backups lack, because they are outside the home."""
     policy = config.policy
-    if policy.kind == "manual" or (policy.file is not None and _is_inside(policy.file)):
+    if not policy.is_program or (policy.file is not None and _is_inside(policy.file)):
         return []
     return [f"The policy {policy.file or policy.entry} is outside of the home, so no backup has it. The host needs it."]
 

@@ -12,6 +12,7 @@ person to trust. A node for another host votes as told there, until its configur
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -45,7 +46,7 @@ CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR)
 
 
 def parse_policy(text: str) -> PolicySettings:
-    """``manual``, ``cel:FILE`` or ``python:package.module:callable``. Raises `ClusterPlanError`."""
+    """A policy as the option --policy writes it. Raises `ClusterPlanError`."""
     kind, _, value = text.partition(":")
     if kind == "manual" and not value:
         return BY_HAND
@@ -55,7 +56,12 @@ def parse_policy(text: str) -> PolicySettings:
         return PolicySettings("cel", value)
     if kind == "python" and ":" in value:
         return PolicySettings("python", entry=value)
-    raise ClusterPlanError(f"{text!r:.200} is not a policy. Write manual, cel:FILE or python:package.module:callable.")
+    if kind == "people" and (found := re.fullmatch(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)", value)):
+        return PolicySettings("people", group=found[1], approve=int(found[2]), reject=int(found[3]))
+    raise ClusterPlanError(
+        f"{text!r:.200} is not a policy. Write manual, cel:FILE or python:package.module:callable; or "
+        "people:GROUP:YES:NO, with how many of the group must say either."
+    )
 
 
 def provision_cluster(

@@ -179,6 +179,41 @@ class ReportExecutionRequest(_message.Message):
 Global___ReportExecutionRequest: _TypeAlias = ReportExecutionRequest  # noqa: Y015
 
 @_typing.final
+class SubmitStatementRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATEMENT_FIELD_NUMBER: _builtins.int
+    statement: _builtins.bytes
+    """An approval or a change of devices, signed by a device (records.md), in canonical JSON."""
+    def __init__(
+        self,
+        *,
+        statement: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["statement", b"statement"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitStatementRequest: _TypeAlias = SubmitStatementRequest  # noqa: Y015
+
+@_typing.final
+class ListPeopleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPeopleRequest: _TypeAlias = ListPeopleRequest  # noqa: Y015
+
+@_typing.final
 class GetProposalRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -374,6 +409,9 @@ class ProposalInfo(_message.Message):
     TALLY_FIELD_NUMBER: _builtins.int
     RECEIPTS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
+    APPROVALS_FIELD_NUMBER: _builtins.int
+    ASKED_BY_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """In the order of the record: prop-0001, prop-0002, ..."""
     proposer_id: _builtins.str
@@ -392,9 +430,13 @@ class ProposalInfo(_message.Message):
     closes_ms: _builtins.int
     expires_ms: _builtins.int
     decided_ms: _builtins.int
+    asked_by: _builtins.str
+    """On whose order the proposer says that it proposed."""
+    entry: _builtins.int
+    """The audit entry with the signed proposal."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
-        """These four are left out in lists."""
+        """These five are left out in lists."""
 
     @_builtins.property
     def tally(self) -> Global___TallyInfo: ...
@@ -402,6 +444,8 @@ class ProposalInfo(_message.Message):
     def receipts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReceiptInfo]: ...
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissingInfo]: ...
+    @_builtins.property
+    def approvals(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApprovalInfo]: ...
     def __init__(
         self,
         *,
@@ -422,10 +466,13 @@ class ProposalInfo(_message.Message):
         tally: Global___TallyInfo | None = ...,
         receipts: _abc.Iterable[Global___ReceiptInfo] | None = ...,
         missing: _abc.Iterable[Global___MissingInfo] | None = ...,
+        approvals: _abc.Iterable[Global___ApprovalInfo] | None = ...,
+        asked_by: _builtins.str = ...,
+        entry: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "request_id", b"request_id", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "asked_by", b"asked_by", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "request_id", b"request_id", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -441,6 +488,7 @@ class VoteInfo(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     VOTED_MS_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    ASKED_BY_FIELD_NUMBER: _builtins.int
     voter_id: _builtins.str
     value: _builtins.str
     reason: _builtins.str
@@ -450,6 +498,8 @@ class VoteInfo(_message.Message):
     """By the voter's own clock."""
     entry: _builtins.int
     """The audit entry that has it."""
+    asked_by: _builtins.str
+    """The certificate on whose order the member says that it voted. Nobody else vouches for that."""
     def __init__(
         self,
         *,
@@ -459,14 +509,54 @@ class VoteInfo(_message.Message):
         revision: _builtins.int = ...,
         voted_ms: _builtins.int = ...,
         entry: _builtins.int = ...,
+        asked_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "reason", b"reason", "revision", b"revision", "value", b"value", "voted_ms", b"voted_ms", "voter_id", b"voter_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_by", b"asked_by", "entry", b"entry", "reason", b"reason", "revision", b"revision", "value", b"value", "voted_ms", b"voted_ms", "voter_id", b"voter_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___VoteInfo: _TypeAlias = VoteInfo  # noqa: Y015
+
+@_typing.final
+class ApprovalInfo(_message.Message):
+    """A person's own word on a proposal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PERSON_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SIGNED_MS_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    person: _builtins.str
+    value: _builtins.str
+    """approve or reject."""
+    reason: _builtins.str
+    signed_ms: _builtins.int
+    """By the device's own clock."""
+    key: _builtins.bytes
+    """Of the device that has signed."""
+    entry: _builtins.int
+    def __init__(
+        self,
+        *,
+        person: _builtins.str = ...,
+        value: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        signed_ms: _builtins.int = ...,
+        key: _builtins.bytes = ...,
+        entry: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "key", b"key", "person", b"person", "reason", b"reason", "signed_ms", b"signed_ms", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApprovalInfo: _TypeAlias = ApprovalInfo  # noqa: Y015
 
 @_typing.final
 class TallyInfo(_message.Message):
@@ -485,6 +575,7 @@ class TallyInfo(_message.Message):
     IS_CRITICAL_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    ASKED_BY_FIELD_NUMBER: _builtins.int
     decision: _builtins.str
     approve_count: _builtins.int
     reject_count: _builtins.int
@@ -500,6 +591,8 @@ class TallyInfo(_message.Message):
     cause: _builtins.str
     """settled, window, closed or expired."""
     entry: _builtins.int
+    asked_by: _builtins.str
+    """On whose order the proposer says that it closed the vote."""
     def __init__(
         self,
         *,
@@ -516,10 +609,11 @@ class TallyInfo(_message.Message):
         is_critical: _builtins.bool = ...,
         cause: _builtins.str = ...,
         entry: _builtins.int = ...,
+        asked_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abstain_count", b"abstain_count", "approve_count", b"approve_count", "approve_weight", b"approve_weight", "cause", b"cause", "decision", b"decision", "entry", b"entry", "is_critical", b"is_critical", "quorum_met", b"quorum_met", "quorum_required", b"quorum_required", "reject_count", b"reject_count", "reject_weight", b"reject_weight", "threshold_used", b"threshold_used", "total_voters", b"total_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abstain_count", b"abstain_count", "approve_count", b"approve_count", "approve_weight", b"approve_weight", "asked_by", b"asked_by", "cause", b"cause", "decision", b"decision", "entry", b"entry", "is_critical", b"is_critical", "quorum_met", b"quorum_met", "quorum_required", b"quorum_required", "reject_count", b"reject_count", "reject_weight", b"reject_weight", "threshold_used", b"threshold_used", "total_voters", b"total_voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1247,6 +1341,8 @@ class ClusterStatus(_message.Message):
     CLOCK_MS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_MS_FIELD_NUMBER: _builtins.int
     CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
+    FOLLOWS_FIELD_NUMBER: _builtins.int
+    MAY_VOTE_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     name: _builtins.str
     epoch: _builtins.int
@@ -1273,6 +1369,14 @@ class ClusterStatus(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
     @_builtins.property
     def counters(self) -> Global___Counters: ...
+    @_builtins.property
+    def follows(self) -> Global___FollowsInfo:
+        """Set if the node's policy is people."""
+
+    @_builtins.property
+    def may_vote(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the certificates that can cast this member's vote from elsewhere; * for every operator."""
+
     def __init__(
         self,
         *,
@@ -1296,14 +1400,152 @@ class ClusterStatus(_message.Message):
         clock_ms: _builtins.int = ...,
         certificate_expires_ms: _builtins.int = ...,
         clock_skew_ms: _builtins.int = ...,
+        follows: Global___FollowsInfo | None = ...,
+        may_vote: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "follows", b"follows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "members", b"members", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "version", b"version", "view", b"view", "why_silent", b"why_silent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "follows", b"follows", "may_vote", b"may_vote", "members", b"members", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "version", b"version", "view", b"view", "why_silent", b"why_silent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class FollowsInfo(_message.Message):
+    """A node votes when so many people of a group approve or reject, by keys of f + 1 places."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    APPROVE_FIELD_NUMBER: _builtins.int
+    REJECT_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    approve: _builtins.int
+    reject: _builtins.int
+    changes: _builtins.bool
+    """Whether it does so on changes of members, people and rules too."""
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        approve: _builtins.int = ...,
+        reject: _builtins.int = ...,
+        changes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approve", b"approve", "changes", b"changes", "group", b"group", "reject", b"reject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowsInfo: _TypeAlias = FollowsInfo  # noqa: Y015
+
+@_typing.final
+class DeviceInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Ed25519, 32 bytes."""
+    label: _builtins.str
+    @_builtins.property
+    def places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The consoles that can use the key, or could have made it."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        label: _builtins.str = ...,
+        places: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "label", b"label", "places", b"places"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeviceInfo: _TypeAlias = DeviceInfo  # noqa: Y015
+
+@_typing.final
+class PersonInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DEVICES_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    sequence: _builtins.int
+    """What the next change of their devices has to name."""
+    @_builtins.property
+    def devices(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeviceInfo]: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The groups of the rules that name them."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        devices: _abc.Iterable[Global___DeviceInfo] | None = ...,
+        sequence: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "groups", b"groups", "name", b"name", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PersonInfo: _TypeAlias = PersonInfo  # noqa: Y015
+
+@_typing.final
+class People(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___PersonInfo]: ...
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___PersonInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___People: _TypeAlias = People  # noqa: Y015
+
+@_typing.final
+class StatementInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    """Empty for a change of devices."""
+    entry: _builtins.int
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+        entry: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "proposal_id", b"proposal_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StatementInfo: _TypeAlias = StatementInfo  # noqa: Y015
 
 @_typing.final
 class MemberState(_message.Message):

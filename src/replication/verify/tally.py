@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from typing import Any
 
@@ -18,7 +18,7 @@ from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import is_target
 from replication.identity.epochs import Epoch
-from replication.records import Disclosure, Inline, SignedProposal, Tally, evidence_text
+from replication.records import CountedApproval, Disclosure, Inline, SignedProposal, Tally, evidence_text
 
 from .errors import VerificationError, require
 
@@ -80,6 +80,8 @@ class Count:
     action: str
     target: str
     votes: Mapping[str, str]
+    people: Mapping[str, str] = field(default_factory=dict)
+    """What people have said, by their names as groups write them."""
 
     @classmethod
     def of(
@@ -92,6 +94,10 @@ class Count:
         if not epoch.rules.approval.proposer_counts and proposer in epoch and action != "membership":
             votes[proposer] = "abstain"
         return cls(epoch, action, target, votes)
+
+    def with_people(self, approvals: Mapping[str, CountedApproval]) -> Count:
+        """This count with the words of people."""
+        return replace(self, people={f"@{name}": word.value for name, word in approvals.items()})
 
     def heads(self, value: str) -> int:
         """The number of votes with this value."""
@@ -139,8 +145,9 @@ class Count:
     def _groups_agree(self) -> bool:
         approval = self.epoch.rules.approval
         own = approval.actions[self.action].requires if self.action in approval.actions else {}
+        said = {**self.votes, **self.people}
         return all(
-            sum(self.votes.get(voter) == "approve" for voter in approval.groups[group]) >= number
+            sum(said.get(voter) == "approve" for voter in approval.groups[group]) >= number
             for asked in (approval.requires, own)
             for group, number in asked.items()
         )
@@ -151,8 +158,13 @@ class Count:
         so the extreme completions speak for all; abstentions matter while there may be no quorum.
         """
         missing = [member.id for member in self.epoch.members if member.id not in self.votes]
+        people = [name for group in self.epoch.rules.approval.groups.values() for name in group if name[:1] == "@"]
         found = {
-            Count(self.epoch, self.action, self.target, {**self.votes, **dict.fromkeys(missing, value)}).decision
+            replace(
+                self,
+                votes={**self.votes, **dict.fromkeys(missing, value)},
+                people={**dict.fromkeys(people, value), **self.people},
+            ).decision
             for value in ("approve", "reject", "abstain")
         }
         return len(found) == 1

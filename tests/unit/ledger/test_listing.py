@@ -74,13 +74,15 @@ def test_a_quorum_cannot_sign_a_list_that_does_not_follow_from_the_record() -> N
 
 
 def test_the_root_is_as_documented_whatever_the_order_of_changes() -> None:
-    people = [Person(f"p{number}", {}) for number in range(600)]
+    people = [Person(f"p{number}", (), 0, 0) for number in range(600)]
     listing = EMPTY.with_item(Latch("quarantine", "p1", "prop-0001", "0" * 64, 1, 1))
     for person in reversed(people):
         listing = listing.with_item(person)
     buckets: list[list[object]] = [[] for _ in range(256)]
     for name in sorted(person.name for person in people):
-        buckets[sha256(name.encode()).digest()[0]].append({"keys": {}, "name": name, "type": "person"})
+        buckets[sha256(name.encode()).digest()[0]].append(
+            {"added": 0, "devices": [], "name": name, "sequence": 0, "type": "person"}
+        )
     root = merkle_root(sha256(json.dumps(bucket, separators=(",", ":")).encode()).digest() for bucket in buckets)
     assert listing.without(Latch, "p1").root == Listing.of(people).root == root.hex()
 

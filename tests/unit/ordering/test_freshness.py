@@ -71,7 +71,7 @@ def test_who_may_have_forgotten_a_commit_signs_no_fresh() -> None:
 
 def test_a_block_that_names_another_list_is_refused() -> None:
     world = SmallWorld()
-    world.core(0).application.state.listing = Listing.of([Person("mallory", {})])
+    world.core(0).application.state.listing = Listing.of([Person("mallory", (), 0, 0)])
     world.propose(1)
     followers = [core.replica for core in world.cores[1:]]
     world.until(lambda: any(replica.view or replica.sign_state.prepare for replica in followers))

@@ -1,0 +1,62 @@
+"""What a key file may believe of nodes, and what `acp doctor` says about people."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from tests.support.book import Book
+from tests.unit.client.test_diagnosis import NODES, changed, evidence, only, status
+
+from replication.api import DeviceInfo, FollowsInfo, GetProposalRequest, PersonInfo
+from replication.client import AsyncClient
+from replication.client.diagnosis import diagnose
+from replication.client.errors import NotFoundError, UnavailableError
+
+
+def agreed(*answers: object, seconds: float = 30) -> Any:
+    """What a client makes of these answers of m1 to m4, which come in this order. None never comes."""
+    epoch = Book().epoch
+
+    async def ask(_request: object, _seconds: float, node: str) -> object:
+        answer = answers[epoch.ids.index(node)]
+        if isinstance(answer, Exception):
+            raise answer
+        return answer or await asyncio.Event().wait()
+
+    client: Any = SimpleNamespace(
+        epoch=lambda: asyncio.sleep(0, epoch), _ask=ask, handle=SimpleNamespace(may_learn=True)
+    )
+    return asyncio.run(AsyncClient.agreed(client, GetProposalRequest("prop-0001"), seconds=seconds))
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_one_member_neither_deceives_nor_delays() -> None:
+    unknown = NotFoundError("no such proposal")
+    for first in "lie", unknown, None:
+        assert agreed(first, unknown, "truth", "truth") == "truth"
+    with pytest.raises(NotFoundError):
+        agreed("lie", unknown, unknown, unknown)
+    with pytest.raises(UnavailableError, match="Fewer than 2 members"):
+        agreed("lie", "truth", None, None, seconds=0.01)
+
+
+@pytest.mark.parametrize(
+    ("names", "who"), [("anna anna * bob", "anna"), ("* * * bob", "any operator"), ("a a b b", "")]
+)
+def test_the_doctor_finds_one_person_with_a_quorum(names: str, who: str) -> None:
+    answers = {node: status(node, may_vote=(name,)) for node, name in zip(NODES, names.split(), strict=True)}
+    expected = [f"{who} can cast the votes of a quorum: node-1, node-2, node-3"] if who else []
+    assert [finding.what for finding in diagnose(evidence(answers))] == expected
+
+
+def test_the_doctor_finds_a_group_of_one_place() -> None:
+    def person(name: str, *places: str) -> PersonInfo:
+        return PersonInfo(name, (DeviceInfo(b"", "phone", places),), 1, ("oncall",))
+
+    answers = changed("node-2", follows=FollowsInfo("oncall", 2, 2))
+    people = [person("anna", "https://one"), person("bob", "https://one")]
+    assert "keys of 2 places" in only(evidence(answers, people=people))[2]
+    assert diagnose(evidence(answers, people=[*people, person("carl")])) == []
