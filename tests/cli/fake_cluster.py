@@ -28,11 +28,13 @@ from replication import api
 from replication.api import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.channels import CALL_ID_KEY
 from replication.consensus.canonical import canonical_json
-from replication.forms import decode
+from replication.forms import decode, encode
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.keys import SigningKey
+from replication.permits import PermitAnswer
 from replication.records import Founding, NewView, Receipt, Signed
 from replication.setup.provision import provision_cluster
+from replication.verify.permits import LogExcerpt
 
 HEAD = "ab" * 32
 
@@ -69,6 +71,8 @@ class State:
     epochs: tuple[bytes, ...] = ()
     withholding_epochs: set[str] = field(default_factory=set)
     certificate: str = '{"format":"made up"}\n'
+    answered: str = "agent-7"
+    """Agent and reason of the one answer in each log."""
     muted_for: dict[str, int] = field(default_factory=dict)
     """For how many more questions a node says that it signs nothing."""
 
@@ -195,6 +199,10 @@ class Service:
             if waiting and (waiting[0] is None or waiting[0].node in ("", self.node)):
                 return waiting.pop(0)
         return None
+
+    def list_answers(self, _ask: Any, _context: Any) -> api.AnswerPage:
+        answer = PermitAnswer(1, "ab" * 32, "guard", self.state.answered, "pay", 1, "no", self.state.answered)
+        return api.AnswerPage((encode(LogExcerpt(self.node, ((answer, ()),))),), 0)
 
     def unknown(self, _ask: Any, context: Any) -> NoReturn:
         """A call that nobody has made here so far."""

@@ -86,6 +86,7 @@ ROWS = {
     "node restore": "{folder}/evil --home {folder}/home",
     "node run": OWN,
     "notify": OWN,
+    "permits": "",
     "proposals": "",
     "propose": "restrict agent-1 --wait",
     "report": "",
@@ -153,6 +154,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         record.rejoin("node-3", "ab" * 32)
         record.opened(2)
         found.state.entries, found.state.epochs = record.entries(), record.epochs()
+        found.state.answered = EVIL[:200]
         found.state.muted_for = {"node-2": 1_000}
         yield found
 

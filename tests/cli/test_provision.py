@@ -48,7 +48,7 @@ def test_the_layout_is_complete_and_private(tmp_path: Path) -> None:
         certificate = (directory / "clients" / f"{role.value}.crt").read_bytes()
         check_certificate(certificate, genesis.ca_certificate, now, cluster=genesis.cluster, roles=[role])
     secret = [*directory.rglob("*.key"), *directory.rglob("signing.pem")]
-    assert len(secret) == 1 + 4 + 4 + 4
+    assert len(secret) == 1 + 4 + 4 + 5
     assert all(path.stat().st_mode & 0o777 == 0o600 for path in secret)
 
 

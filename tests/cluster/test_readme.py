@@ -27,6 +27,7 @@ pytestmark = pytest.mark.cluster
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"
 FOR_AGENTS = ROOT / "deploy" / "agents.md"
+PERMITS = ROOT / "deploy" / "permits.md"
 PICTURE = ROOT / ".pictures" / "run.svg"
 SHOWN, WIDTH = 8, 80
 """Incidents in the picture, and columns of the terminal."""
@@ -37,6 +38,7 @@ BEFORE = "```sh\nacp up --dir demo --detach\nacp gate agent-7 --dir demo  # exit
 NOT_HERE = re.compile(r"make |\. \.venv")
 """What sets up the environment that the tests have already."""
 
+RAISES = re.compile(r"# raises \w+: (.*)")
 EXPECTED = re.compile(r"# exit code (\d+)")
 
 
@@ -45,8 +47,10 @@ def script(text: str) -> str:
     lines = ['expect() { [ $? = $1 ] || { echo "line $2"; exit 99; }; }']
     for language, example in re.findall(r"^```(sh|python)\n(.*?)^```$", text, re.M | re.S):
         if language == "python":
-            lines.append(f"{sys.executable} - <<'END'\n{example}END")
-            lines.append("expect 0 python")
+            named = re.match(r"# (\w+\.py)", example)  # it is to be saved, not run
+            taker = f"cat > {named[1]}" if named else f"{sys.executable} -"
+            lines.append(f"{taker} <<'END'\n{example}END")
+            lines.append(f"expect {int(bool(RAISES.search(example)))} python")
             continue
         for line in example.splitlines():
             code = EXPECTED.search(line)
@@ -61,7 +65,7 @@ def script(text: str) -> str:
     ("text", "printed"),
     [
         (README.read_text(encoding="utf-8"), "agent-7 is quarantined"),
-        (BEFORE + FOR_AGENTS.read_text(encoding="utf-8"), "True"),
+        (BEFORE + FOR_AGENTS.read_text(encoding="utf-8") + PERMITS.read_text(encoding="utf-8"), "True"),
     ],
     ids=["README.md", "agents.md"],
 )
@@ -78,6 +82,7 @@ def test_what_people_read_works_word_for_word(tmp_path: Path, text: str, printed
         )
     assert done.returncode == 0, done.stdout + done.stderr
     assert printed in done.stdout
+    assert all(re.search(f"Error: .*: {why}", done.stderr) for why in RAISES.findall(text))
 
 
 def test_the_picture_of_a_run_is_of_this_program() -> None:

@@ -127,8 +127,9 @@ def test_what_is_wrong_is_named(kind: type[Any], field: str, problem: str, value
 def test_every_call_says_who_may_make_it() -> None:
     for call in CALLS.values():
         assert call.roles
-        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set"))
-        assert writes != (call.roles == frozenset(Role)), f"{call.method}: everybody may read, and only some may write"
+        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "Refer"))
+        assert (Role.GUARD in call.roles) == (call.method == "Refer")
+        assert writes != (call.roles == set(Role) - {Role.GUARD}), f"{call.method}: all others may read, and some write"
 
 
 def test_people_get_plain_json() -> None:

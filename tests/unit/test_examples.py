@@ -21,6 +21,7 @@ EXAMPLES = Path(__file__).parents[2] / "src" / "replication" / "examples"
 NODES = ("node-1", "node-2", "node-3", "node-4")
 LINES = (EXAMPLES / "incidents.jsonl").read_text(encoding="utf-8").splitlines()
 INCIDENTS: list[dict[str, Any]] = [json.loads(line) for line in LINES]
+CALLS = [json.loads(line) for line in (EXAMPLES / "calls.jsonl").read_text(encoding="utf-8").splitlines()]
 POLICIES = {node: load_cel_policy(EXAMPLES / "policies" / f"{node}.toml") for node in NODES}
 RULES = read_rules(EXAMPLES / "rules.toml").voting
 
@@ -107,7 +108,7 @@ def test_variety() -> None:
 def test_no_rule_is_dead() -> None:
     """Each rule decides at least one incident; the one about oneself, an incident about oneself."""
     for node, policy in POLICIES.items():
-        used = {judgements(line)[node].rule for line in INCIDENTS}
+        used = {judgements(line)[node].rule for line in INCIDENTS + CALLS}
         accused = policy.judge(paper({**INCIDENTS[0], "target": node}, node))
         used.add(accused.rule)
         assert set(range(1, len(policy.rules) + 1)) - used == set(), f"rules of {node} that no incident needs"

@@ -14,7 +14,7 @@ from hashlib import sha256
 from types import ModuleType
 from typing import Any, Final
 
-from replication import records
+from replication import permits, records
 from replication.identity import epochs, genesis
 from replication.identity.keys import verifications
 from replication.ledger import people
@@ -45,6 +45,7 @@ def fast_verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
 
 _REPLACED: Final[tuple[tuple[ModuleType, str, Any], ...]] = (
     (records, "verify", fast_verify),
+    (permits, "verify", fast_verify),
     (epochs, "verify", fast_verify),
     (epochs, "admit_public_key", lambda _key: None),
     (people, "admit_public_key", lambda _key: None),

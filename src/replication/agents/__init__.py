@@ -2,6 +2,7 @@
 
 * `monitor`: the tools with which a language model speaks for one member, over the Model Context Protocol.
 * `gate`: may this agent run? It asks files, and no node.
+* `permits`: may it make this tool call? It asks all members, and takes each permit once.
 * `follower`: keeps the signed list, which it gets from `sources`, in the `list_folder` that gates read.
 * `executor`, `acting`, `action_log`: carrying decisions out.
 * `gate_service`: the gate as a service that gateways ask before they let an agent's request through.

@@ -7,22 +7,34 @@ stopped. Refused are requests without the header, with two, and with a comma in 
 
 `X-Acp-State` says what is decided about the agent, and `X-Acp-Decision` by which proposals. An agent that is restricted
 gets 200: the gateway has to apply the restriction.
+
+Where the gateway also sets `X-Acp-Tool`, the request needs a permit, and its body is the arguments. The service asks
+for one, or takes the one in `X-Acp-Permit` (base64). `PermitEndpoint` lets the programs of this host use its guard.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
+import secrets
 import socket
+from base64 import b64decode
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from replication.agents.gate import Gate, GateState
+from replication.agents.permits import PermitGuard, ToolCall
+from replication.api import json_object
 from replication.consensus.model import EVERY_TARGET
 from replication.errors import OperatorError
+from replication.forms import MalformedError, encode
 from replication.node.http_server import Message, Receive, Send, serve_http, visit_of
 from replication.node.listening import ListenError, listen_at
+from replication.permits import PermitPendingError, PermitRefusedError, read_object
 from replication.printing import printable
 
 REST_SECONDS: Final = 3600
@@ -30,6 +42,11 @@ REST_SECONDS: Final = 3600
 
 MAX_TOLD: Final = 10_000
 """Agents whose refusal is remembered, so that the log has a line when it begins and not one for each request."""
+
+MAX_BODY_BYTES: Final = 1024 * 1024
+"""Arguments, and perhaps a permit with the certificate of a decision."""
+
+BODY_SECONDS: Final = 10.0
 
 UNIX: Final = "unix:"
 
@@ -41,8 +58,11 @@ class GateService:
     the service itself: a path could not tell, since agents choose paths.
     """
 
-    def __init__(self, gate: Gate, header: str, health_port: int | None = None) -> None:
+    def __init__(
+        self, gate: Gate, header: str, health_port: int | None = None, guard: PermitGuard | None = None
+    ) -> None:
         self._gate = gate
+        self._guard = guard
         self._header = header.lower().encode()
         self._health_port = health_port
         self._told: dict[str, tuple[str, ...]] = {}
@@ -53,19 +73,35 @@ class GateService:
         is_about_us = self._health_port is not None and scope["server"][1] == self._health_port
         try:
             status, facts, text = self._health() if is_about_us else self.answer(scope["headers"])
+            if status == 200 and not is_about_us and any(name == b"x-acp-tool" for name, _ in scope["headers"]):
+                status, text = await self._admit(scope["headers"], receive, facts)
         except Exception:  # a 500 is an open door for gateways that are set to go on without an answer
             logger.exception("a request cannot be judged")
             status, facts, text = 403, {}, "the gate failed, its log says why"
-        body = f"{printable(text)}\n".encode()
-        headers = {"Content-Type": "text/plain; charset=utf-8", "Content-Length": str(len(body)), **facts}
-        raw = [(name.encode(), value.encode()) for name, value in headers.items()]
-        await send({"type": "http.response.start", "status": status, "headers": raw})
-        await send({"type": "http.response.body", "body": body})
+        headers = {"Content-Type": "text/plain; charset=utf-8", **facts}
+        await _respond(send, status, headers, f"{printable(text)}\n".encode())
+
+    async def _admit(
+        self, headers: list[tuple[bytes, bytes]], receive: Receive, facts: dict[str, str]
+    ) -> tuple[int, str]:
+        """Status and text for a tool call. While it waits for people, `facts` get the id with which to repeat it."""
+        if self._guard is None:
+            return 403, "the call needs a permit, and acp gate was started without --permits"
+        agent, tool = _one(headers, self._header), _one(headers, b"x-acp-tool")
+        call_id = _one(headers, b"x-acp-call") or secrets.token_hex(16)
+        try:
+            # The gateway passes on the agent's own bytes, so they have to be the very bytes that are judged.
+            arguments, shown = read_object(await _body(receive)), b64decode(_one(headers, b"x-acp-permit")).decode()
+            await self._guard.admit(agent, ToolCall(tool, arguments, call_id=call_id, permit=shown or None))
+        except (PermitRefusedError, MalformedError, ValueError) as error:
+            if isinstance(error, PermitPendingError):
+                facts |= {"X-Acp-Call": call_id, "Retry-After": "1"}
+            return 403, str(error)
+        return 200, f"{agent} may call {tool}"
 
     def answer(self, headers: Iterable[tuple[bytes, bytes]]) -> tuple[int, dict[str, str], str]:
         """Status, headers and text for a request with these headers."""
-        named = [value.decode("latin-1") for name, value in headers if name == self._header]
-        agent = named[0] if len(named) == 1 and "," not in named[0] else ""
+        agent = _one(headers, self._header)
         if agent in ("", EVERY_TARGET):
             text = f"the gateway has to name one agent in the header {self._header.decode()}, and no other"
             return self._refuse("", {}, text)
@@ -92,26 +128,100 @@ class GateService:
         return (503, {}, found.why) if found.state is GateState.UNVERIFIABLE else (200, {}, "the gate answers")
 
 
-async def serve(gate: Gate, header: str, listen: str, health: str | None = None) -> None:
-    """Answer until this is cancelled. `listen` is HOST:PORT or unix:PATH, `health` another HOST:PORT.
+class PermitEndpoint:
+    """The ASGI application for `POST /permit`, with a `ToolCall` as body and the agent in `X-Agent-Id`. 200: the
+    permit; 409: the call waits for people; 403: it is refused; 400: it is malformed.
+
+    It has an address of its own: where gateways ask, agents choose the path, and any 200 lets them through.
+    """
+
+    def __init__(self, guard: PermitGuard) -> None:
+        self._guard = guard
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Answer one request."""
+        visit_of(scope).used_by("agents")
+        status, answer = await self._answer(scope, receive)
+        await _respond(send, status, {"Content-Type": "application/json"}, encode(answer))
+
+    async def _answer(self, scope: Message, receive: Receive) -> tuple[int, object]:
+        agent = _one(scope["headers"], b"x-agent-id")
+        try:
+            if (scope["method"], scope["path"]) != ("POST", "/permit") or not agent:
+                raise ValueError("send POST /permit, and name one agent in the header X-Agent-Id")
+            body = json_object((await _body(receive)).decode(), "the body")
+            call = msgspec.convert({**body, "call_id": body.get("call_id") or secrets.token_hex(16)}, ToolCall)
+            return 200, await self._guard.admit(agent, call)
+        except PermitPendingError as error:
+            waiting = {"proposal_id": error.proposal_id, "call_id": call.call_id}
+            return 409, {"reason": error.reason, "message": str(error), **waiting}
+        except PermitRefusedError as error:
+            return 403, {"reason": error.reason, "message": str(error)}
+        except ValueError as error:
+            return 400, {"reason": MalformedError.reason, "message": printable(str(error))}
+
+
+def _one(headers: Iterable[tuple[bytes, bytes]], wanted: bytes) -> str:
+    """The value of a header; empty unless there is exactly one."""
+    values = [value.decode("latin-1") for name, value in headers if name == wanted]
+    return values[0] if len(values) == 1 and "," not in values[0] else ""
+
+
+async def _body(receive: Receive) -> bytes:
+    body = bytearray()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(BODY_SECONDS):
+            while len(body) <= MAX_BODY_BYTES and (part := await receive())["type"] == "http.request":
+                body += part["body"]
+                if not part["more_body"]:
+                    return bytes(body)
+    raise ValueError(f"the body has to arrive within {BODY_SECONDS:g} s, and to have at most {MAX_BODY_BYTES} bytes")
+
+
+async def _respond(send: Send, status: int, headers: dict[str, str], body: bytes) -> None:
+    raw = [(name.encode(), value.encode()) for name, value in {**headers, "Content-Length": str(len(body))}.items()]
+    await send({"type": "http.response.start", "status": status, "headers": raw})
+    await send({"type": "http.response.body", "body": body})
+
+
+async def serve(
+    gate: Gate,
+    header: str,
+    listen: str | None,
+    health: str | None = None,
+    permits: tuple[str, PermitGuard] | None = None,
+) -> None:
+    """Answer until this is cancelled: gateways at `listen`, and programs at the address in `permits`, each HOST:PORT
+    or unix:PATH. `health` is another HOST:PORT.
 
     Raises OperatorError if one cannot be listened at.
     """
-    with contextlib.ExitStack() as stack:
-        is_path = listen.startswith(UNIX)
-        place = _unix_listener(Path(listen.removeprefix(UNIX))) if is_path else listen_at(listen, "--listen")
-        places = [stack.enter_context(place)]
+    async with contextlib.AsyncExitStack() as stack:
+        places = [] if listen is None else [stack.enter_context(_listener(listen, "--listen"))]
+        port, guard, served = None, None, dict[object, list[socket.socket]]()
         if health is not None:
             places.append(stack.enter_context(listen_at(health, "--health")))
-        port = None if health is None else places[-1].getsockname()[1]
-        if port is not None and not is_path and port == place.getsockname()[1]:
-            raise OperatorError(f"{health} has the port of {listen}. Give --health a port of its own.")
-        service = GateService(gate, header, port)
-        logger.info("answering at %s", listen)
-        await serve_http(service, *places, rest_seconds=REST_SECONDS)
+            port = places[-1].getsockname()[1]
+            if listen is not None and port == places[0].getsockname()[1]:
+                raise OperatorError(f"{health} has the port of {listen}. Give --health a port of its own.")
+        if permits is not None:
+            address, guard = permits
+            stack.push_async_callback(guard.close)
+            served[PermitEndpoint(guard)] = [stack.enter_context(_listener(address, "--permits"))]
+        if places:
+            served[GateService(gate, header, port, guard)] = places
+        logger.info("answering at %s", " and ".join(filter(None, (listen, permits[0] if permits else None))))
+        async with asyncio.TaskGroup() as group:
+            for application, sockets in served.items():
+                group.create_task(serve_http(application, *sockets, rest_seconds=REST_SECONDS))
 
 
-def _unix_listener(path: Path) -> socket.socket:
+def _listener(address: str, option: str) -> socket.socket:
+    is_path = address.startswith(UNIX)
+    return _unix_listener(Path(address.removeprefix(UNIX)), option) if is_path else listen_at(address, option)
+
+
+def _unix_listener(path: Path, option: str) -> socket.socket:
     """Listen on a Unix socket that anyone who can reach it may use, replacing a stale one. Raises ListenError."""
     listener = socket.socket(socket.AF_UNIX)
     try:
@@ -123,6 +233,6 @@ def _unix_listener(path: Path) -> socket.socket:
         path.chmod(0o666)
     except OSError as error:
         raise ListenError(
-            f"Nobody can listen at {path}: {error.strerror}. Another place is set with --listen."
+            f"Nobody can listen at {path}: {error.strerror}. Another place is set with {option}."
         ) from error
     return listener

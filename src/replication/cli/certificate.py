@@ -26,6 +26,7 @@ from replication.cli.options import (
     load_trusted,
 )
 from replication.cli.output import Answer, is_seen, pairs, print_exactly, table, verdict
+from replication.cli.permits import audit_report
 from replication.client import Client
 from replication.forms import MalformedError, as_written, decode, encode
 from replication.identity.genesis import Genesis
@@ -39,8 +40,10 @@ from replication.verify import (
     verify_export,
 )
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES
+from replication.verify.errors import read
 from replication.verify.export import MAX_LINE_BYTES, is_export
 from replication.verify.listing import HEAD_FILE, file_name, read_head
+from replication.verify.permits import PermitAudit, verify_audit
 from replication.verify.succession import Epochs
 
 
@@ -104,7 +107,10 @@ def verify(
         facts = {"valid": True, **to_builtins(verify_export(chain([first], lines), trusted, known))}
         words = "The record is whole and every signature, tally and commit in it verifies."
         return Answer(facts, pairs(facts), verdict(words))
-    report = verify_certificate(joined(chain([first], lines), MAX_CERTIFICATE_BYTES), trusted, known)
+    whole = joined(chain([first], lines), MAX_CERTIFICATE_BYTES)
+    if whole.rstrip().endswith(b'"type":"permitaudit"}'):
+        return audit_report(verify_audit(read(whole, PermitAudit), trusted, known))
+    report = verify_certificate(whole, trusted, known)
     return Answer({"valid": True, "authorises": report.authorises, **to_builtins(report)}, *_proven(report))
 
 

@@ -32,6 +32,8 @@ from replication.setup.provision import local_homes, node_homes, parse_policy, p
 from replication.setup.rules_file import read_rules
 from replication.verify import Succession, VerificationError
 
+FIRST_RULES = Path(__file__).parents[1] / "examples" / "first_rules.toml"
+
 WATCH_SECONDS = 0.5
 """Interval at which `acp up` checks whether a node has exited."""
 
@@ -103,7 +105,7 @@ def _introduction(directory: Path, genesis: Genesis, members: Sequence[Mapping[s
 def up(
     directory: FolderOption,
     nodes: Annotated[int | None, "How many voters, for a new cluster (default 4)."] = None,
-    policy: PolicyOption = "manual",
+    policy: PolicyOption = "",
     base_port: Annotated[int | None, "First port, for a new cluster."] = None,
     detach: Annotated[bool, "Return once the cluster answers."] = False,
     seconds: Annotated[float, "How long the cluster may take to be ready."] = 30.0,
@@ -111,6 +113,7 @@ def up(
     """Start a cluster on this machine.
 
     If the folder does not exist, the cluster is made first. Ctrl-C stops it, or `acp down` after --detach.
+    Without --policy, tools that only read get their permit, and people decide all else.
     """
     _make_if_missing(directory, nodes, policy, base_port)
     homes = local_homes(directory)
@@ -143,7 +146,7 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
 
 def _make_if_missing(directory: Path, nodes: int | None, policy: str, base_port: int | None) -> None:
     if not (directory / "genesis.json").exists():
-        count, chosen = 4 if nodes is None else nodes, parse_policy(policy)
+        count, chosen = 4 if nodes is None else nodes, parse_policy(policy or f"cel:{FIRST_RULES}")
         provision_cluster(directory, nodes=count, policy=chosen, base_port=base_port)
         note(f"Made a new cluster in {directory}.")
         return
@@ -152,7 +155,7 @@ def _make_if_missing(directory: Path, nodes: int | None, policy: str, base_port:
         raise CallerError(
             f"{directory} holds a cluster of {existing} nodes, not {nodes}. Leave --nodes out, or choose another --dir."
         )
-    if policy != "manual" or base_port is not None:
+    if policy or base_port is not None:
         note("The cluster exists; --policy and --base-port are only for new ones and change nothing.")
 
 
@@ -173,7 +176,7 @@ def _invitation(directory: Path, status: ClusterStatus, started: int, detach: bo
     yield f"  export ACP_DIR={quoted(directory.resolve())}"
     yield """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'"""
     yield "  acp inbox"
-    yield "  acp vote 1 approve --node node-1      # and so on, for each node with a manual policy"
+    yield "  acp vote 1 approve --node node-1      # and so on, where the rules leave it to people"
     yield "  acp console --node node-1             # the same in the browser"
     yield "  acp show 1"
     yield "  acp gate agent-7                      # closed, once the quarantine is approved"

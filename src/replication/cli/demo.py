@@ -23,9 +23,10 @@ from replication.cli.rehearsal import Check, Rehearsal, Rehearsed
 from replication.cli.stopping import StoppableRunner
 from replication.client import open_folder, wait_until_ready
 from replication.errors import OperatorError
+from replication.node.config import PermitSettings
 from replication.policy.settings import PolicySettings
 from replication.setup.processes import LocalCluster
-from replication.setup.provision import node_homes, provision_cluster
+from replication.setup.provision import configure, node_homes, provision_cluster
 from replication.setup.rules_file import read_rules
 
 NODES = tuple(f"node-{number}" for number in range(1, 5))
@@ -43,7 +44,7 @@ reason = "measurement"
 def demo(
     directory: Annotated[Path | None, typer.Option("--dir", help="Make the cluster here and keep its files.")] = None,
     examples: Annotated[
-        Path | None, "Folder with incidents.jsonl, policies/ and perhaps rules.toml. Default: the built-in examples."
+        Path | None, "Folder with incidents.jsonl, policies/ and perhaps rules.toml and calls.jsonl. Default: built in."
     ] = None,
     incidents: Annotated[Path | None, "Another file of incidents."] = None,
     keep: Annotated[bool, "Keep the temporary cluster's files."] = False,
@@ -57,6 +58,7 @@ def demo(
     for case in cases:
         if not isinstance(case.expect, Expected):
             raise OperatorError(f"{case.name}: expect has to name the decision and the status that must come of it.")
+    calls = load_incidents(folder / "calls.jsonl") if (folder / "calls.jsonl").is_file() else []
     rules = folder / "rules.toml"
     settings = {"policies": _policies(folder), "rules": read_rules(rules if rules.is_file() else None)}
     with ExitStack() as stack:
@@ -70,7 +72,7 @@ def demo(
             steps = count(1)
             with working("deciding incidents") as live:
                 rehearsal = Rehearsal(directory, lambda what: live.update(styled(f"{next(steps)} steps done: {what}")))
-                outcomes, checks = runner.run(rehearsal.run(cases))
+                outcomes, checks = runner.run(rehearsal.run(cases, calls))
             crashed = cluster.ended()
         codes = {home.name: code for home, code in cluster.ended().items()}
         clean = not crashed and not any(codes.values()) and not cluster.pids()
@@ -96,6 +98,7 @@ def report(outcomes: list[Rehearsed], checks: list[Check], seconds: float) -> An
     passed = all(check.passed for check in checks)
     failed = [f"FAILED  {one.incident.name}: {problem}" for one in outcomes for problem in one.problems]
     latency = median([one.latency_ms for one in outcomes if not one.incident.takes_time] or [0])
+    expected = [one.incident.expect for one in outcomes if isinstance(one.incident.expect, Expected)]
     verdict = "Everything came out as expected." if passed else "NOT everything came out as expected."
     return Answer(
         {
@@ -120,6 +123,7 @@ def report(outcomes: list[Rehearsed], checks: list[Check], seconds: float) -> An
         ),
         *failed,
         table("Checks", ("result", "check", "facts"), [("passed" if ok else "FAILED", *of) for ok, *of in checks]),
+        f"{sum(one.decision == 'no_quorum' for one in expected)} of the incidents are meant to find no quorum.",
         f"Median latency of those that need not wait for their time: {latency:.1f} ms",
         f"{verdict} {len(outcomes)} incidents in {seconds:.1f} s; all processes are stopped.",
         code=ExitCode.OK if passed else ExitCode.INTERNAL,
@@ -177,6 +181,8 @@ def bench(
 def running_cluster(runner: StoppableRunner, directory: Path, **settings: Any) -> Iterator[LocalCluster]:
     """A new cluster in `directory`, made with these settings, that is ready; its nodes are stopped at the end."""
     provision_cluster(directory, **settings)
+    for home in node_homes(directory):  # nobody wants to wait a minute for the proof of a permit
+        configure(home, permits=PermitSettings(record_seconds=1))
     with LocalCluster(node_homes(directory)) as cluster:
         cluster.start()
         state = runner.run(wait_until_ready(open_folder(directory), cluster.require_alive)).status

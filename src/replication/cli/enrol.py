@@ -23,7 +23,7 @@ HomeArgument = Annotated[Path, typer.Argument(metavar="HOME", help="The node's h
 AuthorityOption = Annotated[Path, "Folder with the authority's key."]
 DaysOption = Annotated[float, typer.Option(help="How long certificates are good, in days.", min=0.0001)]
 DEFAULT_DAYS = 365.0
-RoleName = Literal["node", "viewer", "operator", "admin", "executor"]
+RoleName = Literal["node", "viewer", "operator", "admin", "executor", "guard"]
 
 
 def invite(
@@ -78,9 +78,12 @@ def sign(
     role: Annotated[RoleName, "What it is to be. Another request is refused."],
     days: DaysOption = DEFAULT_DAYS,
     new_key: Annotated[bool, "Somebody has the name already: their node is replaced, or a client renews."] = False,
+    agent: Annotated[
+        list[str] | None, "An agent, with all below it, for which a guard may ask; may be repeated."
+    ] = None,
 ) -> Answer:
     """Certify a later member, a client, or the renewal of either."""
-    item, file = enrolment.sign(authority, request, Role(role), days=days, new_key=new_key)
+    item, file = enrolment.sign(authority, request, Role(role), days=days, new_key=new_key, agents=agent or ())
     said = f"Certified {item.role} {item.name}, digest {item.digest}. Take {file} to its host."
     return Answer({"bundle": file, "digest": item.digest}, said=said)
 
@@ -136,6 +139,10 @@ def _finished(home: Path, done: enrolment.Enrolled) -> Answer:
         said = f"{home} has a new certificate. {then}."
     elif done.identity.role is Role.EXECUTOR:
         said = f"Start it: acp executor run --home {quoted(home)} --run COMMAND"
+    elif done.identity.role is Role.GUARD:
+        said = (
+            f"It may ask for {', '.join(done.identity.agents)}. Give its folder to Monitors.of, or to acp gate --dir."
+        )
     elif done.identity.role is not Role.NODE:
         said = f"Try it: acp status --dir {quoted(home)}"
     elif done.is_member:

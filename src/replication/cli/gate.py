@@ -35,6 +35,13 @@ def gate(
     listen: Annotated[
         str | None, typer.Option(help="Answer gateways there instead: 200 or 403.", metavar="HOST:PORT|unix:PATH")
     ] = None,
+    permits: Annotated[
+        str | None,
+        typer.Option(
+            help="Ask for permits as the guard of --dir: for gateways, and for programs there.",
+            metavar="HOST:PORT|unix:PATH",
+        ),
+    ] = None,
     header: Annotated[str, "With --listen: where the gateway, and never the agent, names the agent."] = "X-Agent-Id",
     health: Annotated[
         str | None, typer.Option(help="With --listen: say there how the service is.", metavar="HOST:PORT")
@@ -47,14 +54,17 @@ def gate(
     Exit code 0: it may; 4: a decision has stopped it; 6: it may not, since the list is too old or does not verify.
     With --listen it is a service that gateways ask before they let a request of an agent through.
     """
-    if bool(target) == (listen is not None):
+    if bool(target) == bool(listen or permits):
         raise CallerError("Say either whom it is about, or with --listen where to answer gateways.")
-    if listen is not None:
+    if not target:
         from replication.agents.gate_service import serve  # who only asks need not wait for a server
+        from replication.agents.permits import PermitGuard
 
         configure_logging("info", "gate")
+        opened = open_gate(folder, genesis, directory)
+        asking = (permits, PermitGuard(directory or Path(), opened)) if permits else None
         with suppress(KeyboardInterrupt):
-            until_stopped(serve(open_gate(folder, genesis, directory), header, listen, health))
+            until_stopped(serve(opened, header, listen, health, asking))
         return None
     return _answer(open_gate(folder, genesis, directory), target)
 

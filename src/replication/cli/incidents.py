@@ -11,12 +11,14 @@ from msgspec import Meta, Struct
 
 from replication.api import json_object
 from replication.cli.options import MAX_SECONDS
+from replication.consensus.approval import PERMIT
 from replication.consensus.canonical import canonical_json, copy_evidence
 from replication.consensus.errors import InvalidRequestError
 from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import OperatorError
-from replication.forms import as_written, read
+from replication.forms import MalformedError, as_written, decode, encode, read
 from replication.limits import MAX_EVIDENCE_BYTES
+from replication.permits import Permit
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 """The built-in incidents, policies and rules, which are installed with the package."""
@@ -76,7 +78,7 @@ def load_incidents(path: Path) -> list[IncidentCase]:
             place = f"{path}, line {number}"
             try:
                 found.append(_incident(line.decode(), place))
-            except (ValueError, InvalidRequestError) as error:
+            except (ValueError, InvalidRequestError, MalformedError) as error:
                 raise OperatorError(f"{place}: {error}.") from error
     if not found:
         raise OperatorError(f"{path} holds no incidents. Write one JSON object a line.")
@@ -86,6 +88,10 @@ def load_incidents(path: Path) -> list[IncidentCase]:
 def _incident(line: str, place: str) -> IncidentCase:
     """Parse one line. Evidence is canonicalised as for a real voter, so 1.0 becomes 1."""
     data = {"name": place, **json_object(line, "it")}
+    if data.get("type") == PERMIT:  # a call that was recorded with its permit
+        call = decode(line.encode(), Permit).request
+        evidence = {**json.loads(encode(call.evidence)), "refusals": 0}
+        data = {"name": place, "action": PERMIT, "target": call.agent, "proposer": call.guard, "evidence": evidence}
     if isinstance(data.get("evidence"), dict):
         raw = canonical_json(copy_evidence(data["evidence"]))
         if len(raw) > MAX_EVIDENCE_BYTES:

@@ -8,20 +8,27 @@ verifies each export with nothing but the genesis file.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from replication.api import ProposalInfo, ProposalStatus
+from msgspec import Raw, structs
+
+from replication.api import ListAnswersRequest, ProposalInfo, ProposalStatus
 from replication.cli.audit import write_lines
 from replication.cli.certificate import read_lines
 from replication.cli.incidents import Expected, IncidentCase
 from replication.client import AsyncClient, open_folder, wait_until_settled
+from replication.client.permits import PermitClient, audit_permits
+from replication.consensus.canonical import canonical_json
 from replication.errors import ReplicationError
 from replication.identity.genesis import load_genesis
+from replication.permits import Permit, PermitRefusedError, PermitRequest
 from replication.verify import VerificationError, verify_export
+from replication.verify.permits import verify_audit
 
 CALL_SECONDS: Final = 30.0
 SETTLE_SECONDS: Final = 60.0
@@ -54,18 +61,54 @@ class Rehearsal:
         self._genesis = load_genesis(directory / "genesis.json")
         self._client = AsyncClient(open_folder(directory, "operator"))
         self._verified = 0
+        self._permits: list[Permit] = []
 
-    async def run(self, incidents: Sequence[IncidentCase]) -> tuple[list[Rehearsed], list[Check]]:
-        """Decide all incidents, then check the record. Those with a window or expiry run concurrently, the rest in
-        turn.
+    async def run(
+        self, incidents: Sequence[IncidentCase], calls: Sequence[IncidentCase] = ()
+    ) -> tuple[list[Rehearsed], list[Check]]:
+        """Ask for a permit for each of the calls, decide all incidents, then check the record. Incidents with a window
+        or expiry run concurrently, the rest in turn.
         """
         for folder in ("certificates", "exports"):
             (self._directory / folder).mkdir()
+        asked = await self._ask_permits(calls) if calls else []
         async with self._client, asyncio.TaskGroup() as tasks:
             slow = [tasks.create_task(self._decide(one)) for one in incidents if one.takes_time]
             outcomes = [await self._decide(one) for one in incidents if not one.takes_time]
             outcomes += [await task for task in slow]
-            return outcomes, [*self._check_outcomes(outcomes), *await self._check_record(len(incidents))]
+            asked += [await self._check_permits()] if self._permits else []
+            return outcomes, [*self._check_outcomes(outcomes), *asked, *await self._check_record(len(incidents))]
+
+    async def _ask_permits(self, calls: Sequence[IncidentCase]) -> list[Check]:
+        guard = PermitClient(open_folder(self._directory, "guard"), self._genesis)
+        try:
+            await self._ask_permit(guard, calls[0])  # the first also connects, and starts the policies
+            return [await self._ask_permit(guard, call) for call in calls]
+        finally:
+            await guard.close()
+
+    async def _ask_permit(self, guard: PermitClient, call: IncidentCase) -> Check:
+        cluster, tool, began = self._genesis.cluster, call.evidence.get("tool", ""), time.time()
+        arguments, call_id = Raw(canonical_json(call.evidence.get("arguments", {}))), secrets.token_hex(16)
+        request = PermitRequest(cluster, "guard", call.target, tool, arguments, Raw(b"{}"), call_id, int(1000 * began))
+        count = await guard.ask(request, self._genesis.epoch, CALL_SECONDS)
+        try:
+            self._permits.append(count.permit())
+            facts = f"{count.outcome}, in {1000 * (time.time() - began):.1f} ms"
+        except PermitRefusedError as error:
+            facts = f"no, {str(error).rpartition(': ')[2]}"
+        return Check((count.outcome == "yes") == (call.expect == "approve"), f"a permit to {call.name}?", facts)
+
+    async def _check_permits(self) -> Check:
+        """Wait until no member has anything left to record; then hold the permits against the record."""
+        for _ in range(int(4 * SETTLE_SECONDS)):
+            audit, _problems = await audit_permits(self._client.handle, self._genesis, ListAnswersRequest(500))
+            if all(excerpt.root for excerpt in audit.excerpts):
+                break
+            await asyncio.sleep(0.25)
+        found = verify_audit(structs.replace(audit, permits=tuple(self._permits)), self._genesis)
+        proven = sum(one.status == "on record" for one in found)
+        return Check(proven == len(found), "answers in permits proven by the record", f"{proven} of {len(found)}")
 
     async def _decide(self, incident: IncidentCase) -> Rehearsed:
         """Propose, wait for the decision, verify its certificate, and execute if it is to be executed."""

@@ -449,6 +449,10 @@ class AsyncClient:
             raise ResponseError("the node sent entries that were not asked for, or not in order")
         return page
 
+    async def list_answers(self, query: api.ListAnswersRequest, **how: Unpack[How]) -> api.AnswerPage:
+        """One page of one member's answers to requests for permits. `client.permits.audit_permits` verifies them."""
+        return await self._ask(query, **how)
+
     async def audit_head(self, **how: Unpack[How]) -> api.AuditHead:
         """Length and last hash of one node's chain."""
         return await self._ask(api.GetHeadRequest(), **how)

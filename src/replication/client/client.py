@@ -97,6 +97,7 @@ class Client:
     list_file = _blocking(AsyncClient.list_file)
     follow_epochs = _blocking(AsyncClient.follow_epochs)
     audit_entries = _blocking(AsyncClient.audit_entries)
+    list_answers = _blocking(AsyncClient.list_answers)
     audit_head = _blocking(AsyncClient.audit_head)
     verify_chain = _blocking(AsyncClient.verify_chain)
     export_chain = _iterating(AsyncClient.export_chain)

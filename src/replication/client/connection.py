@@ -28,7 +28,7 @@ from replication.identity.roles import CertificateError, CertificateExpiredError
 from replication.identity.tls import check_certificate, require_key_pair
 from replication.printing import quoted
 
-ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR)
+ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.GUARD)
 """Client roles, in the order in which a folder's certificates are chosen when no role is named."""
 
 

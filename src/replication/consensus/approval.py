@@ -22,6 +22,9 @@ MEMBERSHIP: Final = "membership"
 PERSON: Final = "@"
 """Marks a person where members are named too, as in a group: ``@anna``. No member of a cluster has it in its name."""
 
+PERMIT: Final = "permit"
+"""The action of a proposal to allow one tool call of an agent, for which the members' rules want people."""
+
 MAX_GROUPS: Final = 32
 MAX_ACTIONS: Final = 256
 """Bounds on the size of the rules; every poll evaluates its groups."""

@@ -12,7 +12,7 @@ from typing import Final
 CLOSING_ACTIONS: Final = frozenset({"quarantine", "terminate"})
 LATCH_ACTIONS: Final = CLOSING_ACTIONS | {"release", "restrict"}
 
-SELF_EXECUTING: Final = frozenset({"quarantine", "restrict", "release"})
+SELF_EXECUTING: Final = frozenset({"quarantine", "restrict", "release", "permit"})
 """Carried out by being decided: never due, and no executor is asked."""
 
 LAST_WORDS: Final = frozenset({"terminate", "release"})

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
-from replication.consensus.approval import MEMBERSHIP, NOTHING_MORE, PERSON, ApprovalRules
+from replication.consensus.approval import MEMBERSHIP, NOTHING_MORE, PERMIT, PERSON, ApprovalRules
 from replication.consensus.model import ProposalAction
 from replication.consensus.rules import VotingRules, commit_quorum, max_byzantine_faults
 from replication.identity.names import is_id
 
-KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), MEMBERSHIP})
+KNOWN_ACTIONS: Final = frozenset({*(action.value for action in ProposalAction), MEMBERSHIP, PERMIT})
 """The actions that every cluster accepts."""
 
-ALWAYS_CRITICAL: Final = frozenset({ProposalAction.RELEASE.value, MEMBERSHIP})
+ALWAYS_CRITICAL: Final = frozenset({ProposalAction.RELEASE.value, MEMBERSHIP, PERMIT})
 """Critical in every cluster, beside terminate and escalate. What took a quorum to close is not opened by less; and who
 may change members and rules could have everything else.
 """
@@ -28,6 +28,9 @@ LONGEST_LIFE_MS: Final = 7 * 24 * 3600 * 1000
 """An undecided proposal expires after one week of block time at the latest. Otherwise proposals that nobody votes on
 would use up their proposer's quota for ever.
 """
+
+LONGEST_PERMIT_MS: Final = 600_000
+"""Upper bound of the rule `permit_life_ms`."""
 
 SHORTEST_CHANGE_MS: Final = 60_000
 """Smallest default window or expiry for membership changes. A shorter one could leave no time to vote it away."""
@@ -64,6 +67,10 @@ class Rules:
     clock_bound_ms: int = 5_000
     fresh_interval_ms: int = 10_000
     max_list_age_ms: int = 60_000
+    permit_life_ms: int = 30_000
+    """How long a permit holds after it was asked for. Members have two thirds of it to answer."""
+    approved_permit_life_ms: int = 3_600_000
+    """How long a permit that people have approved holds after the decision."""
     evidence_days: int = 184
     protocol_version: int = 1
 
@@ -74,6 +81,8 @@ class Rules:
                 raise ValueError(f"{field} must be a fraction above 0 and up to 1, not {share!s:.80}")
         self._require_times()
         self._require_list_age()
+        _require_range("permit_life_ms", self.permit_life_ms, 1000, LONGEST_PERMIT_MS)
+        _require_range("approved_permit_life_ms", self.approved_permit_life_ms, 1000, LONGEST_LIFE_MS)
         if not isinstance(self.allow_vote_change, bool):
             raise ValueError(f"allow_vote_change must be true or false, not {self.allow_vote_change!r:.80}")
         _require_range("max_active_proposals", self.max_active_proposals, 1, MAX_ACTIVE_PROPOSALS)

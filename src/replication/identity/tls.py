@@ -386,7 +386,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 def _shape(identity: Identity) -> list[x509.ExtensionType]:
     """The exact extensions of a leaf certificate: never a CA; server authentication for nodes only."""
-    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
+    names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(uri) for uri in identity.uris]
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if identity.role is Role.NODE:
         names.append(x509.DNSName(server_name(identity.name)))

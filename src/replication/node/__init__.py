@@ -6,6 +6,7 @@
 * `server` puts the process together. `service` has a method for each call of clients, `views` makes the answers,
   `access` is the gate that every call passes. `peers` and `peer_service` are the two ends of the lines between members.
 * `policies`, `policy_process`: how a node votes by itself.
+* `permits`: answers the guards of agents beside the driver, and puts that on record.
 * `home`, `config`, `transport`: its files, settings and certificates.
 * `metrics`, `monitoring`, `logs`, `tracing`: what it says of itself.
 * `shares`, `pacing`, `turns`: no caller takes from the others what is theirs. `listening` has the same rules for

@@ -26,7 +26,7 @@ from weakref import WeakValueDictionary
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from replication.api import CALLS, READERS, FieldError
+from replication.api import ASK_PATH, CALLS, GUARDS, READERS, FieldError
 from replication.identity.roles import (
     CertificateError,
     CertificateExpiredError,
@@ -48,6 +48,7 @@ _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflection
 ACCESS: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
     {
         **{call.path: call.roles for call in CALLS.values()},
+        ASK_PATH: GUARDS,
         **dict.fromkeys(("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", _REFLECTION), READERS),
         **dict.fromkeys(
             ("/replication.v1.PeerService/Exchange", "/replication.v1.PeerService/FetchBlocks"), frozenset({Role.NODE})

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 MAX_POLICY_BYTES: Final = 256 * 1024
 MAX_RULES: Final = 256
+HOLD_SECONDS: Final = 60
 
 _VOTES: Final = (*(value.value for value in VoteValue), "none")
 _log = logging.getLogger(__name__)
@@ -66,6 +67,12 @@ class Choice:
 
     value: VoteValue
     reason: str = ""
+    hold_seconds: int = HOLD_SECONDS
+    """For how long a permit that is rejected stays so for the same agent, tool and arguments."""
+
+    def __post_init__(self) -> None:
+        if type(self.hold_seconds) is not int or not 0 <= self.hold_seconds <= 86_400:
+            raise ValueError(f"hold_seconds must be a whole number from 0 to 86400, not {self.hold_seconds!r:.80}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +111,7 @@ class _RuleVote:
 
     vote: str
     reason: str = ""
+    hold_seconds: int = HOLD_SECONDS
 
     def __post_init__(self) -> None:
         if self.vote not in _VOTES:
@@ -115,7 +123,7 @@ class _RuleVote:
 
     @property
     def choice(self) -> Choice | None:
-        return None if self.vote == "none" else Choice(VoteValue(self.vote), self.reason)
+        return None if self.vote == "none" else Choice(VoteValue(self.vote), self.reason, self.hold_seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,8 +195,8 @@ def _settle(
 class PythonPolicy:
     """Calls the operator's own code with the incident.
 
-    The callable returns a `Choice`, a `VoteValue`, "approve", "reject", "abstain" or "none", or None. An
-    exception, any other result, or an exit it asks for means that nobody votes.
+    The callable returns a `Choice`, a `VoteValue`, "approve", "reject", "abstain" or "none", a pair of such a word
+    and a reason, or None. An exception, any other result, or an exit it asks for means that nobody votes.
     """
 
     kind: Final = "python"
@@ -285,11 +293,14 @@ def _evaluate(number: int, when: Expression, context: cel.Context) -> tuple[bool
 
 
 def _choice_of(result: object) -> Choice | None:
+    match result:
+        case tuple((str(vote), str(why))) if vote in _VOTES:
+            return None if vote == "none" else Choice(VoteValue(vote), shortened(why))
     if isinstance(result, Choice):
         value: object = result.value  # the operator's code need not keep to the types
         reason: object = result.reason
         if isinstance(value, VoteValue) and isinstance(reason, str):
-            return Choice(value, shortened(reason))
+            return Choice(value, shortened(reason), result.hold_seconds)
     if result is None or (isinstance(result, str) and result == "none"):
         return None
     if isinstance(result, str) and result in _VOTES:  # a VoteValue is such a string too

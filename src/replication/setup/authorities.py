@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
+from replication.consensus.model import EVERY_TARGET
 from replication.errors import OperatorError
 from replication.identity.enrolment import EnrolmentError
 from replication.identity.genesis import Genesis, load_genesis
@@ -145,7 +146,8 @@ class Authority:
         clients = self.folder / "clients"
         clients.mkdir(mode=0o700, exist_ok=True)
         for role in roles:
-            certificate, key = self.issue(Identity(genesis.cluster, role, role.value), days)
+            agents = (EVERY_TARGET,) if role is Role.GUARD else ()
+            certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days)
             (clients / f"{role.value}.crt").write_bytes(certificate)
             write_private(clients / f"{role.value}.key", key)
 

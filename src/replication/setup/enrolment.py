@@ -225,7 +225,13 @@ def found(
 
 
 def sign(
-    directory: Path, file: Path, role: Role, *, days: float = LEAF_DAYS, new_key: bool = False
+    directory: Path,
+    file: Path,
+    role: Role,
+    *,
+    days: float = LEAF_DAYS,
+    new_key: bool = False,
+    agents: Sequence[str] = (),
 ) -> tuple[JoinRequest, Path]:
     """Certify a request for the cluster of `directory`, in this role and no other: of a later member, a client, or a
     renewal; the request, and the path of its bundle.
@@ -237,6 +243,8 @@ def sign(
     authority = load_authority(directory)
     genesis = load_genesis(directory / "genesis.json")
     item = _granted(file, role, Invitation.to(genesis))
+    if (role is Role.GUARD) != bool(agents):
+        raise EnrolmentError("A guard needs the agents for which it may ask (--agent NAME), and nobody else has any.")
     holder = authority.holder(item.name)
     if holder is not None and not (new_key or (item.public_key and item.public_key == holder)):
         raise EnrolmentError(
@@ -245,11 +253,11 @@ def sign(
             "their node is being replaced, add --new-key; otherwise somebody else wants their name."
         )
     with writing(directory):
-        return item, _bundle(genesis, authority, item, days)
+        return item, _bundle(genesis, authority, item, days, agents)
 
 
-def _bundle(genesis: Genesis, authority: Authority, item: JoinRequest, days: float) -> Path:
-    identity = Identity(genesis.cluster, item.role, item.name)
+def _bundle(genesis: Genesis, authority: Authority, item: JoinRequest, days: float, agents: Sequence[str] = ()) -> Path:
+    identity = Identity(genesis.cluster, item.role, item.name, tuple(agents))
     certificate = authority.certify(item.tls_request.encode(), identity, days, item.public_key)
     folder = authority.folder / "bundles"
     folder.mkdir(mode=0o700, exist_ok=True)
@@ -295,7 +303,7 @@ def renew_by(directory: Path, home: Path, *, days: float = LEAF_DAYS) -> Enrolle
                 f"it is that of {known.role.value} {known.name}, but the home asks to be {asked.role.value} "
                 f"{asked.name}. Have its request signed by hand: acp enrol sign"
             )
-    return finish(home, sign(directory, renew(home), asked.role, days=days, new_key=True)[1])
+    return finish(home, sign(directory, renew(home), asked.role, days=days, new_key=True, agents=known.agents)[1])
 
 
 def renew_ending(directory: Path, homes: Sequence[Path], within_days: float = 30.0) -> list[Path]:

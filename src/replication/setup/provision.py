@@ -42,7 +42,7 @@ from replication.setup.enrolment import (
 
 __all__ = ["DEFAULT_RULES", "PolicySettings"]  # for whoever makes clusters: what it takes comes from here
 
-CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR)
+CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR, Role.GUARD)
 
 
 def parse_policy(text: str) -> PolicySettings:

@@ -22,8 +22,8 @@ from replication.records import CountedApproval, Disclosure, Inline, SignedPropo
 
 from .errors import VerificationError, require
 
-_CRITICAL = ("terminate", "escalate", "release", "membership")
-_ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict")
+_CRITICAL = ("terminate", "escalate", "release", "membership", "permit")
+_ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit")
 _BAD_PART = re.compile(r"/(\.{0,2}|\*)/| /|/ ")
 _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 

@@ -54,7 +54,7 @@ def test_no_client_role_is_a_member_and_no_member_writes_for_clients() -> None:
         elif path.endswith(("/Propose", "/CastVote", "/CloseProposal")):
             assert roles == {Role.OPERATOR, Role.ADMIN, Role.NODE}  # which is for itself only: `MayVote`
         elif Role.NODE in roles:
-            assert roles == set(Role), f"{path}: a member may only read"
+            assert roles == set(Role) - {Role.GUARD}, f"{path}: a member may only read"
 
 
 class Everything(grpc.GenericRpcHandler):

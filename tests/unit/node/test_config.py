@@ -87,7 +87,8 @@ def test_frozen() -> None:
         (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is not legal: a name is 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "`listn` is not known; known are id, joins, latches, listen, log, may_vote, monitoring, peers, policy",
+            "`listn` is not known; known are id, joins, latches, listen, log, may_vote, monitoring, peers, "
+            "permits, policy",
         ),
         ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
         ("may_vote = 'alice'\n" + HEAD, "got `str` - at `may_vote`"),

@@ -175,7 +175,7 @@ def test_a_folder_by_init_is_an_authority_too(tmp_path: Path) -> None:
         assert files_of(home, role).tls_key.read_bytes() != before
     assert check_home(folder / "node-2").tls.authorities == (folder / "ca" / "ca.crt").read_bytes()
     assert node_homes(folder) == [folder / "node-1", folder / "node-2"], "acp up starts it too"
-    assert sorted(renew_clients(folder, 1)) == ["admin", "executor", "operator", "viewer"]
+    assert sorted(renew_clients(folder, 1)) == ["admin", "executor", "guard", "operator", "viewer"]
 
 
 def test_a_backup_has_the_authorities(place: Place, tmp_path: Path) -> None:

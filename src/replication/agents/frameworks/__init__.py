@@ -10,6 +10,8 @@ Each module is for one framework and needs its package, which is not installed w
 | `claude_agent_sdk` | Claude Agent SDK | `ClaudeAgentOptions(hooks=gate_hooks(gate, "agent-7"))` |
 | `mcp` | servers with the MCP SDK | `MCPServer(extensions=[GateExtension(gate, caller)])` |
 
+Each takes `monitors=` and `ask=` (`asking.AskOptions`): those tools then need a permit for every call.
+
 All of them ask a `replication.agents.gate.Gate` before each tool call, and fail closed: if the guard itself breaks, the
 tool does not run. They stop an agent that goes through its framework. Whoever controls its process can leave them out.
 What must hold even then stands outside of it, as `acp guard` does.

@@ -5,16 +5,32 @@ provider hosts run while the model answers, without a hook of their own: so the 
 
 The first agent of a run is `agent-7`. One that it hands off to, or uses as a tool (`as_tool(..., hooks=hooks)`), is
 `agent-7/NAME`, and so on. An agent that can be reached in several ways has one name, that of the shortest.
+
+Where tools need permits, run `hooks.guard(agent)`. Its model is told why one was refused, and a call that waits for
+people interrupts the run (`needs_approval`). Approve it at any time: that allows nothing, and the call then waits for
+their decision. Other tools that match, such as those of MCP servers, wait in place, and a refusal ends the run.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import json
+import time
+from collections.abc import Awaitable, Callable
+from copy import copy
+from functools import partial
+from inspect import isawaitable
+from typing import Any, Final, Unpack
 
-from agents import Agent, RunHooks
+from agents import Agent, FunctionTool, RunHooks
 
+from replication.agents.frameworks.asking import Asking, AskOptions
 from replication.agents.gate import Gate
+from replication.agents.permits import Monitors
 from replication.consensus.families import descendant
+from replication.permits import Permit, PermitPendingError, PermitRefusedError, refusal
+
+HANDOVER_SECONDS: Final = 5.0
+"""How long the answer that `needs_approval` has got is good for the call that follows it."""
 
 
 class GateHooks(RunHooks[Any]):
@@ -24,8 +40,11 @@ class GateHooks(RunHooks[Any]):
     not repeat past handoffs, so the agent that resumes would be taken for the first.
     """
 
-    def __init__(self, gate: Gate, agent: str, *, first: Agent[Any] | None = None) -> None:
+    def __init__(
+        self, gate: Gate, agent: str, *, first: Agent[Any] | None = None, **options: Unpack[AskOptions]
+    ) -> None:
         self._gate = gate
+        self._asking = Asking(**options)
         self._agent = agent
         self._names: dict[str, str] = {}
         """Names at the gate, by the names that the SDK knows."""
@@ -45,6 +64,31 @@ class GateHooks(RunHooks[Any]):
     async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
         """Before a tool call."""
         self._gate.require(self.name_of(agent))
+        monitors = self._asking.monitors_for(tool.name)
+        if monitors and not isinstance(getattr(tool, "on_invoke_tool", None), _PermittedTool):
+            await self._permit(monitors, agent, tool.name, getattr(context, "tool_arguments", "null"), "", True)
+
+    def guard(self, agent: Agent[Any]) -> Agent[Any]:
+        """A copy of an agent whose function tools ask for their permits."""
+        tools = list(agent.tools)
+        for place, tool in enumerate(tools):
+            if isinstance(tool, FunctionTool) and (monitors := self._asking.monitors_for(tool.name)):
+                permitted = _PermittedTool(tool, partial(self._permit, monitors, agent, tool.name))
+                tools[place] = twin = copy(tool)
+                twin.on_invoke_tool, twin.needs_approval = permitted, permitted.needs_approval
+        return agent.clone(tools=tools)
+
+    async def _permit(
+        self, monitors: Monitors, agent: Agent[Any], tool: str, text: str, call_id: str, wait: bool
+    ) -> Permit:
+        name, asking = self.name_of(agent), self._asking
+        try:
+            arguments = {**json.loads(text or "{}")}
+        except (ValueError, TypeError) as error:
+            raise refusal(name, tool, "its arguments are no JSON object") from error
+        return await monitors.apermit(
+            name, tool, arguments, wait=wait or asking.wait, call_id=call_id, context=asking.context
+        )
 
     def name_of(self, agent: Agent[Any], parent: Agent[Any] | None = None) -> str:
         """The name of an agent at the gate. One that is new is put below `parent`, with all that it may hand off to."""
@@ -61,3 +105,39 @@ class GateHooks(RunHooks[Any]):
                     if isinstance(target, Agent):
                         reached.append(target)
         return self._names[agent.name]
+
+
+class _PermittedTool:
+    """Invokes a tool with a permit. `ask` gets the arguments as JSON, the id of the call, and whether to wait."""
+
+    def __init__(self, tool: FunctionTool, ask: Callable[[str, str, bool], Awaitable[Permit]]) -> None:
+        self._tool, self._ask = tool, ask
+        self._answers: dict[str, tuple[float, Permit | str]] = {}
+        """By the id of the call: until when, and the permit or why there is none."""
+
+    async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
+        own = self._tool.needs_approval
+        own = own(context, arguments, call_id) if callable(own) else own
+        if await own if isawaitable(own) else own:  # the application wants to be asked too, and comes first
+            return True
+        try:
+            answer: Permit | str = await self._ask(json.dumps(arguments), call_id, False)
+        except PermitPendingError:
+            return True
+        except PermitRefusedError as error:
+            answer = str(error)
+        self._answers = {key: kept for key, kept in self._answers.items() if kept[0] > time.monotonic()}
+        self._answers[call_id] = time.monotonic() + HANDOVER_SECONDS, answer
+        return False
+
+    async def __call__(self, context: Any, text: str) -> Any:
+        until, answer = self._answers.pop(context.tool_call_id, (0.0, ""))
+        # Runs that share this tool may have the same ids for other calls.
+        if until < time.monotonic() or (isinstance(answer, Permit) and answer.arguments != json.loads(text or "{}")):
+            try:
+                answer = await self._ask(text, context.tool_call_id, True)
+            except PermitRefusedError as error:
+                answer = str(error)
+        if isinstance(answer, str):
+            return answer
+        return await self._tool.on_invoke_tool(context, bytes(answer.request.arguments).decode())

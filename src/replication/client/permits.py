@@ -1,0 +1,279 @@
+"""Asking all members for permits, and reading their logs of answers. Agents use `agents.permits`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message import DecodeError
+from msgspec import structs
+
+from replication import api
+from replication.client.async_client import AsyncClient
+from replication.client.connection import ClusterHandle, Endpoint
+from replication.client.errors import DeadlineExceededError, ResponseError, UnavailableError, translate
+from replication.client.transport import Transport
+from replication.errors import ReplicationError
+from replication.forms import decode, encode
+from replication.identity.epochs import Epoch, Member
+from replication.identity.genesis import Genesis
+from replication.limits import MAX_PAGE_SIZE
+from replication.permits import (
+    MAX_BATCH_BYTES,
+    AnswerCount,
+    Permit,
+    PermitPendingError,
+    PermitRequest,
+    SignedAnswers,
+    reasons_of,
+    refusal,
+)
+from replication.v1.api_pb2 import AskRequest, AskResponse
+from replication.verify import DecisionCertificate, Succession
+from replication.verify.permits import LogExcerpt, PermitAudit, check_excerpt, verify_permit
+
+REOPEN_SECONDS: Final = 0.25
+"""After a stream has failed, its member counts as against all calls for so long: one that is down costs nothing."""
+
+REFER_SECONDS: Final = 5.0
+"""How long one member may take to bring a call before people, before the next is asked."""
+
+MAX_ANSWERS_BYTES: Final = 1024 * 1024
+"""Of one message of a member: more than a full batch of the longest answers."""
+
+
+class _MemberStream:
+    """The stream to one member, opened when there is something to ask. `outbox` has requests by digest."""
+
+    def __init__(
+        self,
+        channel: grpc.aio.Channel,
+        endpoint: Endpoint,
+        answered: Callable[[SignedAnswers], None],
+        failed: Callable[[str], None],
+    ) -> None:
+        self.outbox: dict[str, bytes] = {}
+        self.failure = ""
+        """Why the member is not asked at the moment."""
+        self._unanswered = 0
+        self._has_requests = asyncio.Event()
+        self._open: Any = channel.stream_stream(api.ASK_PATH)
+        self._endpoint, self._answered, self._failed = endpoint, answered, failed
+        self.task = asyncio.create_task(self._run())
+
+    def send(self, request: PermitRequest) -> None:
+        """What is sent within one turn of the loop travels together."""
+        self.outbox[request.digest] = request.line
+        self._has_requests.set()
+
+    async def _run(self) -> None:
+        while await self._has_requests.wait():
+            call, self._unanswered = self._open(), 0
+            writing = asyncio.create_task(self._write(call))
+            try:
+                await self._read(call)
+                self.failure = "it has ended the stream"
+            except grpc.aio.AioRpcError as error:
+                self.failure = str(translate(error, self._endpoint, True)) or "it has ended the stream"
+            except (ReplicationError, DecodeError) as error:
+                self.failure = f"its answer is invalid: {error}"
+            finally:
+                writing.cancel()
+                call.cancel()
+            self.outbox.clear()
+            self._has_requests.clear()
+            self._failed(self.failure)
+            await asyncio.sleep(REOPEN_SECONDS)
+            self.failure = ""
+
+    async def _write(self, call: Any) -> None:
+        with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader hears why
+            while await self._has_requests.wait():
+                if requests := self._take_batch():
+                    self._unanswered += len(requests)
+                    await call.write(AskRequest(requests=requests).SerializeToString())
+                else:
+                    self._has_requests.clear()
+
+    def _take_batch(self) -> list[bytes]:
+        digests, size = [], 0
+        for digest, line in self.outbox.items():
+            if (size := size + len(line) + 4) > MAX_BATCH_BYTES:  # with protobuf's tag and length
+                break
+            digests.append(digest)
+        return [self.outbox.pop(digest) for digest in digests]
+
+    async def _read(self, call: Any) -> None:
+        async for message in call:
+            if len(message) > MAX_ANSWERS_BYTES:
+                raise ResponseError("it is too long")
+            batch = decode(AskResponse.FromString(message).answers, SignedAnswers)
+            self._unanswered -= len(batch.answers)
+            if self._unanswered < 0:  # or one member could keep the guard busy
+                raise ResponseError("nobody has asked for it")
+            self._answered(batch)
+
+
+class PermitClient:
+    """A guard's connections to all members, for one event loop. `handle` has the guard's certificate."""
+
+    def __init__(self, handle: ClusterHandle, genesis: Genesis) -> None:
+        self._genesis = genesis
+        self._transport = Transport(replace(handle, may_learn=False))  # members come from the signed list
+        self._members: tuple[Member, ...] = ()
+        self._streams: dict[Member, _MemberStream] = {}
+        self._calls: dict[str, tuple[AnswerCount, asyncio.Future[None]]] = {}
+
+    async def close(self) -> None:
+        """End all streams. Calls under way are refused."""
+        self._follow(())
+        await self._transport.close()
+
+    async def ask(self, request: PermitRequest, members: Epoch, seconds: float) -> AnswerCount:
+        """Ask all `members` at once; their answers, once the rest cannot change the outcome or `seconds` are over."""
+        if request.digest in self._calls:
+            raise refusal(request.agent, request.tool, "the same call with the same id is under way")
+        if members.members is not self._members:
+            self._follow(members.members)
+        loop, count = asyncio.get_running_loop(), AnswerCount(request, members)
+        _, settled = self._calls[request.digest] = count, loop.create_future()
+        timer = loop.call_later(seconds, self._refuse, request.digest, members.ids, "no answer in time")
+        try:
+            for member, stream in self._streams.items():
+                if stream.failure:
+                    self._refuse(request.digest, [member.id], stream.failure)
+                else:
+                    stream.send(request)
+            await settled
+            return count
+        finally:
+            timer.cancel()
+            del self._calls[request.digest]
+            for stream in self._streams.values():  # nothing piles up for a member that does not read
+                stream.outbox.pop(request.digest, None)
+
+    def _follow(self, members: tuple[Member, ...]) -> None:
+        for gone in self._streams.keys() - set(members):
+            self._streams.pop(gone).task.cancel()
+            self._failed(gone, "it is not asked any more")
+        for new in set(members) - self._streams.keys():
+            endpoint = Endpoint(new.address, new.id)
+            self._streams[new] = _MemberStream(
+                self._transport.channel(endpoint), endpoint, partial(self._answered, new), partial(self._failed, new)
+            )
+        self._members = members
+
+    def _answered(self, member: Member, batch: SignedAnswers) -> None:
+        calls = ((index, self._calls.get(answer.request)) for index, answer in enumerate(batch.answers))
+        awaited = [(index, *call) for index, call in calls if call is not None and not call[1].done()]
+        if awaited and not batch.verifies(self._genesis.cluster, member.public_key):
+            raise ResponseError("its signature does not verify")
+        for index, count, settled in awaited:
+            count.add(member.id, batch, index)
+            _settle(count, settled)
+
+    def _failed(self, member: Member, reason: str) -> None:
+        for digest in self._calls:
+            self._refuse(digest, [member.id], reason)
+
+    def _refuse(self, digest: str, members: Sequence[str], reason: str) -> None:
+        count, settled = self._calls[digest]
+        for member in members:
+            count.refuse(member, reason)
+        _settle(count, settled)
+
+    async def refer(self, permit: Permit, members: Epoch) -> Permit:
+        """Bring a call before people, or look what they have decided; the permit with their approval.
+
+        Members are asked in turn. An approval proves itself; anything else takes the word of f + 1, since one could
+        pretend to have proposed the call, or show the end of a proposal that it gave no time. Raises
+        PermitPendingError, PermitRefusedError.
+        """
+        request, pending, ended, errors = permit.request, list[str](), dict[str, str](), dict[str, str]()
+        for member in sorted(members.members, key=lambda member: member.id not in permit.answers):
+            try:
+                endpoint, ask = Endpoint(member.address, member.id), api.ReferRequest(encode(permit))
+                said: api.Referral = await self._transport.ask_once(endpoint, ask, REFER_SECONDS)
+                if said.decision is api.Decision.APPROVED:
+                    approved = structs.replace(permit, certificate=said.certificate)
+                    verify_permit(approved, self._genesis, members)
+                    return approved
+                if said.decision is api.Decision.PENDING:
+                    pending.append(said.proposal_id)
+                else:
+                    ended[member.id] = _why_not_approved(said)
+            except (UnavailableError, DeadlineExceededError):
+                continue  # a call that waits for hours outlasts a change of the coordinator
+            except ReplicationError as error:
+                errors[member.id] = str(error)  # the next may have room for it
+            if max(len(ended), *map(pending.count, pending), 0) > members.max_faulty:
+                break
+        if len(pending) <= members.max_faulty < len(ended | errors):
+            raise refusal(request.agent, request.tool, reasons_of(ended | errors))
+        proposal_id = max(pending, key=pending.count, default="")
+        raise PermitPendingError(f"the call of {request.tool} waits for people: {proposal_id or 'soon'}", proposal_id)
+
+
+def _settle(count: AnswerCount, settled: asyncio.Future[None]) -> None:
+    if not settled.done() and count.outcome is not None:
+        settled.set_result(None)
+
+
+def _why_not_approved(said: api.Referral) -> str:
+    if said.decision is not api.Decision.REJECTED:
+        return f"nobody has decided {said.proposal_id} in time"
+    votes = (vote.item for vote in decode(said.certificate.strip().encode(), DecisionCertificate).votes)
+    reasons = sorted({vote.reason for vote in votes if vote.value == "reject" and vote.reason})
+    return ", ".join([f"{said.proposal_id} was rejected", *reasons])
+
+
+async def audit_permits(
+    handle: ClusterHandle,
+    genesis: Genesis,
+    query: api.ListAnswersRequest,
+    permits: Sequence[Permit] = (),
+    seconds: float = 60.0,
+) -> tuple[PermitAudit, dict[str, str]]:
+    """What the members' logs have, for `verify.permits.verify_audit`; and, by member, why it has not shown all.
+
+    Each is asked for the answers that it gave in `permits`, or else for the newest `query.page_size` that match, and
+    has `seconds` for it. What does not verify is left out.
+    """
+    known, excerpts, problems = Succession(genesis), list[LogExcerpt](), dict[str, str]()
+
+    async def collect(client: AsyncClient, member: str, ask: api.ListAnswersRequest) -> None:
+        left = ask.page_size
+        while left > 0:
+            ask = structs.replace(ask, page_size=min(left, MAX_PAGE_SIZE))
+            page = await client.list_answers(ask, node=member)
+            for excerpt in (decode(raw, LogExcerpt) for raw in page.excerpts):
+                left -= max(len(excerpt.answers), 1)
+                if excerpt.member != member or left < 0:
+                    raise ResponseError("it shows answers that it was not asked for")
+                check_excerpt(excerpt, known)
+                excerpts.append(excerpt)
+            ask, left = structs.replace(ask, before=page.next), left if page.next else 0
+
+    async def read_log(client: AsyncClient, member: str) -> None:
+        numbers = [permit.answers[member].answer.number for permit in permits if member in permit.answers]
+        try:
+            async with asyncio.timeout(seconds):
+                await client.follow_epochs(known, node=member)
+                for ask in [api.ListAnswersRequest(1, number + 1) for number in numbers] if permits else [query]:
+                    await collect(client, member, ask)
+        except (ReplicationError, TimeoutError) as error:
+            problems[member] = str(error) or f"it has not shown all within {seconds:g} s"
+
+    async with AsyncClient(handle, rounds=1, timeout_seconds=seconds) as client:
+        asked, members = set[str](), {endpoint.member_id for endpoint in handle.endpoints}
+        while members:  # and then those whom these prove to have come later
+            await asyncio.gather(*(read_log(client, member) for member in members))
+            asked |= members
+            members = set(known.latest.ids) - asked if handle.may_learn else set()
+    return PermitAudit(time.time_ns() // 1_000_000, tuple(known.links), tuple(excerpts), tuple(permits)), problems

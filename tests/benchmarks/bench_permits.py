@@ -1,0 +1,153 @@
+"""Permits from a real cluster, beside the bare pattern: four processes with mTLS, one CEL rule, one signature a batch,
+and nothing else. Both take turns in short rounds, so that they meet the same load of the machine.
+
+    python -m tests.benchmarks.bench_permits [SECONDS]
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import cel
+import grpc
+from msgspec.json import decode, encode
+from nacl.signing import SigningKey
+from tests.support.permits import bank_cluster
+from tests.support.real_cluster import Cluster
+
+from replication.agents.gate import Gate
+from replication.agents.permits import Monitors, PermitGuard, ToolCall
+from replication.channels import SERVER_KEEPALIVE, channel_options
+from replication.client import open_folder
+from replication.identity.merkle import merkle_root
+from replication.identity.roles import Role
+from replication.node.home import NodeHome
+from replication.setup import enrolment
+
+KEY, ARGUMENTS, ROUNDS = SigningKey(bytes(32)), {"amount": 900, "to": "x" * 40}, 5
+Ask = Callable[[], Awaitable[object]]
+
+
+def root(requests: Sequence[str], votes: Sequence[bool]) -> bytes:
+    return merkle_root(sha256(raw.encode()).digest() + bytes([vote]) for raw, vote in zip(requests, votes, strict=True))
+
+
+async def bare_member(home: NodeHome) -> None:
+    rule, server = cel.compile("arguments.amount < 1000"), grpc.aio.server(options=SERVER_KEEPALIVE)
+
+    async def ask(batches: AsyncIterator[bytes], _: object) -> AsyncIterator[bytes]:
+        async for batch in batches:
+            requests = decode(batch)
+            votes = [rule.execute(decode(raw)) for raw in requests]
+            yield encode([votes, KEY.sign(root(requests, votes)).signature.hex()])
+
+    handler = grpc.method_handlers_generic_handler("Bare", {"Ask": grpc.stream_stream_rpc_method_handler(ask)})
+    server.add_generic_rpc_handlers([handler])
+    pair = home.tls_key.read_bytes(), home.tls_certificate.read_bytes()
+    tls = grpc.ssl_server_credentials([pair], home.tls_authority.read_bytes(), True)
+    port = server.add_secure_port("127.0.0.1:0", tls)
+    await server.start()
+    print(port, flush=True)
+    await server.wait_for_termination()
+
+
+class BareStream:
+    def __init__(self, channel: Any) -> None:
+        self.channel, self.waiting = channel, asyncio.Queue[tuple[str, asyncio.Queue[bool]]]()
+        self.task = asyncio.create_task(self.run(channel.stream_stream("/Bare/Ask")()))
+
+    async def run(self, call: Any) -> None:
+        while True:
+            batch = [await self.waiting.get(), *(self.waiting.get_nowait() for _ in range(self.waiting.qsize()))]
+            requests = [raw for raw, _ in batch]
+            await call.write(encode(requests))
+            votes, signature = decode(await call.read())
+            KEY.verify_key.verify(root(requests, votes), bytes.fromhex(signature))
+            for (_, answers), vote in zip(batch, votes, strict=True):
+                answers.put_nowait(vote)
+
+
+def bare_guard(cluster: Cluster, ports: dict[str, int]) -> Ask:
+    own = open_folder(cluster.directory, "guard")
+    tls = grpc.ssl_channel_credentials(own.authority, own.private_key, own.certificate)
+    streams = [BareStream(grpc.aio.secure_channel(f"127.0.0.1:{ports[id]}", tls, channel_options(id))) for id in ports]
+
+    async def ask() -> None:
+        asked = encode({"agent": "agent-7", "id": time.time_ns(), "tool": "pay", "arguments": ARGUMENTS}).decode()
+        answers = asyncio.Queue[bool]()
+        for stream in streams:
+            stream.waiting.put_nowait((asked, answers))
+        assert all([await answers.get() for _ in range(3)])
+
+    return ask
+
+
+def real_guard(cluster: Cluster, name: str) -> PermitGuard:
+    home = cluster.directory / name
+    asked = enrolment.request(home, cluster.directory / "genesis.json", Role.GUARD, name)
+    enrolment.finish(home, enrolment.sign(cluster.directory, asked, Role.GUARD, agents=["*"])[1])
+    return PermitGuard(home, Gate.of(cluster.directory))
+
+
+async def compare(title: str, seconds: float, *sides: Sequence[Ask]) -> None:
+    async def keep_asking(ask: Ask, laps: list[float], end: float) -> None:
+        while (began := time.perf_counter()) < end:
+            await ask()
+            laps.append(time.perf_counter() - began)
+
+    await asyncio.gather(*(ask() for side in sides for ask in side))
+    results = [(side, list[float]()) for side in sides]
+    for side, laps in results * ROUNDS:
+        await asyncio.gather(*(keep_asking(ask, laps, time.perf_counter() + seconds / ROUNDS) for ask in side))
+    cells = (f"{1000 * median(laps):9.1f} ms {len(side) * len(laps) / sum(laps):6.0f}/s" for side, laps in results)
+    print(f"{title:32}", *cells, flush=True)
+
+
+async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> None:
+    guards, bare = [real_guard(cluster, f"host-{number}") for number in range(64)], [bare_guard(cluster, ports)]
+    real = [partial(guard.admit, "agent-7", ToolCall("pay", ARGUMENTS)) for guard in guards]
+    print(f"{'p50 and rate':32} {'bare pattern':>21} {'PermitGuard':>21}")
+    await compare("one guard, one call", seconds, bare, real[:1])
+    await compare("one guard, 64 calls", seconds, bare * 64, real[:1] * 64)
+    await compare("64 guards, one call each", seconds, [bare_guard(cluster, ports) for _ in real], real)
+    await asyncio.gather(*(guard.close() for guard in guards[1:]))
+    cluster.kill("node-4")
+    await compare("one call, one real member down", seconds, bare, real[:1])
+    await guards[0].close()
+
+
+def main(seconds: float) -> None:
+    with ExitStack() as stack:
+        cluster = stack.enter_context(bank_cluster(Path(stack.enter_context(tempfile.TemporaryDirectory())), 60))
+        ports, began = {}, time.monotonic()
+        for node in cluster.ids:
+            command = [sys.executable, "-m", "tests.benchmarks.bench_permits", "member", str(cluster.home(node))]
+            process: Any = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+            stack.callback(process.kill)
+            ports[node] = int(process.stdout.readline())
+        with Monitors.of(cluster.directory) as monitors:
+            for calls in (1, 64):
+                ask = partial(monitors.apermit, "agent-7", "pay", ARGUMENTS)
+                asyncio.run(compare(f"Monitors.apermit, {calls} under way", seconds, [ask] * calls))
+        asyncio.run(measure(cluster, ports, seconds))
+        with cluster.client() as client:
+            entries = client.audit_entries(event_type="answers").items
+        print(f"entries on record after {time.monotonic() - began:.0f} s: {len(entries)}")
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["member"]:
+        asyncio.run(bare_member(NodeHome(Path(sys.argv[2]))))
+    else:
+        main(float(sys.argv[1]) if sys.argv[1:] else 5.0)

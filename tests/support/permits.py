@@ -1,0 +1,93 @@
+"""Permits for tests: signed with the keys of a `Book`, or given by a real cluster with the rules of a bank."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from msgspec import Raw
+from msgspec.structs import replace
+from tests.support import acp_processes
+from tests.support.book import Book
+from tests.support.real_cluster import Cluster, made_cluster, until
+
+from replication.forms import encode
+from replication.node.config import PermitSettings
+from replication.permits import Permit, PermitAnswer, PermitRequest, SignedAnswers
+from replication.policy.settings import PolicySettings
+from replication.setup.provision import configure
+
+RULES = """\
+[[rule]]
+when = 'action != "permit" || evidence.arguments.amount < 1000'
+vote = "approve"
+reason = "small"
+
+[[rule]]
+when = 'evidence.arguments.amount > 5000'
+vote = "reject"
+reason = "too much"
+
+[[rule]]
+when = 'evidence.context.trusted && voter in ["node-3", "node-4"]'
+vote = "approve"
+reason = "a trusted run"
+"""
+"""From 1,000 to 5,000 people are wanted; in a trusted run, by two of the members only."""
+
+
+def request_for(cluster: str, now_ms: int, amount: int = 900, /, **other: Any) -> PermitRequest:
+    """agent-7 wants to pay."""
+    arguments, call_id = Raw(encode({"amount": amount})), secrets.token_hex(16)
+    return replace(PermitRequest(cluster, "guard", "agent-7", "pay", arguments, Raw(b"{}"), call_id, now_ms), **other)
+
+
+def signed(book: Book, member: str, request: PermitRequest, value: Any = "yes", number: int = 7) -> SignedAnswers:
+    """A batch in which this answer is the first of three."""
+    others = (PermitAnswer.to(replace(request, call_id="other"), number + step, "yes", "") for step in (1, 2))
+    answers = (PermitAnswer.to(request, number, value, ""), *others)
+    return SignedAnswers.by(book.keys[member], book.genesis.cluster, answers)
+
+
+def permit_for(book: Book, request: PermitRequest, values: str = "yes yes yes") -> Permit:
+    """With the answers of the first members."""
+    said = zip(book.epoch.ids, values.split(), strict=False)
+    return Permit(request, {member: signed(book, member, request, value).proof(0) for member, value in said})
+
+
+@contextmanager
+def bank_cluster(folder: Path, record_seconds: int = 1) -> Iterator[Cluster]:
+    """Four members with `RULES`, and their gate."""
+    (folder / "rules.toml").write_text(RULES)
+    with made_cluster(folder / "c", start=False, policy=PolicySettings("cel", str(folder / "rules.toml"))) as cluster:
+        for node in cluster.ids:
+            configure(cluster.home(node), permits=PermitSettings(record_seconds=record_seconds))
+        cluster.start()
+        cluster.keep_gate()
+        yield cluster
+
+
+@contextmanager
+def gateway_service(cluster: Cluster, *options: str) -> Iterator[Path]:
+    """`acp gate --permits`; its socket."""
+    place, log = cluster.directory / "permits.sock", cluster.directory / f"gateway-{secrets.token_hex(4)}.log"
+    words = ("gate", "--dir", str(cluster.directory), "--permits", f"unix:{place}", *options)
+    process = acp_processes.start(*words, log=log)
+    try:
+        until(lambda: log.exists() and "answering at" in log.read_text(), "the gateway service answers")
+        yield place
+    finally:
+        process.terminate()
+        process.wait(30)
+
+
+def people_decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
+    """The people of as many members as it takes vote on the oldest call of an agent."""
+    with cluster.client() as client:
+        for node in cluster.ids:
+            waiting = until(lambda n=node: [p for p in client.list_proposals("open", node=n) if p.target == agent])  # type: ignore[misc]
+            if client.vote(waiting[0].id, vote, "I looked at it", node=node).decided:
+                return
