@@ -40,7 +40,7 @@ BUGS = {  # by file: a text, what stands there instead, and the file and a part 
     ],
     "agents/list_folder.py": [
         ("max(self._offset_ms, report", "(report", HOST, "set_back"),
-        ("ahead_ms > rules.clock_bound_ms", "False", HOST, "future"),
+        ("ahead_ms > 2 * rules.clock_bound_ms", "False", HOST, "future"),
         ("HEAD_FILE).unlink(missing_ok=True)", "HEAD_FILE)", HOST, "cannot_be_written"),
     ],
     "agents/follower.py": [
