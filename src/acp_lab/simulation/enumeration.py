@@ -74,6 +74,9 @@ LINE_MESSAGES: Final = 5_000
 SHORTEST_PAUSE_US: Final = 2_000
 """Between two messages of an attacker: more would cost the simulation more than they show."""
 
+OUTSIDER_BYTES: Final = 32 * 1024
+"""Who is no member tries all kinds in one row: with larger messages, half of them would not get through its line."""
+
 AT_ONCE: Final = 3
 """Cases that are tried as soon as somebody else has said the like."""
 
@@ -153,7 +156,8 @@ class Attacker(Host):
         """What is said in a case now."""
         kind = self.kinds[case.kind]
         said = self.forger.make(kind) if as_it_is is None else as_it_is
-        self.forger.room = max(0, room_of(kind) - len(encode(said)) - 64)
+        room = room_of(kind) if self.member in self.world.members else min(room_of(kind), OUTSIDER_BYTES)
+        self.forger.room = max(0, room - len(encode(said)) - 64)
         change = self.forger.changes(kind, said).get(case.change)
         return said if change is None else change()
 

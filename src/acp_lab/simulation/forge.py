@@ -323,6 +323,9 @@ class Forger:
         """Of several types, or of what may be left out."""
         if value is None:
             yield " there", lambda: self._passed_on(info) or self._make(info, "")
+            if isinstance(_some(info), inspect.StructType) and _class_of(_some(info)) is Signed:
+                own = self._make(info, "")  # nobody has said it lately, such as FRESH in a busy cluster
+                yield from ((name, partial(self._sealed, own, make)) for name, make in self._changes(_some(info), own))
         elif any(isinstance(one, inspect.NoneType) for one in info.types):
             yield " left out", lambda: None
         if isinstance(value, SaltedDigest):  # the text behind it is a part too
