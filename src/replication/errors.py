@@ -15,6 +15,8 @@ was wrong, why, and what to do.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import ClassVar
 
 
@@ -47,3 +49,12 @@ class StorageError(ReplicationError, reason="STORAGE_FAILED"):
 
 class InvariantError(ReplicationError, reason="INVARIANT_BROKEN"):
     """A safety invariant is broken. Never caught and passed over: the node stops."""
+
+
+@contextmanager
+def naming(place: object, kind: type[OperatorError] | None = None) -> Iterator[None]:
+    """Prefix the message of an OperatorError with `place`, usually a file. It keeps its class, or becomes `kind`."""
+    try:
+        yield
+    except OperatorError as error:
+        raise (kind or type(error))(f"{place}: {error}") from error

@@ -1,4 +1,4 @@
-"""Limits that both ends of a connection, or the writer and the reader of a file, must agree on.
+"""Limits and names that both ends of a connection, or the writer and the reader of a file, must agree on.
 
 Changing one changes what is accepted from older and newer releases. Bounds of the ordering protocol are in
 `ordering.limits`; a node's own quotas for its callers are in `node.fairness`.
@@ -43,3 +43,8 @@ def shortened(text: str, limit: int = MAX_TEXT) -> str:
     """`text` in at most `limit` characters, ending in … if it was cut. Lone surrogates, which UTF-8 lacks, become ?."""
     text = text if len(text) <= limit else text[: limit - 1] + "…"
     return text.encode("utf-8", "replace").decode("utf-8")
+
+
+def id_of(number: int) -> str:
+    """The id of the proposal with this number, counted from 1: ``prop-0001``."""
+    return f"prop-{number:04d}"

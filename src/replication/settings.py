@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import difflib
+import json
+import re
 import tomllib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NoReturn, TypeVar
 
 from replication.errors import OperatorError
@@ -69,3 +71,17 @@ def did_you_mean(key: str, known: Collection[str]) -> str:
     """A hint for an unknown `key`: the closest known one if there is one, else all of them."""
     close = difflib.get_close_matches(key, known, n=1)
     return f'did you mean "{close[0]}"?' if close else f"known keys: {', '.join(known)}"
+
+
+def toml_lines(table: Mapping[str, Any], comments: Mapping[str, str], path: str = "") -> list[str]:
+    """Plain values as TOML, with `comments` beside top-level keys. None and tables without keys are left out."""
+    lines, tables = [], []
+    for name, value in table.items():
+        key = name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name)
+        comment = f" # {comments[name]}" if name in comments else ""
+        if isinstance(value, dict) and value:
+            tables += ["", f"[{path}{key}]{comment}", *toml_lines(value, {}, f"{path}{key}.")]
+        elif value not in (None, {}):
+            # JSON and TOML agree on printable text, numbers and lists.
+            lines.append(f"{key} = {json.dumps(value, ensure_ascii=False)}{comment}")
+    return lines + tables

@@ -22,7 +22,7 @@ from replication.errors import CallerError, ReplicationError
 from replication.forms import encode
 from replication.identity.genesis import Genesis
 from replication.listing import Due, Item, Latch
-from replication.node.fairness import Pacer
+from replication.node.fairness import RateLimiter
 from replication.records import SaltedDigest
 from replication.verify import Succession
 from replication.verify.errors import require
@@ -86,7 +86,7 @@ class Follower:
         self._items: dict[str, list[Item]] = {}
         """By bucket file: the items that a follower acts on, which are what is due and restrictions."""
         self._unwritten: ListUnusableError | None = None
-        self._pacer = Pacer(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
+        self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
     def due(self) -> Iterator[Due]:
         """The decisions that are due by the newest list, however old that is."""
@@ -222,7 +222,7 @@ class Follower:
                 await self._attempt(progress)
                 poll_seconds = min(POLL_SECONDS, self.known.latest.rules.fresh_interval_ms / 1000)
                 if source.waits and progress.head != before:
-                    await asyncio.sleep(self._pacer.delay(source.name, time.monotonic()))
+                    await asyncio.sleep(self._pacer.reserve(source.name, time.monotonic()))
                 else:
                     await asyncio.sleep(poll_seconds - (0 if progress.problem else time.monotonic() - began))
         finally:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from replication.errors import ReplicationError
-from replication.limits import MAX_GENESIS_BYTES
+from replication.limits import MAX_GENESIS_BYTES, id_of
 from replication.printing import printable
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def proposal_ids(ctx: typer.Context) -> list[str]:
         with _connection(ctx).open() as client:
             found = [item.id for item in client.list_proposals("open", timeout_seconds=ASK_SECONDS)]
             count = 0 if found else client.summary(timeout_seconds=ASK_SECONDS).total_proposals
-        return _harmless(found or [f"prop-{count - past:04d}" for past in range(min(count, NEWEST))])
+        return _harmless(found or [id_of(count - past) for past in range(min(count, NEWEST))])
     except (ReplicationError, OSError):
         return []
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from cryptography import x509
 
 from replication.agents.follower import Follower, Progress
 from replication.agents.list_folder import ListFolder
@@ -26,7 +25,10 @@ from replication.cli.output import Answer, note, table
 from replication.client import Client, ClusterHandle, Endpoint, RemoteError, ResponseError, UsageError
 from replication.client.diagnosis import Finding, Observations, diagnose, shorter_lengths
 from replication.errors import ReplicationError
+from replication.identity.addresses import split_address
 from replication.identity.genesis import Genesis
+from replication.identity.tls import expiry
+from replication.limits import MAX_PAGE_SIZE
 from replication.printing import quoted
 from replication.verify import VerificationError
 
@@ -38,8 +40,6 @@ PLAIN_SECONDS = 1.0
 
 RECENT_ENTRIES = 1_000
 """How far back in the record changes of the coordinator are looked for."""
-
-PAGE_SIZE = 500
 
 
 def doctor(
@@ -102,7 +102,7 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
                 membership = client.members()
                 summary = client.summary()
                 start = max(0, client.audit_head().audit_size - RECENT_ENTRIES)
-                page = client.audit_entries(start, PAGE_SIZE, event_type="coordinator")
+                page = client.audit_entries(start, MAX_PAGE_SIZE, event_type="coordinator")
                 changes_ms = [entry.time_ms for entry in page.items]
                 people = client.people()
                 rules = None if handle.genesis is None else client.epoch().rules
@@ -112,7 +112,7 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
     addresses = {member.id: member.address for answer in answers.values() for member in answer.members}
     answered_at = {addresses.get(node) for node in answers}
     failures = {
-        endpoint.member_id: _why_silent(endpoint)
+        endpoint.member_id: _probe(endpoint)
         for endpoint in handle.endpoints
         if endpoint.member_id not in answers and endpoint.address not in answered_at
     }
@@ -123,7 +123,7 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
         membership=membership,
         summary=summary,
         cluster_id=None if handle.genesis is None else handle.genesis.cluster,
-        client_expires_ms=_expiry_ms(handle.certificate),
+        client_expires_ms=round(expiry(handle.certificate).timestamp() * 1000),
         changes_ms=changes_ms,
         hashes=hashes,
         people=people,
@@ -152,11 +152,10 @@ def _hashes(client: Client, answers: Mapping[str, ClusterStatus], seconds: float
     return hashes
 
 
-def _why_silent(endpoint: Endpoint) -> str:
+def _probe(endpoint: Endpoint) -> str:
     """Diagnose a node that does not answer, by sending it a plaintext HTTP/2 preface."""
-    host, _, port = endpoint.address.rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), PLAIN_SECONDS) as connection:
+        with socket.create_connection(split_address(endpoint.address), PLAIN_SECONDS) as connection:
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
             connection.settimeout(PLAIN_SECONDS)
             answer = connection.recv(64)
@@ -169,10 +168,6 @@ def _why_silent(endpoint: Endpoint) -> str:
     if len(answer) > 9 and answer[3:4] == b"\x04":
         return f"{endpoint.address} speaks HTTP/2 without TLS: that is not a node, or something takes TLS off before it"
     return f"{endpoint.address} answers, but not to this client; is its certificate of this cluster, and valid?"
-
-
-def _expiry_ms(pem: bytes) -> int:
-    return round(x509.load_pem_x509_certificate(pem).not_valid_after_utc.timestamp() * 1000)
 
 
 def _homes(directory: Path | None) -> Iterator[Finding]:

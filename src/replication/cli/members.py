@@ -9,11 +9,9 @@ without those votes.
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Mapping
 from dataclasses import replace as changed
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
@@ -31,6 +29,7 @@ from replication.forms import encode
 from replication.identity.epochs import Add, Amend, Approvable, ExecutorIdentity, Hire, Member, Remove, Replace
 from replication.identity.roles import Role
 from replication.records import Dismiss, Enrol
+from replication.settings import toml_lines
 from replication.setup.enrolment import read_request
 from replication.setup.rules_file import read_rules
 
@@ -41,7 +40,7 @@ def list_members(client: Client) -> Answer:
     """List the current members and executors. --json includes their keys."""
     found = client.members()
     rows: list[tuple[object, ...]] = [
-        (one.id, one.address, one.weight, f"faulty: see entry {one.evidence}" if one.faulty else "member")
+        (one.id, one.address, one.weight, f"faulty: see entry {one.proven_by}" if one.faulty else "member")
         for one in found.members
     ]
     rows += [(one.id, one.address, "", "joins when its node has caught up") for one in found.newcomers]
@@ -111,7 +110,7 @@ def show_rules(client: Client) -> Answer:
     """Show the voting rules of the cluster, proven from the genesis file on, as `acp rules propose` reads them."""
     rules = client.epoch().rules
     plain = msgspec.to_builtins(rules, enc_hook=str, order="sorted")
-    return Answer(plain, *_toml(plain))
+    return Answer(plain, *toml_lines(plain, {}))
 
 
 def propose_rules(
@@ -123,22 +122,6 @@ def propose_rules(
     """Propose other voting rules. What FILE leaves out is as in a new cluster, not as it is now."""
     rules = read_rules(file)
     return propose_change(client, "rules", Amend(rules), window, wait)
-
-
-def _toml(table: Mapping[str, Any], path: str = "") -> list[str]:
-    """A table of plain values as lines of TOML, in which texts and lists are written as in JSON."""
-    named = {
-        name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name): value for name, value in table.items()
-    }
-    lines = [
-        f"{name} = {json.dumps(value)}"
-        for name, value in named.items()
-        if value is not None and not isinstance(value, dict)
-    ]
-    for name, value in named.items():
-        if isinstance(value, dict) and value:
-            lines += ["", f"[{path}{name}]", *_toml(value, f"{path}{name}.")]
-    return lines
 
 
 def propose_change(

@@ -26,6 +26,7 @@ import typer
 from replication.cli.completion import member_ids, proposal_ids
 from replication.cli.output import is_terminal, print_answers
 from replication.errors import CallerError
+from replication.limits import id_of
 
 if TYPE_CHECKING:
     from replication.client import Client, ClusterHandle
@@ -72,7 +73,7 @@ YesOption = Annotated[
 def _whole_id(given: str | None) -> str | None:
     """Expand ``5`` and ``prop-5`` to prop-0005. Anything else is left for the client to refuse."""
     found = re.fullmatch(r"(?:prop-)?([0-9]{1,15})", given or "", re.ASCII)
-    return f"prop-{int(found[1]):04d}" if found else given
+    return id_of(int(found[1])) if found else given
 
 
 ProposalArgument = Annotated[

@@ -23,7 +23,7 @@ from replication.client.errors import ConnectionSettingsError, UnknownMemberErro
 from replication.identity.addresses import is_address
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.names import is_member_id
-from replication.identity.private_files import read_private
+from replication.identity.private_files import MAX_PEM_BYTES, read_file, read_private
 from replication.identity.roles import CertificateError, CertificateExpiredError, Role
 from replication.identity.tls import check_certificate, require_key_pair
 from replication.printing import quoted
@@ -159,9 +159,9 @@ def resolve(
     known = None if genesis is None else load_genesis(genesis)
     return ClusterHandle(
         endpoints=_endpoints(endpoints, known),
-        certificate=_read(certificate, "client certificate", "--cert"),
+        certificate=_read(certificate, "--cert"),
         private_key=read_private(key),
-        authority=_read(authority, "certificate authority", "--ca"),
+        authority=_read(authority, "--ca"),
         genesis=known,
         certificate_name=str(certificate),
     )
@@ -200,10 +200,5 @@ def _endpoints(texts: Sequence[str], genesis: Genesis | None) -> tuple[Endpoint,
     return tuple(parse_endpoint(f"{members[text]}={text}" if text in members else text) for text in texts)
 
 
-def _read(path: str | Path, what: str, option: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise ConnectionSettingsError(
-            f"The {what} {path} cannot be read: {error.strerror}. Give another file with {option}."
-        ) from error
+def _read(path: str | Path, option: str) -> bytes:
+    return read_file(path, MAX_PEM_BYTES, ConnectionSettingsError, f"Give another file with {option}.")

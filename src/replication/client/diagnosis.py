@@ -288,7 +288,7 @@ def _members(found: Observations) -> Iterator[Finding]:
         if member.faulty:
             yield _critical(
                 member.id,
-                f"it is proven to have contradicted itself (entry {member.evidence})",
+                f"it is proven to have contradicted itself (entry {member.proven_by})",
                 "Read it with acp audit evidence, then replace the node with a new key (acp members replace). "
                 "Take its host for taken over until you know better.",
             )

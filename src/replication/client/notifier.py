@@ -1,4 +1,4 @@
-"""Telling people: a notifier looks at what a node has on record, and has services of apprise say what is due.
+"""Polls a node and sends the notices that are due, through apprise.
 
     async with AsyncClient(handle) as client:
         await Notifier(client, Speaker(settings, "node-2"), services(settings), Path("notify.state")).run()

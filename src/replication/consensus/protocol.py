@@ -42,7 +42,7 @@ from replication.consensus.model import (
 )
 from replication.consensus.rules import Electorate, Poll
 from replication.consensus.session import VotingSession
-from replication.limits import MAX_INTEGER
+from replication.limits import MAX_INTEGER, id_of
 
 E = TypeVar("E", bound=StrEnum)
 
@@ -140,7 +140,7 @@ class ConsensusProtocol(VotingSession):
         if self._config.approval.lock_targets and target:
             self._require_free(proposer_id, target)
         proposal = Proposal(
-            id=f"prop-{len(self._proposals) + 1:04d}",
+            id=id_of(len(self._proposals) + 1),
             proposer_id=proposer_id,
             action=action,
             target=target,

@@ -37,7 +37,7 @@ from replication.identity.roles import (
 from replication.identity.tls import authority_of, expiry, fingerprint, identity_from_certificate
 from replication.node import fairness
 from replication.node.failures import RefusedError, abort, bad_field, failure_of
-from replication.node.fairness import CALLER, NODE, Account, Pacer, Share
+from replication.node.fairness import CALLER, NODE, Account, RateLimiter, Share
 from replication.node.home import TransportFiles
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class MayVote:
         return caller.fingerprint == caller_with(self._own()).fingerprint
 
 
-class _Room:
+class _Slots:
     """Enforces a `Share` of concurrent calls or streams, per identity and over all clients."""
 
     def __init__(self, what: str, share: Share) -> None:
@@ -187,11 +187,13 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
         self._others = self._guard(OTHERS, grpc.unary_unary_rpc_method_handler(_nothing))
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
-        self._calls = _Room("calls", fairness.CALLS)
-        self._streams = _Room("streams", fairness.STREAMS)
+        self._calls = _Slots("calls", fairness.CALLS)
+        self._streams = _Slots("streams", fairness.STREAMS)
         self._time = fairness.HandlerTime()
-        self._dropping = Pacer(fairness.DROPPED_PER_SECOND, fairness.DROPPED_BURST)
-        self._refusals = Pacer(fairness.REFUSALS_PER_SECOND, fairness.REFUSAL_BURST, fairness.LONGEST_REFUSAL_SECONDS)
+        self._dropping = RateLimiter(fairness.DROPPED_PER_SECOND, fairness.DROPPED_BURST)
+        self._refusals = RateLimiter(
+            fairness.REFUSALS_PER_SECOND, fairness.REFUSAL_BURST, fairness.LONGEST_REFUSAL_SECONDS
+        )
 
     async def intercept_service(
         self,
@@ -251,7 +253,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
             name = caller_of(context).identity.uri
         except CertificateError:  # `_enter` refuses the call
             return
-        if not self._dropping.allows(name, time.monotonic()):
+        if not self._dropping.try_acquire(name, time.monotonic()):
             self.unwanted.add(context.peer())
             self.has_unwanted.set()
             raise asyncio.CancelledError
@@ -379,7 +381,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         """Abort a call, after a delay if its caller had many refusals. Only calls that hold a slot are delayed."""
         account = CALLER.get()
         if account is not NODE:
-            await asyncio.sleep(self._refusals.delay(account.name, time.monotonic()))
+            await asyncio.sleep(self._refusals.reserve(account.name, time.monotonic()))
         await abort(context, failure_of(error))
 
 

@@ -21,7 +21,7 @@ import grpc
 
 from replication.errors import OperatorError
 from replication.identity.tls import authority_of, expiry
-from replication.node.fairness import Pacer
+from replication.node.fairness import RateLimiter
 from replication.node.home import CheckedHome, read_transport
 
 LOOK_SECONDS: Final = 2.0
@@ -35,7 +35,7 @@ WARN_EVERY_SECONDS: Final = 86_400
 _log = logging.getLogger(__name__)
 
 
-class ShownCertificate:
+class CertificateReloader:
     """The certificate that the node presents. `files` always holds the latest valid set."""
 
     def __init__(self, checked: CheckedHome) -> None:
@@ -44,7 +44,7 @@ class ShownCertificate:
         self._shown = self.files
         self._showing = Lock()
         self._seen = self._signature()
-        self._warnings = Pacer(1 / WARN_EVERY_SECONDS, 1)
+        self._warnings = RateLimiter(1 / WARN_EVERY_SECONDS, 1)
 
     def server_credentials(self) -> grpc.ServerCredentials:
         """Credentials that show the current certificate at each handshake."""
@@ -106,7 +106,7 @@ class ShownCertificate:
 
     def _warn(self) -> None:
         end, home = expiry(self.files.certificate), self._checked.home.path
-        if end - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.allows("", time.monotonic()):
+        if end - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.try_acquire("", time.monotonic()):
             _log.warning("the transport certificate ends at %s. Renew it: acp certs renew %s", end.isoformat(), home)
 
     def _new_server_configuration(self) -> grpc.ServerCertificateConfiguration | None:

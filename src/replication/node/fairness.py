@@ -151,10 +151,10 @@ def for_all(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 # ---------------------------------------------------------------------------------------------------------- rate limits
 
 MAX_REMEMBERED: Final = 4096
-"""Names that a `Pacer` tracks. Those within their rate are evicted first."""
+"""Names that a `RateLimiter` tracks. Those within their rate are evicted first."""
 
 
-class Pacer:
+class RateLimiter:
     """A rate limiter per name (the generic cell rate algorithm, ITU-T I.371).
 
     `per_second` is the sustained rate and `burst` the amount allowed at once. `longest_seconds` caps both the delay and
@@ -167,7 +167,7 @@ class Pacer:
         self._longest = longest_seconds
         self._due: dict[str, float] = {}
 
-    def delay(self, name: str, now: float, count: float = 1) -> float:
+    def reserve(self, name: str, now: float, count: float = 1) -> float:
         """Charge `count` to `name` and return the seconds that it must wait. `now` is monotonic, in seconds."""
         earliest = now - self._credit
         due = min(max(self._due.get(name, earliest), earliest) + count * self._interval, now + self._longest)
@@ -176,11 +176,11 @@ class Pacer:
         self._due[name] = due
         return max(0.0, due - now)
 
-    def allows(self, name: str, now: float, count: float = 1) -> bool:
+    def try_acquire(self, name: str, now: float, count: float = 1) -> bool:
         """Charge `count` to `name` if that needs no wait; return whether it was charged."""
         if name in self._due and self._due[name] + count * self._interval > now:
             return False
-        self.delay(name, now, count)
+        self.reserve(name, now, count)
         return True
 
     def forgive(self, name: str) -> None:
@@ -204,7 +204,7 @@ _REMEMBERED: Final = 256
 """Number of idle owners above which obsolete costs are pruned."""
 
 
-class Turns(Generic[Owner, Item]):
+class FairQueue(Generic[Owner, Item]):
     """A fair queue: FIFO per owner, serving the owner with the least accumulated cost, round-robin among equals.
 
     Costs are reported after the work by `charge`, in any one unit. An idle owner resumes at the current virtual time,
@@ -320,10 +320,10 @@ class Inbox:
     """
 
     def __init__(self) -> None:
-        self._waiting: Turns[str, tuple[str, bytes]] = Turns()
+        self._waiting: FairQueue[str, tuple[str, bytes]] = FairQueue()
         self._senders: defaultdict[str, _Sender] = defaultdict(_Sender)
         self._rests_until_ms: defaultdict[str, float] = defaultdict(float)
-        self._pacer = Pacer(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
+        self._pacer = RateLimiter(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
         self.length = 0
 
     async def put(self, sender: str, raw: bytes) -> None:
@@ -359,7 +359,7 @@ class Inbox:
         self._waiting.charge(lane, cost_ms)
         beyond_ms = 0 if lane == sender else max(0, cost_ms - USUAL_BATCH_MS)
         for name, paid_ms in {lane: DEAR_BATCH * beyond_ms, sender: cost_ms - beyond_ms}.items():
-            self._rests_until_ms[name] = now_ms + 1000 * self._pacer.delay(name, now_ms / 1000, paid_ms)
+            self._rests_until_ms[name] = now_ms + 1000 * self._pacer.reserve(name, now_ms / 1000, paid_ms)
 
     def charge_authors(self, authors: list[str], cost_ms: float) -> None:
         """Split a block's execution time among the authors of its commands. This lowers priority but never pauses."""
@@ -385,7 +385,7 @@ class Readers:
     """
 
     def __init__(self) -> None:
-        self._waiting: Turns[Account, tuple[Callable[[Store], Any], asyncio.Future[Any]]] = Turns()
+        self._waiting: FairQueue[Account, tuple[Callable[[Store], Any], asyncio.Future[Any]]] = FairQueue()
 
     def add(self, function: Callable[[Store], T]) -> asyncio.Future[T]:
         """Queue a read on the account of `CALLER`; return the future of its result."""
@@ -419,13 +419,13 @@ class HandlerTime:
     """Holds each caller to `SHARE` of the event loop's CPU time, as `Inbox` holds members."""
 
     def __init__(self) -> None:
-        self._pacer = Pacer(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
+        self._pacer = RateLimiter(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
 
     async def rest(self, cost_ms: float = 0.0) -> None:
         """Charge the current caller, and wait until it is within its share. Hold nothing that others need meanwhile."""
         account = CALLER.get()
         async with account.resting:  # one call after the other, so that each waits for what the last has cost
-            if seconds := self._pacer.delay(account.name, monotonic(), cost_ms):
+            if seconds := self._pacer.reserve(account.name, monotonic(), cost_ms):
                 await asyncio.sleep(seconds)
 
     @coroutine
@@ -442,7 +442,7 @@ class HandlerTime:
             finally:
                 thrown, cost_ms = None, (thread_time_ns() - began_ns) / 1e6 - free_ms
                 if cost_ms > 0:
-                    self._pacer.delay(name, monotonic(), cost_ms)
+                    self._pacer.reserve(name, monotonic(), cost_ms)
             try:
                 yield awaited
             except BaseException as error:  # such as a cancellation: it is for `work` to handle

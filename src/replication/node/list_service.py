@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from replication.ledger.list_files import ListFiles
 from replication.node.driver import Driver, NodeStoppingError
-from replication.node.fairness import CALLER, Account, Pacer
+from replication.node.fairness import CALLER, Account, RateLimiter
 from replication.verify.listing import HEAD_FILE
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class ListService:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._files = ListFiles()
-        self._pacer = Pacer(REQUESTS_PER_SECOND, REQUESTS_BURST, 5.0)
+        self._pacer = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST, 5.0)
 
     async def file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
         """A file, if there is one of this name. A head with the SHA-256 `unless`, or one that no quorum has signed yet,
@@ -63,7 +63,7 @@ class ListService:
             address = (scope["client"] or ("gone",))[0]
             CALLER.set(account)
             visit_of(scope).used_by(address)
-            await asyncio.sleep(self._pacer.delay(address, time.monotonic()))
+            await asyncio.sleep(self._pacer.reserve(address, time.monotonic()))
             status, etag, body = await self._answer(scope["method"], scope["path"], dict(scope["headers"]))
             headers = [(b"Cache-Control", b"no-cache"), (b"ETag", b'"%b"' % etag.encode())]
             if status != HTTPStatus.NOT_MODIFIED:

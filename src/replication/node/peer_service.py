@@ -20,7 +20,7 @@ from replication.forms import decode
 from replication.limits import MAX_INTEGER, PROTOCOL_VERSION
 from replication.node.access import Context, caller_of
 from replication.node.failures import RefusedError
-from replication.node.fairness import Pacer
+from replication.node.fairness import RateLimiter
 from replication.node.peers import FETCH_BYTES, WELCOME, Hello
 from replication.v1 import peer_pb2
 
@@ -58,8 +58,8 @@ class PeerService:
         self._cluster = cluster
         self._driver = driver
         self._streams: dict[str, asyncio.Task[Any]] = {}
-        self._pages = Pacer(PAGES_PER_SECOND, PAGE_BURST, LONGEST_PAGE_SECONDS)
-        self._messages = Pacer(MESSAGES_PER_SECOND, MESSAGE_BURST, LONGEST_MESSAGE_SECONDS)
+        self._pages = RateLimiter(PAGES_PER_SECOND, PAGE_BURST, LONGEST_PAGE_SECONDS)
+        self._messages = RateLimiter(MESSAGES_PER_SECOND, MESSAGE_BURST, LONGEST_MESSAGE_SECONDS)
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the handlers. Streamed requests arrive as bytes, so that each is checked before it is parsed."""
@@ -114,7 +114,7 @@ class PeerService:
             ]
             return peer_pb2.BlockPage(blocks=blocks, height=store.state.height)
 
-        seconds = self._pages.delay(caller_of(context).identity.name, time.monotonic())
+        seconds = self._pages.reserve(caller_of(context).identity.name, time.monotonic())
         if seconds:
             await asyncio.sleep(seconds)
         return await self._driver.read(page)
@@ -124,9 +124,9 @@ class PeerService:
         number = 0
         for number, raw in enumerate(await self._open(sender, envelope), start=1):
             if number % FRAMES_AT_ONCE == 0:
-                await asyncio.sleep(self._messages.delay(sender, time.monotonic(), FRAMES_AT_ONCE))
+                await asyncio.sleep(self._messages.reserve(sender, time.monotonic(), FRAMES_AT_ONCE))
             await self._driver.receive(sender, raw)
-        seconds = self._messages.delay(sender, time.monotonic(), number % FRAMES_AT_ONCE)
+        seconds = self._messages.reserve(sender, time.monotonic(), number % FRAMES_AT_ONCE)
         if seconds:
             await asyncio.sleep(seconds)
 
@@ -134,7 +134,7 @@ class PeerService:
         """The messages in an envelope. Raises PeerError, which ends the stream: no node sends anything else."""
         # Paid for first: an envelope may hold no message, and a new stream would cancel a wait that came afterwards.
         count = ENVELOPE_MESSAGES + len(envelope) // BYTES_A_MESSAGE
-        if seconds := self._messages.delay(sender, time.monotonic(), count):
+        if seconds := self._messages.reserve(sender, time.monotonic(), count):
             await asyncio.sleep(seconds)
         try:
             return peer_pb2.Envelope.FromString(envelope).messages

@@ -33,7 +33,7 @@ from replication.node.access import Caller, Context, caller_of
 from replication.node.core import Core, NotSigningError
 from replication.node.driver import Driver
 from replication.node.failures import RefusedError, bad_field
-from replication.node.fairness import CALLER, Pacer
+from replication.node.fairness import CALLER, RateLimiter
 from replication.node.home import CheckedHome
 from replication.node.policy_queue import PolicyQueue
 from replication.ordering.pool import PoolFullError
@@ -100,11 +100,11 @@ class PermitService:
         self._judging: dict[str, tuple[_Stream, PermitRequest, PolicyQueue]] = {}
         self._keys = map(str, count())
         self._readers: dict[_Stream, asyncio.Task[None]] = {}
-        self._reading_ms = Pacer(1000 * READING_SHARE, 250, RETRY_SECONDS)
+        self._reading_ms = RateLimiter(1000 * READING_SHARE, 250, RETRY_SECONDS)
         self._has_answered = asyncio.Event()
         self._searching = asyncio.Lock()
         self._referring = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._growth = Pacer(1 / 8, DAY_MS // 8000)
+        self._growth = RateLimiter(1 / 8, DAY_MS // 8000)
         """Seconds of a day's growth of the record that guards have used: each may have an eighth of this member's."""
 
     @cached_property
@@ -151,7 +151,7 @@ class PermitService:
                     self._submit(stream, request)
             finally:
                 spent_ms = 1000 * (time.thread_time() - began) + 0.1  # and what gRPC takes for any message
-                if rest := self._reading_ms.delay(stream.guard.name, time.monotonic(), spent_ms):
+                if rest := self._reading_ms.reserve(stream.guard.name, time.monotonic(), spent_ms):
                     await asyncio.sleep(rest)
             while stream.unanswered_bytes > UNANSWERED_BYTES:
                 stream.has_room.clear()
@@ -263,7 +263,7 @@ class PermitService:
         if sum(one.action == PERMIT and one.request_id.startswith(prefix) for one in own) >= MAX_WAITING_OF_GUARD:
             raise RefusedError("TOO_MANY_PROPOSALS", f"too many calls of {guard} wait for people")
         used_ms = grown_ms(state, proposal) - max(state.time_ms, state.grown_ms.get(self._core.member, 0))
-        if not self._growth.allows(guard, time.monotonic(), used_ms / 1000):
+        if not self._growth.try_acquire(guard, time.monotonic(), used_ms / 1000):
             raise RefusedError("RECORD_GROWS_TOO_FAST", f"{guard} has sent people as much as it may within a day")
         return None
 

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from replication.node.fairness import Turns
+from replication.node.fairness import FairQueue
 from replication.policy.process import PolicyProcess
 from replication.policy.rules import Choice, Incident, report
 
@@ -34,7 +34,7 @@ class PolicyQueue:
         self._wanted = wanted
         self._answered = answered
         self._at_once = RULES_AT_ONCE
-        self._waiting: Turns[str, tuple[str, Incident]] = Turns()
+        self._waiting: FairQueue[str, tuple[str, Incident]] = FairQueue()
         self._task: asyncio.Task[None] | None = None
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from typing import Any, Final, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from msgspec import Raw
 
@@ -20,6 +20,7 @@ from replication.identity.epochs import Member
 from replication.identity.rules import LONGEST_LIFE_MS
 from replication.ledger.rulebook import State
 from replication.ledger.store import Row, Store
+from replication.limits import MAX_INTEGER, id_of
 from replication.node.driver import Driver
 from replication.node.fairness import PAGE_BYTES
 from replication.records import (
@@ -37,14 +38,6 @@ from replication.records import (
 )
 
 T = TypeVar("T")
-
-NEVER_MS: Final = 2**53 - 1
-"""`silent_ms` of a member that was never heard from: the largest integer that is exact in JSON."""
-
-
-def id_of(number: int) -> str:
-    """The id of a proposal, by its place among all."""
-    return f"prop-{number:04d}"
 
 
 def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInfo:
@@ -172,7 +165,7 @@ def membership(store: Store, asked_ms: Mapping[str, int]) -> api.Membership:
                 member,
                 incarnation=state.incarnations.get(member.id, ""),
                 faulty=member.id in state.faulty,
-                evidence=state.faulty.get(member.id, 0),
+                proven_by=state.faulty.get(member.id, 0),
             )
             for member in group
         )
@@ -238,7 +231,7 @@ def _member_state(driver: Driver, member: Member, state: State, reachable: bool)
         audit_size=0 if said is None else said.size,
         audit_head="" if said is None else said.head,
         weight=member.weight,
-        silent_ms=NEVER_MS if heard_ms is None else max(0, driver.clock() - heard_ms),
+        silent_ms=MAX_INTEGER if heard_ms is None else max(0, driver.clock() - heard_ms),
     )
 
 

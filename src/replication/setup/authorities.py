@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from replication.consensus.model import EVERY_TARGET
-from replication.errors import OperatorError
+from replication.errors import naming
 from replication.identity.enrolment import EnrolmentError
 from replication.identity.genesis import Genesis, load_genesis
 from replication.identity.private_files import read_file, read_private, write_file, write_private
@@ -170,17 +170,8 @@ def read(file: Path) -> bytes:
 def parsed(file: Path, parse: Callable[[bytes], T]) -> T:
     """Read a file and apply `parse`. Raises `EnrolmentError` with the file's path."""
     raw = read(file)
-    with naming(file):
+    with naming(file, EnrolmentError):
         return parse(raw)
-
-
-@contextlib.contextmanager
-def naming(file: Path) -> Iterator[None]:
-    """Turn an OperatorError into an EnrolmentError that starts with the file's path."""
-    try:
-        yield
-    except OperatorError as error:
-        raise EnrolmentError(f"{file}: {error}") from error
 
 
 @contextlib.contextmanager
@@ -209,7 +200,7 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
         write_file(file, left)
         return file
     certificate, key = create_authority(f"{genesis.name} authority")
-    with naming(file):
+    with naming(file, EnrolmentError):
         trusted = check_authorities(certificate + before.certificates)
     with writing(directory):
         (directory / "invitation.json").unlink(missing_ok=True)  # it names the old authority

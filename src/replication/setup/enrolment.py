@@ -33,6 +33,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from replication.errors import naming
 from replication.forms import to_file
 from replication.identity.addresses import is_loopback, split_address
 from replication.identity.enrolment import (
@@ -74,7 +75,6 @@ from replication.setup.authorities import (
     files_of,
     first_expiry,
     load_authority,
-    naming,
     parsed,
     read,
     renew_clients,
@@ -293,7 +293,7 @@ def renew_by(directory: Path, home: Path, *, days: float = LEAF_DAYS) -> Enrolle
     """
     asked = _asked(home)
     files = files_of(home, asked.role)
-    with naming(files.certificate):
+    with naming(files.certificate, EnrolmentError):
         certificate = read(files.certificate)
         require_key_pair(certificate, read_private(files.tls_key))
         authority_of(certificate, load_authority(directory).certificates)
@@ -340,7 +340,7 @@ def finish(
     files, genesis_file, paths = files_of(home, asked.role), home / "genesis.json", NodeHome(home)
     genesis, certificate = parsed(file, parse_bundle)
     key = files.next_key if files.next_key.exists() else files.tls_key
-    with naming(file):
+    with naming(file, EnrolmentError):
         identity = _require_answer(home, asked, genesis, certificate)
         require_key_pair(certificate, read_private(key))
     if genesis_file.exists() and load_genesis(genesis_file).raw != genesis.raw:

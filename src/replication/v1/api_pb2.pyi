@@ -1066,7 +1066,7 @@ Global___ExportChainRequest: _TypeAlias = ExportChainRequest  # noqa: Y015
 
 @_typing.final
 class EntryInfo(_message.Message):
-    """One link of the audit hash chain."""
+    """One entry of the audit hash chain."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1677,7 +1677,7 @@ class MemberInfo(_message.Message):
     WEIGHT_FIELD_NUMBER: _builtins.int
     INCARNATION_FIELD_NUMBER: _builtins.int
     FAULTY_FIELD_NUMBER: _builtins.int
-    EVIDENCE_FIELD_NUMBER: _builtins.int
+    PROVEN_BY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     public_key: _builtins.bytes
@@ -1686,7 +1686,7 @@ class MemberInfo(_message.Message):
     """Names the disk with which it came back; empty for its first."""
     faulty: _builtins.bool
     """Whether it is proven to have contradicted itself, and the audit entry that proves it."""
-    evidence: _builtins.int
+    proven_by: _builtins.int
     def __init__(
         self,
         *,
@@ -1696,11 +1696,11 @@ class MemberInfo(_message.Message):
         weight: _builtins.int = ...,
         incarnation: _builtins.str = ...,
         faulty: _builtins.bool = ...,
-        evidence: _builtins.int = ...,
+        proven_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "evidence", b"evidence", "faulty", b"faulty", "id", b"id", "incarnation", b"incarnation", "public_key", b"public_key", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "faulty", b"faulty", "id", b"id", "incarnation", b"incarnation", "proven_by", b"proven_by", "public_key", b"public_key", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

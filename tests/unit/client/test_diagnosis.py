@@ -167,7 +167,7 @@ def test_a_member_that_signs_nothing() -> None:
 
 
 def test_a_proven_liar() -> None:
-    membership = Membership(0, 0, (member("node-1", faulty=True, evidence=44),))
+    membership = Membership(0, 0, (member("node-1", faulty=True, proven_by=44),))
     severity, subject, what = only(evidence(membership=membership))
     assert (severity, subject) == ("critical", "node-1")
     assert "entry 44" in what

@@ -17,7 +17,7 @@ from replication.ledger.store import Store
 from replication.node import fairness, service
 from replication.node.driver import Driver, NodeStoppingError
 from replication.node.fairness import CALLER, Account, Readers
-from replication.node.peers import PeerLinks
+from replication.node.peers import PeerConnections
 
 STORE = cast("Store", None)
 
@@ -79,7 +79,7 @@ def test_a_read_that_fails_or_is_not_wanted_any_more_harms_no_other() -> None:
 def test_who_waits_when_the_node_stops_is_told() -> None:
     async def scenario() -> None:
         core: Any = SimpleNamespace(application=SimpleNamespace(state=SimpleNamespace(size=1)))
-        driver = Driver(core, STORE, cast("PeerLinks", None))
+        driver = Driver(core, STORE, cast("PeerConnections", None))
         vars(driver)["_is_writing"] = True  # so nothing is read
         waiting = [asyncio.ensure_future(work) for work in (driver.read(lambda _: 4), driver.wait_beyond(1))]
         await asyncio.sleep(0)

@@ -8,7 +8,7 @@ from tests.support.certificates import issue
 
 from replication.identity.genesis import load_genesis
 from replication.identity.roles import Role
-from replication.node.certificates import ShownCertificate
+from replication.node.certificates import CertificateReloader
 from replication.node.home import TransportFiles, open_home
 from replication.setup.authorities import rotate, trust
 from replication.setup.provision import provision_cluster
@@ -20,7 +20,7 @@ def test_a_configuration_is_given_once_for_each_change(tmp_path: Path) -> None:
     provision_cluster(folder, nodes=1)
     genesis = load_genesis(folder / "genesis.json")
     with open_home(folder / "node-1") as opened:
-        transport = ShownCertificate(opened)
+        transport = CertificateReloader(opened)
         assert [transport._new_server_configuration() for _ in range(3)] == [None] * 3
         authority = (folder / "ca" / "ca.crt").read_bytes(), (folder / "ca" / "ca.key").read_bytes()
         pair = issue(*authority, genesis.cluster, Role.NODE, "node-1")
@@ -33,7 +33,7 @@ def test_authorities_to_trust_are_noticed_and_bad_ones_change_nothing(tmp_path: 
     folder = tmp_path / "cluster"
     provision_cluster(folder, nodes=1)
     with open_home(folder / "node-1") as opened:
-        transport = ShownCertificate(opened)
+        transport = CertificateReloader(opened)
         first = transport.authority
         assert not transport._reload()
         trust(folder / "node-1", rotate(folder))
