@@ -92,7 +92,7 @@ def test_the_map_has_every_part() -> None:
         if not item.name.startswith("_") and (item.suffix == ".py" or item.is_dir())
     }
     listed = set(re.findall(r"`([a-z0-9_]+(?:/|\.py))`", MAP.read_text(encoding="utf-8")))
-    assert parts - listed == {"errors.py", "printing.py"}
+    assert parts - listed == set()
 
 
 def test_the_example_of_a_session_works() -> None:
@@ -143,3 +143,41 @@ def test_the_way_of_a_vote_has_the_names_of_the_code() -> None:
     assert len(named) > 18
     for name in named:
         resolve_name(f"replication.{name}")
+
+
+PRODUCT = ROOT / "src" / "replication"
+TELLTALES = {
+    "a field in `acp show`": r'"outlook": |class ProposalInfo\(Struct|api\.ProposalInfo,$',
+    "a reason to suspect a coordinator": r"def _grounds\(",
+    "a rule for a quorum": r"\* \S*quorum_fraction|- 1\) // 3",
+    "a kind of signed record": r'case .*AnswerRoot|\| AnswerRoot|, AnswerRoot:|record, AnswerRoot\)|^ +"genesis",',
+    "an event of notifications": r"\bOccasion\b",
+    "a command of `acp`": r"\.doctor:doctor",
+}
+"""For each change in the map, what shows that a module handles something of that kind today."""
+
+
+@pytest.mark.parametrize("change", TELLTALES)
+def test_the_map_names_every_place_of_a_change(change: str) -> None:
+    (row,) = (line for line in MAP.read_text(encoding="utf-8").splitlines() if line.startswith(f"| {change} |"))
+    named = re.findall(r"`(\w+(?:\.\w+)+)`", row)
+    for name in named:
+        resolve_name(f"replication.{name}")
+    assert all((ROOT / file).exists() for file in re.findall(r"`(tests/\S+)`", row))
+    involved = [
+        ".".join(path.relative_to(PRODUCT).with_suffix("").parts)
+        for path in PRODUCT.rglob("*.py")
+        if re.search(TELLTALES[change], path.read_text(encoding="utf-8"), re.MULTILINE)
+    ]
+    assert involved
+    assert [module for module in involved if not any(name.startswith(f"{module}.") for name in named)] == []
+
+
+@pytest.mark.parametrize("package", sorted({path.parent.name for path in PRODUCT.glob("*/__init__.py")} - {"v1"}))
+def test_the_docstring_of_a_package_names_each_module_and_none_that_is_gone(package: str) -> None:
+    text = ast.get_docstring(ast.parse((PRODUCT / package / "__init__.py").read_text(encoding="utf-8"))) or ""
+    named = set(re.findall(r"`(\w+)[`.]", text))
+    if package == "cli":
+        named |= {place[1:].partition(":")[0] for rows in COMMANDS.values() for place, _ in rows.values()}
+    assert {path.stem for path in (PRODUCT / package).glob("[!_]*.py")} - named == set()
+    assert set(re.findall(r"^\* `(\w+)`", text, re.MULTILINE)) <= {path.stem for path in (PRODUCT / package).iterdir()}

@@ -2,7 +2,10 @@
 
 * `main`: the table of commands, and the one place that turns errors into messages and exit codes.
 * `options`: what commands share, and how a function becomes a command. `output`: how answers are printed.
-* `views`: how a proposal looks. **For a new fact in `acp show`, add a line to `views.facts`.**
+* `views`: the layout of proposals. `stopping`: signals. `completion`: shell completion.
+* `incidents`, `rehearsal`, `load`: the input and the work of `acp demo` and `acp bench`.
+
+`main.COMMANDS` names the module of each command.
 
 A command line imports the module of its own command and no other. `main`, `options`, `output`, `completion` and `gate`
 have to be quick, so they import what is heavy (gRPC, cryptography, rich) inside of their functions.

@@ -97,7 +97,10 @@ def test_frozen() -> None:
         (HEAD + "[[timing]]\n", "got `array` - at `timing`"),
         ("peers = 1\n" + HEAD, "got `int` - at `peers`"),
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
-        (HEAD + "[policy]\nkin = 'cel'\n", "`policy.kin` is not known; known are entry, file, kind"),
+        (
+            HEAD + "[policy]\nkin = 'cel'\n",
+            "`policy.kin` is not known; known are approve, changes, entry, file, group, kind, reject",
+        ),
         (
             HEAD + "[policy]\nkind = 'cell'\n",
             "kind = 'cell' is not legal: it must be one of manual, cel, python",

@@ -26,7 +26,7 @@ from replication.node.home import check_home
 from replication.setup import enrolment
 from replication.setup.addresses import plan_addresses
 from replication.setup.enrolment import finish, found, invite, renew, renew_by, renew_ending, request, sign
-from replication.setup.provision import local_homes, provision_cluster
+from replication.setup.provision import node_homes, provision_cluster
 
 
 class Ceremony:
@@ -396,7 +396,7 @@ def test_addresses_may_be_given_whole() -> None:
 def test_a_cluster_on_one_machine_renews_what_ends_soon(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     provision_cluster(directory, nodes=1, executors=["fence-1"])
-    homes = local_homes(directory)
+    homes = node_homes(directory)
     assert renew_ending(directory, homes) == []
     renew_by(directory, homes[0], days=29)
     assert renew_ending(directory, homes) == homes[:1]
