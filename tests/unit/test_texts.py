@@ -23,9 +23,18 @@ HANDBOOK = ROOT / "deploy" / "README.md"
 FOR_AGENTS = ROOT / "deploy" / "agents.md"
 CONTROLS = ROOT / "deploy" / "controls.md"
 MAP = ROOT / "src" / "README.md"
-TEXTS = (ROOT / "README.md", HANDBOOK, FOR_AGENTS, CONTROLS, MAP)
+TEXTS = (
+    ROOT / "README.md",
+    HANDBOOK,
+    FOR_AGENTS,
+    CONTROLS,
+    MAP,
+    *(ROOT / "deploy" / name for name in ("people.md", "permits.md")),
+)
 
-each_text = pytest.mark.parametrize("path", TEXTS, ids=["overview", "handbook", "agents", "controls", "map"])
+each_text = pytest.mark.parametrize(
+    "path", TEXTS, ids=["overview", "handbook", "agents", "controls", "map", "people", "permits"]
+)
 
 
 def commands(text: str) -> Iterator[list[str]]:
@@ -149,8 +158,8 @@ PRODUCT = ROOT / "src" / "replication"
 TELLTALES = {
     "a field in `acp show`": r'"outlook": |class ProposalInfo\(Struct|api\.ProposalInfo,$',
     "a reason to suspect a coordinator": r"def _grounds\(",
-    "a rule for a quorum": r"\* \S*quorum_fraction|- 1\) // 3",
-    "a kind of signed record": r'case .*AnswerRoot|\| AnswerRoot|, AnswerRoot:|record, AnswerRoot\)|^ +"genesis",',
+    "a rule for a quorum": r"\* [\w.]*quorum_fraction|- 1\) // 3",
+    "a kind of signed record": r'case .*AnswerRoot|\| AnswerRoot|, AnswerRoot:|data\.record, AnswerRoot\)|^ +"genesis",',
     "an event of notifications": r"\bOccasion\b",
     "a command of `acp`": r"\.doctor:doctor",
 }

@@ -12,6 +12,7 @@
 * `people`: what devices may change, and how a member follows its people.
 * `answers`: the log of what this member has answered to requests for permits, in a file of its own.
 * `proofs`: certificates of decisions, and exports of the record.
+* `list_files`: the signed list as the files that are published.
 
 The same blocks give the same entries on every node: time is that of the block, and nothing else from outside comes in.
 """

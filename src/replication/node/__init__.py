@@ -31,7 +31,7 @@ The way of one vote, from a client and back:
     ledger.store.Store.write                  one transaction, and one sync if it promises something
     node.core.Core.written                    releases the answer to the client
 
-Where to add what (`src/README.md` has six more changes):
+Where to add what (src/README.md has six more changes):
 
 * **A call**: its request and roles in `api.CALLS`, its rpc in api.proto, a method of `node.service.Service`, and one
   each in `client.async_client.AsyncClient` and `client.client.Client`.

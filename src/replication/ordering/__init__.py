@@ -12,6 +12,7 @@ disk or network. Each input is a call with the time, and `replica.Output` says w
 * `pacemaker`: how long to be patient, and when enough members complain. `blame`: who contradicted itself.
 * `pool`: commands that wait. `sources`: whom to ask for missing blocks. `limits`: bounds, each with its reason.
 * `rhythm`: how long members and coordinator collect what goes into one block.
+* `freshness`: the periodic FRESH signatures by which a quorum says that a block is still the newest.
 * `application`: commands, and all that a replica knows of what they do.
 
 Not here: voting rules (`replication.ledger`), and the loop that drives a replica (`replication.node`).

@@ -27,7 +27,7 @@ from replication.consensus.families import descendant
 from replication.permits import PermitPendingError, PermitRefusedError
 
 
-class _ToolCall(NamedTuple):
+class _RunningTool(NamedTuple):
     """A tool call under way, as a graph that the tool invokes needs to know it."""
 
     root: str
@@ -39,7 +39,7 @@ class _ToolCall(NamedTuple):
     tool: str
 
 
-_under_way: ContextVar[_ToolCall | None] = ContextVar("tool_call", default=None)
+_under_way: ContextVar[_RunningTool | None] = ContextVar("tool_call", default=None)
 
 
 class GateMiddleware(AgentMiddleware):
@@ -98,7 +98,7 @@ class GateMiddleware(AgentMiddleware):
         finally:
             _under_way.reset(token)
 
-    def _locate(self, request: Any, outer: _ToolCall | None) -> _ToolCall:
+    def _locate(self, request: Any, outer: _RunningTool | None) -> _RunningTool:
         metadata = request.runtime.config.get("metadata", {})
         graph = metadata.get("lc_agent_name")
         # "researcher:TASK|tools:TASK", from the outermost graph inwards. Parts without a colon count repeated calls.
@@ -111,7 +111,7 @@ class GateMiddleware(AgentMiddleware):
             is_named = graph and graph != outer.graph and not subgraphs  # an unnamed graph inherits its caller's name
             parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
         agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
-        return _ToolCall(self._agent, agents, nodes, graph, request.tool_call["name"])
+        return _RunningTool(self._agent, agents, nodes, graph, request.tool_call["name"])
 
 
 def _after_interrupt(question: dict[str, Any], pending: PermitPendingError) -> dict[str, Any]:
