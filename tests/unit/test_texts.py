@@ -159,7 +159,7 @@ TELLTALES = {
     "a field in `acp show`": r'"outlook": |class ProposalInfo\(Struct|api\.ProposalInfo,$',
     "a reason to suspect a coordinator": r"def _grounds\(",
     "a rule for a quorum": r"\* [\w.]*quorum_fraction|- 1\) // 3",
-    "a kind of signed record": r'case .*AnswerRoot|\| AnswerRoot|, AnswerRoot:|data\.record, AnswerRoot\)|^ +"genesis",',
+    "a kind of signed record": r'case .*AnswerRoot|\| AnswerRoot|, AnswerRoot:|data\.record, AnswerRoot|^ +"genesis",',
     "an event of notifications": r"\bOccasion\b",
     "a command of `acp`": r"\.doctor:doctor",
 }
