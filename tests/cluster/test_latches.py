@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NoReturn
 from urllib.request import urlopen
 
 import pytest
 from tests.support import acp_processes
-from tests.support.nginx import NGINX, mirror, running
+from tests.support.nginx import NGINX, mirror, nginx, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
 from replication.agents.gate import Gate, GateState
 from replication.node.config import LatchSettings, read_config
 from replication.setup.addresses import pick_free_ports
+from replication.setup.processes import ACP
 from replication.setup.provision import DEFAULT_RULES, configure
 from replication.verify.listing import read_head
 
@@ -114,3 +120,30 @@ def test_the_way_of_the_handbook(
     doctor = cluster.acp("doctor", "--published", f"http://{web}", "--published", f"http://{web}/none", "--json")
     assert re.search(rf"http://{web}: its list is \d+ s old", doctor.err)
     assert [one["subject"] for one in doctor.json if one["severity"] == "critical"] == [f"http://{web}/none"]
+
+
+def test_a_mirror_over_https_and_an_agent_that_is_another_user(
+    cluster: Cluster, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
+) -> None:
+    if NGINX is None or shutil.which("openssl") is None or os.geteuid():
+        not_run("it needs nginx, openssl, and root to become another user")
+    host, web = Path(stack.enter_context(TemporaryDirectory())), f"127.0.0.1:{pick_free_ports(1)[0]}"
+    host.chmod(0o755)
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mirror -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*request.split(), "-keyout", "key", "-out", "crt"], cwd=host, check=True, capture_output=True)
+    tls = f"ssl_certificate {host}/crt; ssl_certificate_key {host}/key;"
+    way = f"location /acp/ {{ proxy_pass http://{address_of(cluster)}/; }}"
+    stack.enter_context(nginx(f"server {{ listen {web} ssl; {tls} {way} }}"))
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(host / "crt"))
+    follow = ("latches", "follow", f"https://{web}/acp", "--gate", str(host / "gate"), "--dir", str(cluster.directory))
+    stack.enter_context(running(subprocess.Popen([*ACP, *follow], umask=0o077)))
+    until(lambda: Gate(cluster.genesis, host / "gate").check("agent-1").is_open, "the host has the list")
+    agent = (
+        "import os; from replication.agents.gate import Gate, load_genesis\n"
+        f"genesis = load_genesis('{cluster.directory}/genesis.json')\n"
+        f"Gate(genesis, '{host}/gate').check_all()\n"  # imports all: Python itself may be readable by root only
+        "os.setgid(65534); os.setuid(65534)\n"
+        f"Gate(genesis, '{host}/gate').require('agent-1'); assert not os.access('{host}/gate', os.W_OK)"
+    )
+    subprocess.run([sys.executable, "-c", agent], check=True)
