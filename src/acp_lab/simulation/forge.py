@@ -26,7 +26,7 @@ from replication.limits import MAX_INTEGER
 from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.ordering.messages import CommandOffer
-from replication.records import Disclosure, Inline, SaltedDigest, Signed
+from replication.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed
 
 Make = Callable[[], Any]
 
@@ -225,6 +225,8 @@ class Forger:
     def _make_struct(self, info: Any) -> Any:
         kind = _class_of(info)
         record = next((_some(field.type) for field in info.fields if field.name == "record"), None)
+        if kind is DeviceSigned:
+            return DeviceSigned.by(self._key, self._make(record, "record"))
         if kind is Signed:
             return self.sign(self._make(record, "record"))
         known: Any = self._newest.get((kind, _class_of(record) if record is not None else type(None)))
@@ -396,7 +398,9 @@ class Forger:
         if not hasattr(value, "__struct_fields__") or type(value) is not type(before) or value == before:
             return value
         if isinstance(value, Signed):
-            return value if value.record == before.record else self.sign(value.record)
+            return value if value.record == before.record else self.sign(self._seal(value.record, before.record))
+        if isinstance(value, DeviceSigned) and value.record != before.record:
+            return DeviceSigned.by(self._key, value.record)
         if hasattr(value, "is_rooted") and value.items != before.items:
             return self._rooted(value, list(value.items))
         parts = {name: self._seal(getattr(value, name), getattr(before, name)) for name in value.__struct_fields__}

@@ -46,6 +46,7 @@ class Team:
         self._world, self._cluster = world, world.genesis.cluster
         self._rng = random.Random(f"people/{world.scenario.seed}")
         self._said: list[Statement] = []
+        self._next_change_us = dict.fromkeys(NAMES, 0)
 
     def plan(self) -> None:
         scenario = self._world.scenario
@@ -69,7 +70,8 @@ class Team:
         changes: list[object] = [Enrol(self._claim(name))]
         if name in state.people:
             changes += [Dismiss(name), Amend(replace(state.epoch.rules, approval=needing(self._rng.randint(1, 3))))]
-        if all(item.proposal.target != name for item in state.open.values()):
+        if self._world.engine.now_us >= self._next_change_us[name]:
+            self._next_change_us[name] = self._world.engine.now_us + 1_500_000
             self._world.ask(host, MEMBERSHIP, name, encode(self._rng.choice(changes)))
 
     def _statement(self, state: State, name: str) -> Statement:
