@@ -262,7 +262,7 @@ class Service:
         return self.executed(self.find(ask.proposal_id, context), self.node, ask.outcome.value, ask.detail)
 
     def list_people(self, _ask: api.ListPeopleRequest, _context: Any) -> api.People:
-        return api.People(())
+        return api.People((api.PersonInfo("anna", (api.DeviceInfo(bytes(32), "phone", ("https://a",)),), 1, ()),))
 
     def report_execution(self, ask: api.ReportExecutionRequest, context: Any) -> ProposalInfo:
         signed = decode(ask.receipt, Signed)

@@ -35,6 +35,7 @@ FIXED = {
 """Fields with words or digits of a fixed form, which the client checks or acts on."""
 
 IDS = {"id", "node_id", "proposal_id", "voter_id", "proposer_id", "actor_id", "executor_id", "voter_ids", "voters"}
+IDS |= {"name", "label"}
 """With hostile ids little more can be asked: most are refused. So each command is tried with and without."""
 
 PROPOSED = {"request_id", "action", "target", "evidence_json"}
@@ -87,6 +88,12 @@ ROWS = {
     "node run": OWN,
     "notify": OWN,
     "permits": "",
+    "people add-device": "{folder}/evil --device {folder}/evil",
+    "people dismiss": "anna",
+    "people enrol": "{folder}/evil",
+    "people key": OWN,
+    "people list": "",
+    "people remove-device": OWN,
     "proposals": "",
     "propose": "restrict agent-1 --wait",
     "report": "",
@@ -101,6 +108,7 @@ ROWS = {
 """What each command is given. {folder}/evil is a file of somebody else."""
 
 SILENT = {
+    *("people add-device", "people dismiss", "people enrol"),
     *("certificate", "rules show", "verify", "node restore"),
     *("enrol genesis", "enrol home", "enrol key", "enrol sign"),
     *("members add", "members remove", "members replace", "members reweight", "rules propose"),

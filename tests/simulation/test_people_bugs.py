@@ -1,0 +1,38 @@
+"""Each guard about people is removed once, and their tests must notice."""
+
+from __future__ import annotations
+
+import pytest
+from tests.simulation import test_permit_bugs
+
+RULES, PAGE = "unit/ledger/test_people.py", "security/test_verify_page.py -k person"
+CLIENT = "unit/client/test_people.py"
+
+BUGS = [
+    (RULES, "consensus/rules.py", "self.people.get(name, outstanding)", "self.people.get(name)"),
+    (RULES, "identity/rules.py", "            if action != MEMBERSHIP:", "            if True:"),
+    (RULES, "ledger/people.py", "record.cluster != cluster or ", ""),
+    (RULES, "ledger/people.py", "record.device.record.person != record.person", "False"),
+    (RULES, "ledger/people.py", "return flaw_of_statement(record.device, cluster)", "pass"),
+    (RULES, "ledger/people.py", ", *inherited}", "}"),
+    (RULES, "ledger/people.py", "if not person.devices:", "if False:"),
+    (RULES, "ledger/people.py", "person.added > MAX_ADDITIONS", "False"),
+    (RULES, "ledger/people.py", " and PERSON + name in group", ""),
+    (RULES, "ledger/people.py", "> epoch.max_faulty", ">= epoch.max_faulty"),
+    (RULES, "ledger/people.py", "not self.changes", "False"),
+    (RULES, "ledger/rulebook.py", "change.sequence != person.sequence", "False"),
+    (RULES, "ledger/rulebook.py", "known.approvals.get(name)", "None"),
+    (RULES, "ledger/rulebook.py", "if epoch <= last)", "if False)"),
+    (RULES, "ledger/rulebook.py", "state.grown_ms.get(PERSON + name, 0)", "0"),
+    (RULES, "ledger/store.py", "item.approvals.values()", "()"),
+    (RULES, "verify/replay.py", "tally.approvals == item.approvals", "True"),
+    (PAGE, "verify/certificate.py", "signed == sorted(counted)", "True"),
+    (PAGE, "verify/people.py", " and statement.verifies()", ""),
+    (CLIENT, "client/async_client.py", "> epoch.max_faulty and is_wanted", "and is_wanted"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tests", "file", "old", "new"), BUGS, ids=range(len(BUGS)))
+def test_a_removed_guard_is_noticed(tests: str, file: str, old: str, new: str) -> None:
+    test_permit_bugs.test_a_removed_guard_is_noticed(tests, file, old, new)
