@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import re
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
-from http.client import HTTPConnection
+from contextlib import closing, suppress
+from dataclasses import replace
+from http.client import HTTPConnection, HTTPSConnection
 from http.cookiejar import CookieJar
 from pathlib import Path
 from urllib.parse import urlencode, urljoin, urlsplit
@@ -16,16 +19,18 @@ from urllib.request import HTTPCookieProcessor, Request, build_opener
 
 import grpc
 import pytest
+import segno
 from tests.cli.fake_cluster import FakeCluster
 from tests.support.html_page import Page
 from tests.support.real_cluster import until
-from tests.support.served_console import Served, Visitor, served_console
+from tests.support.served_console import Served, Visitor, served_console, serving
 
 from replication.cli.main import ExitCode, main
 from replication.client import Client, open_folder
-from replication.console.entrance import Entrance
 from replication.console.guard import MAX_BODY_BYTES
+from replication.console.people import ConsoleFolder
 from replication.console.server import Address
+from replication.errors import OperatorError
 from replication.node import listening
 from replication.setup.addresses import pick_free_ports
 
@@ -134,9 +139,8 @@ def test_evidence_is_whole_and_does_nothing(visitor: Visitor) -> None:
     assert "x" * 60_000 in page.text
 
 
-def test_a_grave_approval_is_confirmed_and_nonsense_refused(visitor: Visitor) -> None:
+def test_nonsense_is_refused(visitor: Visitor) -> None:
     form = {"key": visitor.key(PAGE), "vote": "approve"}
-    assert "not ticked" in visitor.ask(PAGE, form).text
     assert visitor.ask(PAGE, {**form, "vote": "maybe"}).status == 400
     assert visitor.ask(PAGE, {**form, "reason": "x" * MAX_BODY_BYTES}).status == 400
     assert visitor.ask("/proposals/prop-9999", form).status == visitor.ask("/proposals/x").status == 404
@@ -154,7 +158,7 @@ def test_who_may_not_vote_reads_why(cluster: FakeCluster) -> None:
 
 
 def test_a_vote_is_cast_by_the_member_and_shown(visitor: Visitor, cluster: FakeCluster) -> None:
-    vote = {"key": visitor.key(PAGE), "vote": "approve", "confirmed": "yes", "reason": f" {EVIL} "}
+    vote = {"key": visitor.key(PAGE), "vote": "approve", "reason": f" {EVIL} "}
     assert visitor.ask(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
     assert [said.voter_id for said in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
     page = Page(visitor.ask(PAGE).text)
@@ -184,35 +188,69 @@ def test_a_program_that_starts_the_console_reads_the_link(cluster: FakeCluster) 
     assert process.returncode == ExitCode.OK
 
 
-def test_devices_are_enrolled_and_signed_out(cluster: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    home = ["console", "--home", str(cluster.directory / "node-1")]
-    for origin in ((), ("--origin", "http://vote.example")):
-        assert main([*home, "--enrol", "phone", *origin]) == ExitCode.USAGE
-    assert main([*home, "--enrol", "phone", "--origin", "https://vote.example/"]) == ExitCode.OK
-    assert capsys.readouterr().out.startswith("https://vote.example/enter?link=")
-    assert main([*home, "--revoke", "phone"]) == ExitCode.OK
-    assert "phone is signed out" in capsys.readouterr().err
-    assert main([*home, "--listen", "0.0.0.0:8443"]) == ExitCode.USAGE
-    assert main(["console", "--dir", str(cluster.directory)]) == ExitCode.USAGE  # whose vote would it be?
-    assert main(["console", "--dir", str(cluster.directory), "--enrol", "phone"]) == ExitCode.USAGE
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("", "--node"),
+        ("--node node-1 --listen 0.0.0.0:8443", "needs both"),
+        ("--origin http://a --listen unix:s", "must be https"),
+        ("--origin https://a --listen a:1", "Give --tls-cert"),
+        ("--origin https://a --listen unix:s --home {}/node-1", "no other power"),
+        ("--origin https://a --listen unix:s --role admin", "no other power"),
+        ("--origin https://a --listen a:1 --tls-cert c --proxy-header X-User", "Anybody could send"),
+        (
+            "--origin https://a --listen unix:s --tls-cert {0}/node-1/tls/node.crt --tls-key {0}/node-1/tls/node.key "
+            "--proxy-cert {0}/ca/ca.crt",
+            "an authority's certificate",
+        ),
+    ],
+)
+def test_no_console_starts_unsafely(
+    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], options: str, said: str
+) -> None:
+    assert main(["console", "--dir", str(cluster.directory), *options.format(cluster.directory).split()]) != ExitCode.OK
+    assert said in capsys.readouterr().err
 
 
-def test_a_device_elsewhere(cluster: FakeCluster, tmp_path: Path) -> None:
-    """Over HTTPS, with a session that outlives the console and ends with its file."""
-    tls, passes = cluster.directory / "node-1" / "tls", tmp_path / "console"
-    (port,) = pick_free_ports(1)
-    origin = f"https://127.0.0.1:{port}"
-    address = Address(f"127.0.0.1:{port}", origin, tls / "node.crt", tls / "node.key")
-    handle = open_folder(cluster.directory).only("node-1")
-    with served_console(handle, address, passes) as served:
-        phone = Visitor(origin)
-        answer = phone.sign_in(served.entrance.invite("phone"))
-        assert answer.headers["set-cookie"].startswith("__Host-acp=")
-        assert "Secure" in answer.headers["set-cookie"]
-    with served_console(handle, address, passes):
-        assert phone.ask("/").status == 200
-        assert Entrance(tmp_path / "console").revoke("phone")
-        assert phone.ask("/").status == 403
+def test_a_proxy_is_believed_only_on_its_socket_or_with_its_certificate(cluster: FakeCluster, tmp_path: Path) -> None:
+    tls, clients = cluster.directory / "node-1" / "tls", cluster.directory / "clients"
+    handle, folder, port = open_folder(cluster.directory, "viewer"), ConsoleFolder(tmp_path), pick_free_ports(1)[0]
+    direct = Address(f"127.0.0.1:{port}", "https://votes.example", tls / "node.crt", tls / "node.key")
+
+    def read(client: str, user: str = "dora@example.com") -> str:
+        context = ssl._create_unverified_context()
+        with closing(HTTPSConnection(direct.listen, context=context)) as connection, suppress(OSError):
+            if client == "socket":
+                connection.sock = socket.socket(socket.AF_UNIX)
+                connection.sock.connect(str(tmp_path / "s"))
+            elif client:
+                context.load_cert_chain(clients / f"{client}.crt", clients / f"{client}.key")
+            connection.request("GET", PAGE, headers={"Host": "votes.example", "X-User": user})
+            return connection.getresponse().read().decode()
+        return "no connection"
+
+    with serving(handle, folder, direct):
+        assert "<h1>Sign in" in read("viewer")
+    with serving(handle, folder, replace(direct, proxy_header="X-User", proxy_certificate=clients / "viewer.crt")):
+        assert "terminate agent-7" in read("viewer")
+        assert read("") == read("admin") == "no connection", "although the same authority has issued that one"
+    with serving(handle, folder, Address(f"unix:{tmp_path}/s", direct.url, proxy_header="X-User")):
+        assert "Deciding takes an enrolled device" in read("socket")
+        assert "<h1>Sign in" in read("socket", "")
+        assert (tmp_path / "s").stat().st_mode & 0o777 == 0o660
+    with pytest.raises(OperatorError, match="work only there"):
+        folder.settle("https://other.example")
+
+
+def test_an_invitation_is_a_qr_code_and_ends(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.console.entrance.LINK_SECONDS", 0)
+    ConsoleFolder(tmp_path / "console").settle("https://votes.example")
+    assert main(["people", "invite", "anna", "--dir", str(tmp_path)]) == ExitCode.USAGE
+    *lines, link = capsys.readouterr().out.replace("\n\n", "\n").splitlines()
+    dark = [[int(sign not in light) for sign in line[4:-4]] for line in lines for light in ("█▀", "█▄")]
+    assert dark[4:-5] == [list(row) for row in segno.make_qr(link).matrix]
 
 
 def test_a_port_that_is_taken(cluster: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
@@ -244,4 +282,4 @@ def test_a_page_has_the_most_urgent_and_leads_to_the_rest(tmp_path: Path) -> Non
 
 def test_the_looks_are_in_the_package() -> None:
     package = Path(__file__).parents[2] / "src" / "replication" / "console"
-    assert len(list(package.glob("templates/*.html"))) == 5
+    assert len(list(package.glob("templates/*.html"))) == 10

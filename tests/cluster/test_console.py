@@ -148,11 +148,9 @@ def test_the_pictures_are_of_these_pages(
     for scheme in ("light", "dark"):
         page = open_page(served, viewport=DESKTOP, color_scheme=scheme)
         page.get_by_role("link", name="terminate agent-42").click()
-        expect(page.get_by_role("button", name="Approve")).to_be_enabled()
+        expect(page.get_by_role("button", name="Terminate agent-42")).to_be_enabled()
         picture(page, f"console-{scheme}")
-    page = open_page(served, viewport=PHONE)
-    picture(page, "console-phone")
-    page.set_viewport_size(DESKTOP)
+    page = open_page(served, viewport=DESKTOP)
     page.goto("about:blank")
     page.set_content(report.read_text(encoding="utf-8"))
     picture(page, "report", is_whole=False)
@@ -166,10 +164,10 @@ def test_two_people_decide(cluster: Cluster, consoles: dict[str, Served], open_p
     first.get_by_role("link", name="terminate agent-42").click()
     first.get_by_label("Why?").fill("Nobody has restarted anything.")
     vote(cluster, propose(cluster, "restrict", "agent-20"), "node-1", "approve", "")  # the page changes meanwhile
-    first.get_by_role("button", name="Approve").click()
-    assert not first.get_by_text("signed").is_visible()  # it has to be confirmed
-    first.get_by_role("checkbox").check()
-    first.get_by_role("button", name="Approve").click()
+    first.get_by_role("button", name="Terminate agent-42").click()
+    expect(first.get_by_role("alertdialog")).to_contain_text("cannot be taken back")
+    assert not first.get_by_text("of the record").is_visible()
+    first.get_by_role("button", name="Yes, terminate agent-42").click()
     steps = first.get_by_role("status").get_by_role("listitem")
     expect(steps.nth(1)).to_contain_text("of the record")
     expect(steps.nth(2)).to_contain_text("decided")
@@ -188,10 +186,9 @@ def test_two_people_decide(cluster: Cluster, consoles: dict[str, Served], open_p
     second.wait_for_url(f"**/{proposal_id}")
     press_until(second, "reason")
     second.keyboard.type("I asked. Nobody did.")
-    press_until(second, "confirmed")
-    second.keyboard.press("Space")
-    press_until(second, "approve")
-    second.keyboard.press("Enter")
+    for button in ("approve", "confirm-approve"):
+        press_until(second, button)
+        second.keyboard.press("Enter")
     for page in (first, second):
         expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("approved")
         expect(page.get_by_role("main")).to_contain_text("I asked. Nobody did.")
@@ -234,5 +231,22 @@ def test_hostile_evidence_without_scripts(
     plain = open_page(consoles["node-3"], java_script_enabled=False)
     plain.get_by_role("link", name="<b>agent</b>").click()
     plain.get_by_role("button", name="Abstain").click()
+    plain.get_by_role("button", name="Yes, abstain").click()
     expect(plain.get_by_role("status")).to_contain_text("node-3 votes abstain")
     expect(page.get_by_role("main")).to_contain_text("abstained")
+
+
+def test_history_is_searched_and_paged(
+    consoles: dict[str, Served], open_page: Callable[..., Page], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.client.standing.SHOWN", 1)
+    page = open_page(consoles["node-2"], viewport=PHONE)
+    page.goto(f"{consoles['node-2'].url}/history?before=3")
+    expect(page.get_by_role("listitem")).to_contain_text("restrict agent-11")
+    page.get_by_role("link", name="Older decisions").click()
+    expect(page.get_by_role("listitem")).to_contain_text("quarantine agent-7")
+    expect(page.get_by_role("link", name="Older decisions")).to_have_count(0)
+    for text, found in (("T-11 rejected", "prop-0002"), ("%", "None."), ("prop-1", "3 MB to a paste site")):
+        page.get_by_role("searchbox").fill(text)
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("main")).to_contain_text(found)

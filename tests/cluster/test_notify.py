@@ -52,7 +52,7 @@ def test_from_a_proposal_to_what_was_not_carried_out(make_cluster: MakeCluster) 
             matter = 'terminate "agent-42 [<]!channel> [@]here"'
             assert people.titles[1] == f"{matter}: your vote is needed"
             proposer, missing, command, link = people.taken[1]["message"].split("\n")
-            assert proposer == "prop-0001, proposed by node-1"
+            assert proposer == "prop-0001, proposed by node-1 (says: for admin)"
             assert missing.startswith("needs 3 more approvals from node-1, node-2, node-3 or node-4; ")
             assert "the vote closes in 59 min" in missing
             assert link == "https://votes.example/proposals/prop-0001"

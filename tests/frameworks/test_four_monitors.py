@@ -97,5 +97,5 @@ def click_approve(cluster: Cluster, proposal_id: str) -> None:
     with served_console(Connection(home=cluster.home("node-4")).handle()) as served:
         visitor, page = served.visitor(), f"/proposals/{proposal_id}"
         assert "730 MB" in visitor.ask(page).text
-        form = {"key": visitor.key(page), "vote": "approve", "confirmed": "yes", "reason": "I saw it too"}
+        form = {"key": visitor.key(page), "vote": "approve", "reason": "I saw it too"}
         assert visitor.ask(page, form).status == 303

@@ -9,7 +9,7 @@ import tempfile
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPSConnection
 from itertools import count
 from pathlib import Path
@@ -17,6 +17,7 @@ from urllib.parse import urlencode, urlsplit
 
 from replication.client import ClusterHandle
 from replication.console.entrance import Entrance
+from replication.console.people import ConsoleFolder
 from replication.console.server import Address, address_of_its_own, serve
 
 WAIT_SECONDS = 30.0
@@ -76,7 +77,6 @@ class Served:
 
     entrance: Entrance
     url: str
-    ready: threading.Event = field(default_factory=threading.Event)
 
     @property
     def secret(self) -> str:
@@ -96,23 +96,25 @@ class Served:
 
 
 @contextmanager
-def served_console(
-    handle: ClusterHandle, address: Address | None = None, passes: Path | None = None
-) -> Iterator[Served]:
+def served_console(handle: ClusterHandle) -> Iterator[Served]:
+    """A member's console."""
+    address = address_of_its_own()
+    with tempfile.TemporaryDirectory() as folder, serving(handle, entrance := Entrance(Path(folder)), address):
+        yield Served(entrance, address.url)
+
+
+@contextmanager
+def serving(handle: ClusterHandle, access: Entrance | ConsoleFolder, address: Address) -> Iterator[None]:
     """Serve until the end of the block, in a thread of its own."""
-    folder = tempfile.TemporaryDirectory()
-    address = address or address_of_its_own()
-    served = Served(Entrance(passes or Path(folder.name)), address.url)
-    loop = asyncio.new_event_loop()
-    task = loop.create_task(serve(handle, served.entrance, address, served.ready.set))
+    loop, ready = asyncio.new_event_loop(), threading.Event()
+    task = loop.create_task(serve(handle, access, address, ready.set))
     task.add_done_callback(lambda _: loop.stop())
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     try:
-        assert served.ready.wait(WAIT_SECONDS)
-        yield served
+        assert ready.wait(WAIT_SECONDS)
+        yield
     finally:
         loop.call_soon_threadsafe(task.cancel)
         thread.join(WAIT_SECONDS)
         loop.close()
-        folder.cleanup()

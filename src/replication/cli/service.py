@@ -1,9 +1,8 @@
-"""Long-running services for the people and models behind a member: `acp console`, `notify` and `mcp`."""
+"""Long-running services for the people and models behind a member: `acp notify` and `acp mcp`."""
 
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from pathlib import Path
 from typing import Annotated
 
@@ -11,88 +10,18 @@ import typer
 
 from replication.cli.completion import member_ids
 from replication.cli.main import ExitCode
-from replication.cli.options import Connection, DirectoryOption, JsonOption
-from replication.cli.output import Answer, note, print_answers
+from replication.cli.options import Connection, DirectoryOption
+from replication.cli.output import Answer, note
 from replication.cli.stopping import until_stopped
 from replication.client import AsyncClient, ClusterHandle
 from replication.client.notices import Settings, Speaker
 from replication.client.notifier import Notifier, services
-from replication.console.entrance import DEVICE_SECONDS, Entrance
-from replication.console.server import Address, address_of_its_own, serve
 from replication.errors import CallerError, OperatorError
 from replication.identity.private_files import read_private, require_safe_way
 from replication.node.home import NodeHome
 from replication.node.logs import configure_logging
 from replication.printing import quoted
 from replication.settings import read_toml
-
-PASSES = "console"
-"""The folder in a node's home with the passes of enrolled devices."""
-
-
-def console(
-    options: Connection,
-    port: Annotated[int, typer.Option(help="Port on this host. Default: a free one.", min=0, max=65535)] = 0,
-    listen: Annotated[
-        str | None, typer.Option(help="For enrolled devices: listen at HOST:PORT, with HTTPS.", metavar="HOST:PORT")
-    ] = None,
-    tls_cert: Annotated[Path | None, "Certificate for --listen (PEM)."] = None,
-    tls_key: Annotated[Path | None, "Its key (PEM)."] = None,
-    origin: Annotated[str | None, typer.Option(help="What devices open: https://HOST[:PORT].", metavar="URL")] = None,
-    enrol: Annotated[str | None, typer.Option(help="Print a link for a device with this name.", metavar="NAME")] = None,
-    revoke: Annotated[str | None, typer.Option(help="Sign this device out for good.", metavar="NAME")] = None,
-    as_json: JsonOption = False,
-) -> Answer | None:
-    """Serve a page for one member: what waits for its vote, the evidence, and the buttons. Stop it with Ctrl-C.
-
-    It is for this host alone, and prints a link that signs in once. With --listen it is for devices elsewhere: enrol
-    each once with --enrol, on the node's host.
-    """
-    if revoke:
-        was_there = _devices(options).revoke(revoke)
-        said = f"{revoke} is signed out." if was_there else f"No device is called {revoke}."
-        return Answer({"revoked": was_there}, said=said)
-    if enrol:
-        if not origin or not origin.startswith("https://"):
-            raise CallerError("Say with --origin https://… where the device opens the console.")
-        link = _link(origin.rstrip("/"), _devices(options), enrol)
-        return Answer({"link": link}, link, said=f"Open this on {enrol} within 15 minutes. It works once.")
-    handle = options.handle()
-    member = handle.single().member_id
-    with tempfile.TemporaryDirectory(prefix="acp-console-") as folder:
-        if listen is None:
-            entrance, address = Entrance(Path(folder)), address_of_its_own(port)
-        elif tls_cert and tls_key and origin and origin.startswith("https://"):
-            entrance = _devices(options)
-            address = Address(listen, origin.rstrip("/"), tls_cert, tls_key)
-        else:
-            raise CallerError("--listen needs --tls-cert, --tls-key and --origin https://… beside it.")
-
-        def ready() -> None:
-            if listen is None:
-                link = _link(address.url, entrance, "this-host")
-                said = f"The console of {member}. This link signs in once, on this host."
-                answer = Answer({"link": link}, link, said=said)
-            else:
-                said = f"The console of {member} is at {address.url}, for enrolled devices. Stop it with Ctrl-C."
-                answer = Answer({"origin": address.url}, said=said)
-            print_answers(answer, as_json=as_json)
-
-        try:
-            until_stopped(serve(handle, entrance, address, ready))
-        except KeyboardInterrupt:
-            note("The console is closed.")
-    return None
-
-
-def _devices(options: Connection) -> Entrance:
-    if options.home is None:
-        raise CallerError("Devices are enrolled in a node's home, on its own host. Name it with --home DIR.")
-    return Entrance(options.home / PASSES, DEVICE_SECONDS)
-
-
-def _link(url: str, entrance: Entrance, name: str) -> str:
-    return f"{url}/enter?link={entrance.invite(name)}"
 
 
 def notify(

@@ -29,8 +29,9 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
         "what": matter.headline,
         "changes": [f"{name}: from {old} to {new}" for name, old, new in matter.differences],
         "evidence": "" if matter.differences else evidence,
-        "proposed": f"{ago(proposal.created_ms)}, by {proposal.proposer_id}",
+        "proposed": f"{ago(proposal.created_ms)}, by {standing.on_behalf(proposal.proposer_id, proposal.asked_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
+        "closed by": standing.on_behalf(proposal.proposer_id, tally.asked_by) if tally and tally.asked_by else "",
         "why": "" if tally is None else standing.why(tally),
         "count": "" if tally is None else _count(proposal, tally, membership),
         "outlook": standing.outlook(proposal, now_ms(), membership),
@@ -42,7 +43,13 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
 def whole(proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> list[RenderableType]:
     """The full view of a proposal: facts, votes and receipts."""
     silent = [one.id for one in membership.members if proposal.vote_of(one.id) is None]
-    votes = [(vote.voter_id, vote.value.value, ago(vote.voted_ms), vote.reason) for vote in proposal.votes]
+    votes = [
+        (f"@{one.person} (own device)", one.value.value, ago(one.signed_ms), one.reason) for one in proposal.approvals
+    ]
+    votes += [
+        (standing.on_behalf(vote.voter_id, vote.asked_by), vote.value.value, ago(vote.voted_ms), vote.reason)
+        for vote in proposal.votes
+    ]
     votes += [(name, "did not vote" if proposal.decided else "waiting", "", "") for name in silent]
     receipts = [
         (standing.said_by(one.executor_id, membership), one.outcome, ago(one.executed_ms), _cut(one.detail))
@@ -98,7 +105,8 @@ def _cut(detail: str) -> str:
 def _votes(proposal: ProposalInfo) -> str:
     """The votes so far, such as "2 approve, 1 reject."; empty if there are none."""
     counts = Counter(vote.value.value for vote in proposal.votes)
-    listed = ", ".join(f"{count} {value}" for value, count in sorted(counts.items()))
+    parts = [f"{count} {value}" for value, count in sorted(counts.items())]
+    listed = ", ".join(parts + [f"@{one.person} {one.value}s" for one in proposal.approvals])
     return f"{listed}." if listed else ""
 
 

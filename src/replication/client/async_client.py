@@ -137,6 +137,10 @@ class AsyncClient:
         answer: T = await self._transport.unary(_checked(request), seconds, node)
         return answer
 
+    async def ask(self, request: api.Request[T], **how: Unpack[How]) -> T:
+        """One node's answer to any request of `api`. For that of several, see `agreed`."""
+        return await self._ask(request, **how)
+
     async def _items(self, request: Any, **how: Unpack[How]) -> AsyncIterator[Any]:
         """The items of a page and of all that follow."""
         while True:
@@ -329,14 +333,6 @@ class AsyncClient:
         """
         first = api.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
         return self._items(first, **how)
-
-    async def decisions(
-        self, before: int, search: str = "", page_size: int = DEFAULT_PAGE_SIZE, **how: Unpack[How]
-    ) -> api.ProposalPage:
-        """One page of decided proposals with numbers below `before`, newest first, whose " ACTION TARGET DECISION "
-        contains `search`. A call searches a bounded span, so even an empty page may name a `next` to go on before.
-        """
-        return await self._ask(api.ListProposalsRequest(page_size=page_size, before=before, search=search), **how)
 
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None

@@ -93,7 +93,7 @@ class Client:
     certificate = _blocking(AsyncClient.certificate)
     epoch = _blocking(AsyncClient.epoch)
     epochs_for = _blocking(AsyncClient.epochs_for)
-    decisions = _blocking(AsyncClient.decisions)
+    ask = _blocking(AsyncClient.ask)
     list_file = _blocking(AsyncClient.list_file)
     follow_epochs = _blocking(AsyncClient.follow_epochs)
     audit_entries = _blocking(AsyncClient.audit_entries)

@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 
 from replication.api import Membership, ProposalInfo, plain
 from replication.client.matter import matter_of
-from replication.client.standing import carried_out, outlook, why
+from replication.client.standing import carried_out, on_behalf, outlook, why
 from replication.printing import printable, printable_json
 from replication.verify import Succession
 
@@ -167,10 +167,12 @@ class Speaker:
         if proposal is None:
             return [harmless(notice.problem), f"acp doctor{self.options}"]
         changes = matter_of(proposal, notice.known).differences
-        lines = [f"{proposal.id}, proposed by {proposal.proposer_id}"]
+        lines = [f"{proposal.id}, proposed by {on_behalf(proposal.proposer_id, proposal.asked_by)}"]
         lines += [f"{name.replace('.', ' ')}: from {old} to {new}" for name, old, new in changes[:MAX_SHOWN]]
+        if proposal.approvals:
+            lines.append("signed: " + ", ".join(f"{one.person} {one.value}s" for one in proposal.approvals))
         if not proposal.decided:
-            lines.append(outlook(proposal, now_ms, membership))
+            lines.append(outlook(proposal, now_ms, membership).replace("@", ""))  # people, not mentions
         elif proposal.approved:
             lines.append(f"carried out: {carried_out(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:

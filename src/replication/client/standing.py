@@ -9,7 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from replication.api import Decision, ExecutionOutcome, Membership, MissingInfo, ProposalInfo, ProposalStatus, TallyInfo
+from replication.api import (
+    ApprovalInfo,
+    Decision,
+    ExecutionOutcome,
+    Membership,
+    MissingInfo,
+    ProposalInfo,
+    ProposalStatus,
+    TallyInfo,
+    VoteInfo,
+)
 from replication.consensus.approval import MEMBERSHIP
 
 SHOWN: Final = 50
@@ -17,9 +27,19 @@ SHOWN: Final = 50
 
 
 def waiting_for(member: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
-    """The open proposals on which a member has not voted, the most urgent first."""
-    waiting = [item for item in proposals if not item.decided and item.vote_of(member) is None]
+    """The open proposals on which a member or "@person" has not voted, the most urgent first."""
+    waiting = [item for item in proposals if not item.decided and word_of(item, member) is None]
     return sorted(waiting, key=lambda item: (item.ends_ms, item.id))
+
+
+def word_of(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
+    """The vote of a member, or of a person written "@anna"."""
+    return next((one for one in proposal.approvals if f"@{one.person}" == voter), None) or proposal.vote_of(voter)
+
+
+def on_behalf(member: str, asked_by: str) -> str:
+    """A member, and on whose order it acted. That name is only the member's word."""
+    return f"{member} (says: for {asked_by})" if asked_by else member
 
 
 def deadline(proposal: ProposalInfo) -> tuple[int, str]:

@@ -1,13 +1,14 @@
-"""The console: web pages on which a person casts one member's votes.
+"""The console: web pages on which people read evidence and decide.
 
-* `board`: the cluster's state, kept current by one watcher for all browsers, and the progress of submitted votes.
+It runs in one of two ways. The console of *people* is one site for a whole cluster, where each signs with the key of
+their device (`people`, `static/device.js`). That of a *member* is for its operator's host, and has the node vote.
+
+* `board`: the cluster's state, kept current by one watcher for all browsers.
 * `words`: the wording of a proposal's page. Pure.
-* `entrance`: authentication by one-time links and sessions.
+* `entrance`: one-time links and sessions.
 * `guard`: request checks and security headers.
 * `site`: the routes. `server` assembles the parts and listens.
 
-The pages are plain HTML forms and work without scripts. With `static/console.js` they update live: the server sends the
-new page, and the script patches the differences.
-
-Shared styles are in `report/static`. Whether the console may vote at all is checked by the node (`node.access`).
+The pages are plain HTML forms; only signing needs a script. With `static/console.js` they update live: the server sends
+the new page, and the script patches the differences. Shared styles are in `report/static`.
 """

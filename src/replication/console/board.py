@@ -1,6 +1,9 @@
-"""The console's cache of the cluster's state, as one member reports it, and of the votes submitted here.
+"""The console's cache of the cluster's state, and of a member's votes that were submitted here.
 
-A vote stays uncommitted for as long as there is no quorum. So each is submitted by its own task, and the page shows
+A member's console believes that member. The console of people believes what f + 1 members say alike, since one alone
+could show a harmless proposal with the digest of a grave one. Only the nodes' health and policies are their own word.
+
+A member's vote stays uncommitted while there is no quorum. So each is submitted by its own task, and the page shows
 whether it is pending, signed or refused.
 """
 
@@ -9,23 +12,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
+from replication import api
 from replication.api import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterPicture, merge
 from replication.client.errors import UnavailableError
-from replication.client.standing import SHOWN, waiting_for
+from replication.client.matter import Matter, matter_of
+from replication.client.standing import SHOWN, waiting_for, word_of
 from replication.errors import ReplicationError
+from replication.identity.epochs import Epoch
 from replication.identity.rules import Rules
+from replication.verify import Succession
+from replication.verify.succession import read_links
+
+T = TypeVar("T")
 
 LATELY: Final = 8
 """Number of recent decisions shown."""
-
-RECENT_ENTRIES: Final = 500
-"""How far back in the record they are looked for at the start."""
 
 SURVEY_SECONDS: Final = 2.0
 PAUSE_SECONDS: Final = 0.1
@@ -57,22 +63,26 @@ class Handed:
 
 
 class Board:
-    """The state of the cluster for all pages, up to date while it is `kept`; `changes` tells of updates."""
+    """The state of the cluster for all pages, up to date while it is `kept`; `changes` tells of updates. `member` is
+    the one whose console this is; empty for that of people.
+    """
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, member: str) -> None:
         self.client = client
-        self.member = client.handle.single().member_id
+        self.member = member
+        genesis = client.handle.genesis
+        self.cluster, self.known = ("", None) if genesis is None else (genesis.cluster, Succession(genesis))
+        self.people: tuple[api.PersonInfo, ...] = ()
+        self.follows: dict[str, api.FollowsInfo] = {}
+        """The members that say that they vote as people do."""
         self.open: tuple[ProposalInfo, ...] = ()
         self.lately: tuple[ProposalInfo, ...] = ()
         self.unconfirmed = 0
         self.membership: Membership | None = None
-        self.rules = Rules()
-        """The current rules; the defaults if there is no genesis file to verify them with."""
-        self._rules_of = -1
         self.picture: ClusterPicture | None = None
         self.trouble = "It was not asked yet."
-        """Why the member does not answer; empty when it does."""
-        self._decided: deque[str] = deque(maxlen=LATELY)
+        """Why the state could not be read; empty when it could."""
+        self._total = 0
         self._is_stale = asyncio.Event()
         self.bar = ""
         """Why no vote is taken here at all, once the node has said so."""
@@ -80,6 +90,36 @@ class Board:
         self._tasks: set[asyncio.Task[None]] = set()
         self._news = asyncio.Event()
         """Set at the next change, and then replaced by a new event."""
+
+    @property
+    def rules(self) -> Rules:
+        """The current rules; the defaults if there is no genesis file to verify them with."""
+        return Rules() if self.known is None else self.known.latest.rules
+
+    def matter(self, proposal: ProposalInfo) -> Matter:
+        return matter_of(proposal, self.known)
+
+    async def ask(self, request: api.Request[T]) -> T:
+        """The answer that this console may believe."""
+        answer: T = await (self.client.ask(request) if self.member else self.client.agreed(request))
+        return answer
+
+    async def decisions(self, search: str, count: int, before: int = 0) -> api.ProposalPage:
+        """Decided proposals that contain `search`, backwards from the number `before`, or from the newest."""
+        return await self.ask(
+            api.ListProposalsRequest(page_size=count, before=before or self._total + 1, search=search)
+        )
+
+    async def certificate(self, proposal_id: str) -> str:
+        """A decision's certificate from the first member that gives one that verifies."""
+        *others, last = (self.member,) if self.member or self.known is None else self.known.latest.ids
+        for node in others:
+            with contextlib.suppress(ReplicationError):
+                return (await self.client.certificate(proposal_id, node=node)).text
+        return (await self.client.certificate(proposal_id, node=last)).text
+
+    async def read_people(self) -> None:
+        self.people = (await self.ask(api.ListPeopleRequest())).items
 
     @contextlib.asynccontextmanager
     async def kept(self) -> AsyncIterator[None]:
@@ -107,12 +147,12 @@ class Board:
         self._news.set()
         self._news = asyncio.Event()
 
-    def shown(self, start: int) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
-        """One page of open proposals from index `start`, most urgent first: those awaiting this member's vote, those it
+    def shown(self, voter: str, start: int) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
+        """One page of open proposals from index `start`, most urgent first: those awaiting `voter`, those it
         has voted on, and the total number of the former.
         """
-        mine = waiting_for(self.member, self.open)
-        done = sorted((one for one in self.open if one.vote_of(self.member) is not None), key=lambda one: one.ends_ms)
+        mine = waiting_for(voter, self.open)
+        done = sorted((one for one in self.open if word_of(one, voter)), key=lambda one: one.ends_ms)
         end = start + SHOWN
         return mine[start:end], done[max(start - len(mine), 0) : max(end - len(mine), 0)], len(mine)
 
@@ -143,17 +183,12 @@ class Board:
         while True:
             try:
                 size = (await self.client.audit_head()).audit_size
-                recent = await self.client.audit_entries(
-                    max(0, size - RECENT_ENTRIES), RECENT_ENTRIES, event_type="tally"
-                )
-                self._decided.extend(entry.proposal_id for entry in recent.items)
                 self._is_stale.set()
-                async for entry in self.client.watch(size):
-                    if entry.event_type == "tally":
-                        self._decided.append(entry.proposal_id)
+                async for _ in self.client.watch(size):
                     self._is_stale.set()
             except ReplicationError as error:
-                self._lost(error)
+                _log.info("the record cannot be watched: %s", error)
+                self._is_stale.set()
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _read_again(self) -> None:
@@ -167,33 +202,51 @@ class Board:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self) -> None:
-        self.open = tuple([item async for item in self.client.list_proposals("open")])
-        names = list(dict.fromkeys(reversed(self._decided)))
-        self.lately = tuple([await self.client.get_proposal(name) for name in names])
-        self.unconfirmed = (await self.client.summary()).unconfirmed
-        self.membership = await self.client.members()
-        if self.client.handle.genesis is not None and self._rules_of != self.membership.epoch:
-            self.rules, self._rules_of = (await self.client.epoch()).rules, self.membership.epoch
+        if self.known is not None:
+            while links := (await self.ask(api.ListEpochsRequest(self.known.latest.number))).links:
+                self.known.follow(read_links(links))
+        self.membership = await self.client.members() if self.known is None else _membership(self.known.latest)
+        if not self.member:
+            await self.read_people()
+        pages = [await self.ask(api.ListProposalsRequest("open"))]
+        while pages[-1].next:
+            pages.append(await self.ask(api.ListProposalsRequest("open", after=pages[-1].next)))
+        self.open = tuple(item for page in pages for item in page.items)
+        summary = await self.ask(api.GetSummaryRequest())
+        self.unconfirmed, self._total = summary.unconfirmed, summary.total_proposals
+        self.lately = (await self.decisions("", LATELY)).items
         self.trouble = ""
         self.tell()
 
     def _lost(self, error: ReplicationError) -> None:
-        _log.info("%s does not answer: %s", self.member, error)
+        _log.info("%s does not answer: %s", self.member or "the cluster", error)
         if self.trouble != str(error):
             self.trouble = str(error)
             self.tell()
 
     async def _survey(self) -> None:
         """Poll the status of all nodes; signal a change only if the pages would show it."""
+        sizes: dict[str, int] = {}
         while True:
             try:
                 answers = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
                 before, self.picture = self.picture, merge(answers) if answers else None
+                self.follows = {node: one.follows for node, one in answers.items() if one.follows}
+                sizes, seen = {node: getattr(one.member(node), "audit_size", 0) for node, one in answers.items()}, sizes
+                if sizes != seen or self.trouble:  # the node that is watched may keep news to itself
+                    self._is_stale.set()
                 if _shown(before) != _shown(self.picture):
                     self.tell()
             except ReplicationError as error:  # the certificate has expired, say
                 self._lost(error)
             await asyncio.sleep(SURVEY_SECONDS)
+
+
+def _membership(epoch: Epoch) -> Membership:
+    members = tuple(api.MemberInfo(one.id, one.address, one.public_key, one.weight) for one in epoch.members)
+    return Membership(
+        epoch.number, 0, members, tuple(api.ExecutorInfo(one.id, one.public_key) for one in epoch.executors)
+    )
 
 
 def _shown(picture: ClusterPicture | None) -> object:

@@ -18,7 +18,6 @@ from replication.identity.private_files import KeyFileError, read_private, write
 
 LINK_SECONDS: Final = 15 * 60
 SESSION_SECONDS: Final = 12 * 3600
-DEVICE_SECONDS: Final = 90 * 24 * 3600
 
 
 class Pass(Part, frozen=True):
@@ -30,11 +29,10 @@ class Pass(Part, frozen=True):
 
 
 class Entrance:
-    """Links and sessions, stored in `folder` by their holder's name. `seconds` is the lifetime of a session."""
+    """Links and sessions, stored in `folder` by their holder's name."""
 
-    def __init__(self, folder: Path, seconds: int = SESSION_SECONDS) -> None:
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self.seconds = seconds
 
     def invite(self, name: str) -> str:
         """Create a link and return its secret. Any earlier link or session of `name` becomes invalid."""
@@ -42,8 +40,16 @@ class Entrance:
 
     def enter(self, secret: str) -> str | None:
         """Exchange a link's secret for a session's, once; None if the link is invalid or expired."""
-        name = self._find(secret, is_link=True)
-        return None if name is None else self._give(name, self.seconds, is_link=False)
+        name = self.invited(secret)
+        return None if name is None else self.open(name)
+
+    def invited(self, secret: str) -> str | None:
+        """The holder of a valid link, or None."""
+        return self._find(secret, is_link=True)
+
+    def open(self, name: str) -> str:
+        """Create a session and return its secret. Any earlier link or session of `name` becomes invalid."""
+        return self._give(name, SESSION_SECONDS, is_link=False)
 
     def who(self, secret: str) -> str | None:
         """The holder of a valid session, or None."""
@@ -57,7 +63,7 @@ class Entrance:
 
     def _file(self, name: str) -> Path:
         if not is_member_id(name):
-            raise CallerError(f"{name!r:.80} cannot name a device. Use 1 to 64 characters of A-Z a-z 0-9 . _ -")
+            raise CallerError(f"{name!r:.80} cannot be a name. Use 1 to 64 characters of A-Z a-z 0-9 . _ -")
         return self._folder / f"{name}.pass"
 
     def _give(self, name: str, seconds: int, *, is_link: bool) -> str:

@@ -1,7 +1,7 @@
 """Request checks and security headers of the console.
 
 A request must name the console's own host, against DNS rebinding. One that changes state must also come from the
-console's origin, against cross-site request forgery; forms carry a token as well (`entrance.form_key`).
+console's origin, against cross-site request forgery; forms also carry a token or a signature.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ class Guard:
 
     def _problem(self, scope: Scope) -> str:
         headers = Headers(scope=scope)
-        origin = f"{scope['scheme']}://{headers.get('host', '')}"
+        # The scheme is that of the browser, which a proxy on a Unix socket does not speak.
+        origin = f"{self._url.partition(':')[0]}://{headers.get('host', '')}"
         if not f"{origin}{scope['path']}".startswith(f"{self._url}/"):
             return "This console is not at that address. Use the one that acp console printed."
         if scope["method"] not in ("GET", "HEAD") and headers.get("origin") != origin:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import secrets
+import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,8 +13,9 @@ from replication.client import AsyncClient, ClusterHandle
 from replication.console.board import Board
 from replication.console.entrance import Entrance
 from replication.console.guard import Guard
-from replication.console.site import Site
-from replication.errors import OperatorError
+from replication.console.people import ConsoleFolder, PeopleSite
+from replication.console.site import MemberSite
+from replication.errors import CallerError, OperatorError
 from replication.node.http_server import serve_http
 from replication.node.listening import listen_at
 from replication.setup.addresses import pick_free_ports
@@ -22,12 +23,30 @@ from replication.setup.addresses import pick_free_ports
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where to listen, HOST:PORT, and the URL under which browsers find it. With a certificate it is HTTPS."""
+    """Where to listen, HOST:PORT or unix:PATH, and the URL under which browsers find it.
+
+    With a `certificate` it speaks HTTPS; with a `proxy_certificate` too, only to the client that has that one.
+    `proxy_header` is where a proxy names whom it has signed in. Raises CallerError if others could send that header.
+    """
 
     listen: str
     url: str
     certificate: Path | None = None
     key: Path | None = None
+    proxy_header: str = ""
+    proxy_certificate: Path | None = None
+
+    def __post_init__(self) -> None:
+        if not self.certificate and (
+            self.proxy_certificate or (self.url.startswith("https:") and not self.socket_file)
+        ):
+            raise CallerError("Give --tls-cert and --tls-key, or for a proxy on this host --listen unix:PATH.")
+        if self.proxy_header and not (self.socket_file or self.proxy_certificate):
+            raise CallerError("Anybody could send that header. Give --proxy-cert, or --listen unix:PATH.")
+
+    @property
+    def socket_file(self) -> Path | None:
+        return Path(self.listen.removeprefix("unix:")) if self.listen.startswith("unix:") else None
 
 
 def address_of_its_own(port: int = 0) -> Address:
@@ -41,31 +60,63 @@ def address_of_its_own(port: int = 0) -> Address:
     return Address(listen, f"http://{listen}/{secrets.token_urlsafe(16)}")
 
 
-async def serve(handle: ClusterHandle, entrance: Entrance, address: Address, ready: Callable[[], None]) -> None:
-    """Serve until this is cancelled. `ready` is called once it does. Raises `OperatorError` for a port or certificate
-    that cannot be used.
+async def serve(
+    handle: ClusterHandle, access: Entrance | ConsoleFolder, address: Address, ready: Callable[[], object]
+) -> None:
+    """Serve a member's console behind an `Entrance`, or that of people, until cancelled. `ready` is called once it
+    listens. Raises `OperatorError` for a port or certificate that cannot be used.
     """
-    tls = None if address.certificate is None else _tls(address.certificate, address.key)
-    with listen_at(address.listen, "--port or --listen") as place:
-        async with site(handle, entrance, address.url) as guarded:
-            ready()
-            await serve_http(guarded, place, tls=tls)
+    tls, file = _tls(address), address.socket_file
+    with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as place:
+        # No retries: pages should show at once that the node is down or cannot order a vote.
+        async with AsyncClient(handle, rounds=1) as client:
+            site: MemberSite | PeopleSite
+            if isinstance(access, Entrance):
+                board = Board(client, handle.single().member_id)
+                site = MemberSite(board, access, address.url)
+            else:
+                access.settle(address.url)
+                board = Board(client, "")
+                site = PeopleSite(board, access, address.url, address.proxy_header)
+            async with board.kept():
+                ready()
+                await serve_http(Guard(site.application(), address.url), place, tls=tls)
 
 
-@contextlib.asynccontextmanager
-async def site(handle: ClusterHandle, entrance: Entrance, url: str) -> AsyncIterator[Guard]:
-    """The application for a server, with its board kept up to date as long as it is open."""
-    # No retries: pages should show at once that the node is down or cannot order a vote.
-    async with AsyncClient(handle, rounds=1) as client:
-        board = Board(client)
-        async with board.kept():
-            yield Guard(Site(board, entrance, url).application(), url)
+def _listen_at_file(file: Path) -> socket.socket:
+    """A Unix socket for this user and group alone."""
+    if file.is_socket():
+        with socket.socket(socket.AF_UNIX) as probe:
+            if probe.connect_ex(str(file)):  # left by a console that has ended
+                file.unlink()
+    place = socket.socket(socket.AF_UNIX)
+    try:
+        place.bind(str(file))
+        file.chmod(0o660)  # nobody can connect before listen()
+        place.listen()
+    except OSError as error:
+        place.close()
+        raise OperatorError(f"Nobody can listen at {file}: {error}. Another address is set with --listen.") from error
+    return place
 
 
-def _tls(certificate: Path, key: Path | None) -> ssl.SSLContext:
+def _tls(address: Address) -> ssl.SSLContext | None:
+    if address.certificate is None:
+        return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        context.load_cert_chain(certificate, key)
+        context.load_cert_chain(address.certificate, address.key)
+        if address.proxy_certificate:
+            # The proxy's own certificate is the only trust anchor, whoever has issued it.
+            context.load_verify_locations(address.proxy_certificate)
+            context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_PARTIAL_CHAIN
     except OSError as error:
-        raise OperatorError(f"The certificate or key cannot be used: {error}. Check --tls-cert.") from error
+        raise OperatorError(
+            f"A certificate or key cannot be used: {error}. Check --tls-cert and --proxy-cert."
+        ) from error
+    if context.get_ca_certs():
+        raise OperatorError(
+            f"{address.proxy_certificate} has an authority's certificate: all that it issues would pass for the proxy. "
+            "Give the proxy's own alone (basicConstraints CA:FALSE)."
+        )
     return context

@@ -1,10 +1,12 @@
-"""The pages of the console."""
+"""The pages of every console (`Site`), and signing in and voting in that of one member (`MemberSite`)."""
 
 from __future__ import annotations
 
 import re
 import time
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import parse_qs, urlsplit
 
@@ -15,32 +17,60 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response, Stream
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from replication.api import ProposalInfo, VoteValue
+from replication.api import GetProposalRequest, PersonInfo, ProposalInfo, VoteValue
 from replication.client import UsageError, standing
-from replication.client.errors import NotFoundError
+from replication.client.errors import ConflictError, InvalidArgumentError, NotFoundError
 from replication.console import words
-from replication.console.board import Board
-from replication.console.entrance import Entrance, form_key
+from replication.console.board import LATELY, Board
+from replication.console.entrance import SESSION_SECONDS, Entrance, form_key
 from replication.errors import ReplicationError
+from replication.forms import encode
 from replication.node.http_server import visit_of
+from replication.records import Approval
 from replication.report.html import templates
 
 REFRESH_SECONDS: Final = 15.0
 """Interval for resending an unchanged page, to update relative times and detect closed browsers."""
 
+USED_LINK: Final = "This link was used already, or is too old."
 
-class Site:
-    """All pages, which browsers find below `url`."""
 
-    def __init__(self, board: Board, entrance: Entrance, url: str) -> None:
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """Who is signed in. `voter` is whose vote they cast, as the rules write it ("node-2", "@anna"); empty if they only
+    read. A member's forms carry `form_key`; a `person` is here with the device that has `key`.
+    """
+
+    name: str
+    voter: str = ""
+    form_key: str = ""
+    person: PersonInfo | None = None
+    key: bytes = b""
+
+
+class _NotSignedInError(Exception):
+    """Answered by the page that signs in."""
+
+
+class Site(ABC):
+    """All pages that show the record, which browsers find below `url`."""
+
+    def __init__(self, board: Board, url: str) -> None:
         self._board = board
-        self._entrance = entrance
         self._is_secure = url.startswith("https:")
         self._place = urlsplit(url).path
         # A secret cookie name keeps other servers on this host from overwriting the cookie.
         self._cookie = "__Host-acp" if self._is_secure else f"acp{self._place.replace('/', '-')}"
         self._pages = templates("replication.console")
-        self._pages.globals.update(words=words, standing=standing, place=self._place)
+        self._pages.globals.update(words=words, standing=standing, place=self._place, board=board, encode=encode)
+
+    @abstractmethod
+    def routes(self) -> list[Route]:
+        """The routes for signing in and voting."""
+
+    @abstractmethod
+    def reader(self, request: Request) -> Reader | None:
+        """Who sent a request; None for a stranger."""
 
     def application(self) -> Starlette:
         """The ASGI application with all routes."""
@@ -48,66 +78,148 @@ class Site:
         routes = [
             Route("/", self.page),
             Route("/proposals/{name}", self.page),
-            Route("/proposals/{name}", self.vote, methods=["POST"]),
+            Route("/proposals/{name}/certificate", self.certificate),
+            Route("/history", self.history),
             Route("/live", self.live),
-            Route("/enter", self.door),
-            Route("/enter", self.enter, methods=["POST"]),
+            *self.routes(),
             Mount("/static", StaticFiles(packages=looks)),
         ]
-        return Starlette(routes=[Mount(self._place, routes=routes)], exception_handlers={HTTPException: self.problem})
-
-    # ---------------------------------------------------------------------------------------------------------- pages
+        handlers = dict.fromkeys((HTTPException, ReplicationError, _NotSignedInError), self.problem)
+        return Starlette(routes=[Mount(self._place, routes=routes)], exception_handlers=handlers)
 
     async def page(self, request: Request) -> Response:
         """The overview, or one proposal with its voting form."""
-        session = self._session(request)
-        return HTMLResponse(await self._page(request.path_params.get("name", ""), session))
+        return HTMLResponse(await self._page(request.path_params.get("name", ""), self._admitted(request)))
+
+    async def history(self, request: Request) -> Response:
+        """Decided proposals that contain the text `q`, newest first. An id leads to its proposal."""
+        reader, search = self._admitted(request), request.query_params.get("q", "").strip()
+        if number := re.fullmatch(r"prop-([0-9]{1,15})", search):
+            return RedirectResponse(f"{self._place}/proposals/prop-{int(number[1]):04d}", 303)
+        before = re.fullmatch(r"[1-9][0-9]{0,14}", request.query_params.get("before", ""))
+        found = await self._board.decisions(search, standing.SHOWN, int(before[0]) if before else 0)
+        return HTMLResponse(self._render("history.html", reader, search=search, found=found))
+
+    async def certificate(self, request: Request) -> Response:
+        """The proof of a decision, as a file."""
+        self._admitted(request)
+        name = (await self._find(request.path_params["name"])).id
+        text = await self._board.certificate(name)
+        return Response(text, 200, {"content-disposition": f'attachment; filename="{name}.json"'}, "application/json")
 
     async def live(self, request: Request) -> Response:
         """The page named by `page`, sent again whenever it changes."""
-        session = self._session(request)
+        self._admitted(request)
         name = request.query_params.get("page", "/").rpartition("/")[2]
 
         async def stream() -> AsyncIterator[str]:
             async for _ in self._board.changes(REFRESH_SECONDS):
-                if self._entrance.who(session) is None:
+                if (reader := self.reader(request)) is None:
                     return
                 try:
-                    page = await self._page(name, session)
-                except HTTPException:
-                    page = await self._page("", session)  # the overview's header shows the error
+                    page = await self._page(name, reader, is_update=True)
+                except (HTTPException, ReplicationError):
+                    page = await self._page("", reader)  # the overview's header shows the error
                 yield "".join(f"data: {line}\n" for line in page.split("\n")) + "\n"
 
-        return StreamingResponse(stream(), media_type="text/event-stream")
+        return StreamingResponse(stream(), 200, {"x-accel-buffering": "no"}, "text/event-stream")
 
-    async def problem(self, _request: Request, error: Exception) -> Response:
+    async def problem(self, request: Request, error: Exception) -> Response:
         """The error page."""
-        status = error.status_code if isinstance(error, HTTPException) else 500
-        detail = error.detail if isinstance(error, HTTPException) else ""
-        return HTMLResponse(self._render("problem.html", detail=detail, status=status), status)
+        if isinstance(error, _NotSignedInError):
+            return HTMLResponse(self._render("sign_in.html", path=request.url.path), 403)
+        if not isinstance(error, HTTPException):
+            is_refusal = isinstance(error, ConflictError | InvalidArgumentError | UsageError)
+            again = "" if is_refusal or request.method == "GET" else " It may count all the same; nothing counts twice."
+            error = HTTPException(409 if is_refusal else 503, f"{error}{again}")
+        return HTMLResponse(self._render("problem.html", detail=error.detail), error.status_code)
 
-    # --------------------------------------------------------------------------------------------------------- voting
+    def _admitted(self, request: Request) -> Reader:
+        reader = self.reader(request)
+        if reader is None:
+            raise _NotSignedInError
+        visit_of(request.scope).used_by(reader.name)
+        return reader
+
+    def _signed_in(self, session: str, path: str) -> Response:
+        answer = RedirectResponse(f"{self._place}{path}", 303)
+        answer.set_cookie(
+            self._cookie, session, max_age=SESSION_SECONDS, httponly=True, samesite="strict",
+            secure=self._is_secure, path=f"{self._place}/",
+        )  # fmt: skip
+        return answer
+
+    async def _page(self, name: str, reader: Reader, *, is_update: bool = False) -> str:
+        board = self._board
+        if place := re.fullmatch(r"(?:from-([0-9]{1,9}))?", name, re.ASCII):
+            start = int(place[1] or 0)
+            waiting, others, count = board.shown(reader.voter, start)
+            return self._render("overview.html", reader, waiting=waiting, others=others, count=count, start=start)
+        proposal, earlier = await self._find(name), None
+        if proposal.target and not is_update:
+            earlier = await board.decisions(f" {proposal.target} ", LATELY)
+        handed = board.handed(proposal.id)
+        return self._render(
+            "proposal.html",
+            reader,
+            proposal=proposal,
+            earlier=earlier,
+            steps=list(words.steps(proposal, reader.voter, handed, board.membership)),
+            problem="" if handed is None else handed.problem,
+            cause=self._why_not(proposal, reader),
+            # The digest comes from the same answer as all that is shown. The device fills in value, reason and time.
+            approval=reader.person and Approval(board.cluster, reader.name, proposal.digest, "reject", "", 0),
+        )
+
+    async def _find(self, name: str) -> ProposalInfo:
+        try:
+            return await self._board.ask(GetProposalRequest(name))
+        except (NotFoundError, UsageError):
+            raise HTTPException(404, "There is no such proposal.") from None
+
+    def _why_not(self, proposal: ProposalInfo, reader: Reader) -> str:
+        board, handed = self._board, self._board.handed(proposal.id)
+        why_silent = "" if board.picture is None else board.picture.why_silent.get(board.member, "")
+        may_change = board.rules.allow_vote_change and reader.person is None
+        return words.why_not(proposal, reader.voter, handed, why_silent, may_change=may_change) or board.bar
+
+    def _render(self, page: str, reader: Reader | None = None, **facts: Any) -> str:
+        return self._pages.get_template(page).render(reader=reader, now_ms=time.time_ns() // 1_000_000, **facts)
+
+
+class MemberSite(Site):
+    """The console of one member, for its operator's own host: a link signs in, and the node signs the votes."""
+
+    def __init__(self, board: Board, entrance: Entrance, url: str) -> None:
+        super().__init__(board, url)
+        self._entrance = entrance
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("/proposals/{name}", self.vote, methods=["POST"]),
+            Route("/enter", self.door),
+            Route("/enter", self.enter, methods=["POST"]),
+        ]
+
+    def reader(self, request: Request) -> Reader | None:
+        session = request.cookies.get(self._cookie, "")
+        name = self._entrance.who(session)
+        return None if name is None else Reader(name, self._board.member, form_key(session))
 
     async def vote(self, request: Request) -> Response:
         """Submit the form's vote and redirect to the proposal."""
-        session, name = self._session(request), request.path_params["name"]
-        form = await _form(request)
-        if form.get("key") != form_key(session):
+        reader, form = self._admitted(request), await fields_of(request)
+        if form.get("key") != reader.form_key:
             raise HTTPException(403, "This form is too old. Go back, reload the page, and vote again.")
         try:
             value = VoteValue(form["vote"])
         except (KeyError, ValueError):
             raise HTTPException(400, "That is no vote. Use the buttons.") from None
-        proposal = await self._find(name)
-        cause = self._why_not(proposal)
-        if cause:
+        proposal = await self._find(request.path_params["name"])
+        if cause := self._why_not(proposal, reader):
             raise HTTPException(409, cause)
-        if value is VoteValue.APPROVE and words.is_grave(proposal, self._board.rules) and not form.get("confirmed"):
-            raise HTTPException(400, "Nothing was approved: the box that confirms it was not ticked.")
         await self._board.hand_in(proposal.id, value, form.get("reason", "").strip())
         return RedirectResponse(f"{self._place}/proposals/{proposal.id}", 303)
-
-    # ------------------------------------------------------------------------------------------------------- signing in
 
     async def door(self, request: Request) -> Response:
         """Show the sign-in form without using up the link, since chat programs fetch links for previews. A
@@ -117,65 +229,13 @@ class Site:
 
     async def enter(self, request: Request) -> Response:
         """Turn the link into a session."""
-        session = self._entrance.enter((await _form(request)).get("link", ""))
+        session = self._entrance.enter((await fields_of(request)).get("link", ""))
         if session is None:
-            raise HTTPException(403, "This link was used already, or is too old. Have acp console print a new one.")
-        answer = RedirectResponse(f"{self._place}/", 303)
-        answer.set_cookie(
-            self._cookie, session, max_age=self._entrance.seconds, httponly=True, samesite="strict",
-            secure=self._is_secure, path="/" if self._is_secure else f"{self._place}/",
-        )  # fmt: skip
-        return answer
-
-    def _session(self, request: Request) -> str:
-        session = request.cookies.get(self._cookie, "")
-        name = self._entrance.who(session)
-        if name is None:
-            raise HTTPException(403, "You are not signed in here. Open the link that acp console printed.")
-        visit_of(request.scope).used_by(name)
-        return session
-
-    # ------------------------------------------------------------------------------------------------------ rendering
-
-    async def _page(self, name: str, session: str) -> str:
-        board = self._board
-        if place := re.fullmatch(r"(?:from-([0-9]{1,9}))?", name, re.ASCII):
-            start = int(place[1] or 0)
-            waiting, others, count = board.shown(start)
-            return self._render("overview.html", waiting=waiting, others=others, count=count, start=start)
-        proposal = await self._find(name)
-        handed = board.handed(proposal.id)
-        return self._render(
-            "proposal.html",
-            proposal=proposal,
-            rows=words.rows(proposal, board.membership, board.picture),
-            steps=list(words.steps(proposal, board.member, handed, board.membership)),
-            problem="" if handed is None else handed.problem,
-            cause=self._why_not(proposal),
-            needs_reason=board.rules.approval.needs_reason(proposal.action),
-            key=form_key(session),
-        )
-
-    async def _find(self, name: str) -> ProposalInfo:
-        try:
-            return await self._board.client.get_proposal(name)
-        except (NotFoundError, UsageError):
-            raise HTTPException(404, "There is no such proposal.") from None
-        except ReplicationError as error:
-            raise HTTPException(503, str(error)) from error
-
-    def _why_not(self, proposal: ProposalInfo) -> str:
-        board, handed = self._board, self._board.handed(proposal.id)
-        why_silent = "" if board.picture is None else board.picture.why_silent.get(board.member, "")
-        cause = words.why_not(proposal, board.member, handed, why_silent, may_change=board.rules.allow_vote_change)
-        return cause or self._board.bar
-
-    def _render(self, page: str, **facts: Any) -> str:
-        now_ms = time.time_ns() // 1_000_000
-        return self._pages.get_template(page).render(board=self._board, now_ms=now_ms, **facts)
+            raise HTTPException(403, f"{USED_LINK} Have acp console print a new one.")
+        return self._signed_in(session, "/")
 
 
-async def _form(request: Request) -> dict[str, str]:
+async def fields_of(request: Request) -> dict[str, str]:
     """The fields of a form, the first of each name."""
     try:
         fields = parse_qs((await request.body()).decode(), max_num_fields=10)

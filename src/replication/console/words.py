@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from replication.api import Decision, Membership, ProposalInfo
+from replication.api import Decision, FollowsInfo, Membership, PersonInfo, ProposalInfo
 from replication.client import ClusterPicture
-from replication.client.standing import carried_out, is_carried_out, needs, why
+from replication.client.standing import carried_out, is_carried_out, needs, why, word_of, yet_to_vote
+from replication.consensus.approval import MEMBERSHIP
 from replication.console.board import Handed
 from replication.identity.rules import Rules
 from replication.report.html import OUTCOMES, SAID
@@ -22,6 +24,8 @@ class VoterRow:
     style: str
     reason: str = ""
     at_ms: int = 0
+    source: str = ""
+    """Who vouches for the name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,39 +38,71 @@ class Step:
 
 
 def is_grave(proposal: ProposalInfo, rules: Rules) -> bool:
-    """Whether an approval needs an extra confirmation, as it does for critical actions."""
+    """Whether the button that approves is a warning, as it is for critical actions."""
     return rules.voting.is_critical(proposal.action, proposal.target)
 
 
-def rows(proposal: ProposalInfo, membership: Membership | None, picture: ClusterPicture | None) -> list[VoterRow]:
-    """A row for each member, and for each former member that voted."""
+def fate(proposal: ProposalInfo) -> str:
+    """What becomes of an open proposal at its deadline if nobody votes any more."""
+    return "ends without an approval" if proposal.missing or proposal.ends_ms == proposal.expires_ms else "is approved"
+
+
+def deciders(proposal: ProposalInfo, voter: str, membership: Membership | None, rules: Rules) -> str:
+    """Whose votes can still change its `fate`, with `voter` marked as the reader."""
+    who = "Any member" if rules.allow_vote_change else f"Only {yet_to_vote(proposal, membership)}"
+    said = needs(proposal.missing) or f"{who} can still change that."
+    return re.sub(rf" {re.escape(voter)}(?=[, ]|\.$)", r"\g<0> (you)", said) if voter else said
+
+
+def is_heard(proposal: ProposalInfo, person: PersonInfo, rules: Rules, follows: Mapping[str, FollowsInfo]) -> bool:
+    """Whether a rule or a member's policy counts this person's vote."""
+    groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
+    groups |= {one.group for one in follows.values() if _applies(one, proposal)}
+    return bool(groups & {*person.groups}) or any(f"@{person.name}" in one.voters for one in proposal.missing)
+
+
+def _applies(policy: FollowsInfo, proposal: ProposalInfo) -> bool:
+    return policy.changes or proposal.action != MEMBERSHIP
+
+
+def rows(
+    proposal: ProposalInfo,
+    membership: Membership | None,
+    picture: ClusterPicture | None,
+    follows: Mapping[str, FollowsInfo],
+) -> list[VoterRow]:
+    """A row for each person and former member that voted, and for each member."""
     members = [] if membership is None else [member.id for member in membership.members]
     voted = {vote.voter_id: vote for vote in proposal.votes}
     found = []
+    for word in proposal.approvals:
+        said, source = SAID[word.value], "signed on their own device"
+        found.append(VoterRow(f"@{word.person}", said, OUTCOMES[said], word.reason, word.signed_ms, source))
     for voter in dict.fromkeys((*members, *voted)):
         vote = voted.get(voter)
         if vote is not None:
-            said = SAID[vote.value]
-            found.append(VoterRow(voter, said, OUTCOMES.get(said, "odd"), vote.reason, vote.voted_ms))
+            said, source = SAID[vote.value], vote.asked_by and f"says: for {vote.asked_by}"
+            found.append(VoterRow(voter, said, OUTCOMES.get(said, "odd"), vote.reason, vote.voted_ms, source))
         elif proposal.decided:
             found.append(VoterRow(voter, "did not vote", "faint"))
         else:
-            found.append(_silent(voter, picture))
+            policy = follows.get(voter)
+            found.append(_silent(voter, picture, policy if policy and _applies(policy, proposal) else None))
     return found
 
 
-def _silent(voter: str, picture: ClusterPicture | None) -> VoterRow:
+def _silent(voter: str, picture: ClusterPicture | None, policy: FollowsInfo | None) -> VoterRow:
     if picture is not None:
         if voter in picture.why_silent:
             return VoterRow(voter, "signs nothing now", "odd", picture.why_silent[voter])
         if any(member.id == voter and not member.reachable for member in picture.members):
             return VoterRow(voter, "node down", "odd")
-    return VoterRow(voter, "waiting", "open")
+    return VoterRow(voter, f"waits for {policy.group:.20}" if policy else "waiting", "open")
 
 
 def steps(proposal: ProposalInfo, member: str, handed: Handed | None, membership: Membership | None) -> Iterator[Step]:
-    """The progress of this member's vote: signed, ordered, decided, carried out. Empty if it has not voted."""
-    vote = proposal.vote_of(member)
+    """The progress of a member's or person's vote: signed, ordered, decided, carried out. Empty without one."""
+    vote = word_of(proposal, member)
     if vote is None and (handed is None or handed.problem):
         return
     if vote is not None:
@@ -97,9 +133,11 @@ def why_not(proposal: ProposalInfo, member: str, handed: Handed | None, why_sile
     """Why this member cannot vote on a proposal now; empty if it can. `why_silent` is why it signs nothing, if so."""
     if proposal.decided:
         return "The vote is over."
-    vote = proposal.vote_of(member)
+    vote = word_of(proposal, member)
     if vote is not None and not may_change:
         return f"{member} has voted, and a vote is final in this cluster."
+    if proposal.evidence is None:
+        return "Its evidence has not arrived yet."
     if vote is None and handed is not None and not handed.problem:
         return f"The vote of {member} is on its way."
     return f"{member} signs nothing now: {why_silent}." if why_silent else ""

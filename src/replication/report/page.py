@@ -9,7 +9,7 @@ from typing import Final
 
 from replication.api import MemberState, MissingInfo
 from replication.client.diagnosis import Finding
-from replication.client.standing import needs
+from replication.client.standing import needs, on_behalf
 from replication.client.survey import ClusterPicture
 from replication.report.html import OUTCOMES, Markup, document, milliseconds, moment, templates, titled, verdict
 from replication.report.story import BLOC_THRESHOLD, ProposalHistory, Story
@@ -66,6 +66,7 @@ def render(subject: Subject) -> str:
             time=lambda at_ms: "earlier" if at_ms is None else moment(at_ms),
             milliseconds=milliseconds,
             needs=needs,
+            on_behalf=on_behalf,
             state_of=_state_of,
         )
     )

@@ -15,7 +15,7 @@ class Deaf:
     """A client whose calls swallow the first cancellation, as they can when they end in the same moment."""
 
     def __init__(self) -> None:
-        self.handle = SimpleNamespace(single=lambda: SimpleNamespace(member_id="node-1"))
+        self.handle = SimpleNamespace(genesis=None)
 
     def __getattr__(self, name: str) -> Any:
         async def call(*_: object, **__: object) -> AuditHead:
@@ -29,7 +29,7 @@ class Deaf:
 
 def test_it_ends_although_a_cancellation_was_lost() -> None:
     async def work() -> None:
-        async with asyncio.timeout(60), Board(Deaf()).kept():  # type: ignore[arg-type]  # a stand-in
+        async with asyncio.timeout(60), Board(Deaf(), "node-1").kept():  # type: ignore[arg-type]  # a stand-in
             await asyncio.sleep(0)
 
     asyncio.run(work())

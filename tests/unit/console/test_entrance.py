@@ -13,7 +13,7 @@ from replication.errors import CallerError
 
 @pytest.fixture
 def entrance(tmp_path: Path) -> Entrance:
-    return Entrance(tmp_path / "console", 100)
+    return Entrance(tmp_path / "console")
 
 
 def test_a_link_opens_one_session(entrance: Entrance) -> None:
@@ -54,5 +54,5 @@ def test_files_hold_no_secret_and_damaged_ones_open_nothing(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "ä"])
 def test_names_stay_in_the_folder(tmp_path: Path, name: str) -> None:
-    with pytest.raises(CallerError, match="cannot name a device"):
+    with pytest.raises(CallerError, match="cannot be a name"):
         Entrance(tmp_path).invite(name)

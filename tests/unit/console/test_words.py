@@ -67,6 +67,7 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
     ("proposal", "handed", "why_silent", "may_change", "cause"),
     [
         (OPEN, None, "", False, ""),
+        (replace(OPEN, evidence=None), None, "", False, "has not arrived"),
         (OPEN, Handed(VoteValue.APPROVE, problem="no"), "", False, ""),
         (OPEN, Handed(VoteValue.APPROVE), "", False, "on its way"),
         (OPEN, None, "its disk is new", False, "its disk is new"),
@@ -83,9 +84,18 @@ def test_why_there_is_no_button(
     assert bool(cause) is bool(said)
 
 
-def test_what_wants_to_be_confirmed() -> None:
+def test_what_is_shown_as_a_warning() -> None:
     grave = [("terminate", "agent-7"), ("quarantine", "*"), ("membership", "")]
     assert all(words.is_grave(replace(OPEN, action=action, target=target), Rules()) for action, target in grave)
     assert not words.is_grave(OPEN, Rules())
     strict = Rules(approval=ApprovalRules(critical_actions=frozenset({"quarantine", "restrict"})))
     assert words.is_grave(OPEN, strict), "what this cluster calls critical"
+
+
+def test_what_silence_does_and_who_can_change_it() -> None:
+    contested = replace(OPEN, missing=(), votes=(replace(MINE, voter_id="node-1"),))
+    assert words.fate(contested) == "is approved"
+    assert words.deciders(contested, "node-2", MEMBERS, Rules()) == "Only node-2 (you) can still change that."
+    assert words.deciders(contested, "", MEMBERS, Rules(allow_vote_change=True)) == "Any member can still change that."
+    assert words.fate(OPEN) == words.fate(replace(contested, closes_ms=0)) == "ends without an approval"
+    assert words.deciders(OPEN, "node", MEMBERS, Rules()) == "Needs 1 more approval from node-2."

@@ -25,9 +25,9 @@ function show(text) {
   const focused = document.activeElement?.id;
   readClock(fresh);
   document.title = fresh.title;
-  for (const field of fresh.querySelectorAll("textarea, [type=checkbox]")) {
+  for (const field of fresh.querySelectorAll("textarea")) {
     const typed = document.getElementById(field.id);
-    if (typed) [field.value, field.checked] = [typed.value, typed.checked];
+    if (typed) field.value = typed.value;
   }
   for (const part of fresh.querySelectorAll("[data-part]")) {
     const old = document.querySelector(`[data-part="${part.dataset.part}"]`);
@@ -42,7 +42,7 @@ let line = null;
 function listen() {
   line?.close();
   line = null;
-  if (document.hidden || !document.querySelector("[data-part]")) return;
+  if (document.hidden || !document.querySelector("main [data-part]")) return;
   line = new EventSource(`${document.getElementById("home").href}live?page=${encodeURIComponent(location.pathname)}`);
   line.onmessage = (event) => show(event.data);
   line.onopen = () => { document.getElementById("lost").hidden = true; };

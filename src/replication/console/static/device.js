@@ -1,0 +1,76 @@
+// This device's Ed25519 key. WebCrypto makes it and signs with it, and gives its private half to no script.
+// A form with `data-record` is sent with that record, completed from its fields and signed (`records.DeviceSigned`).
+"use strict";
+
+function withKeys(mode, ask) {
+  return new Promise((resolve, reject) => {
+    const opening = indexedDB.open("agent-consensus");
+    opening.onupgradeneeded = () => opening.result.createObjectStore("keys");
+    opening.onerror = () => reject(opening.error);
+    opening.onsuccess = () => {
+      const transaction = opening.result.transaction("keys", mode, { durability: "strict" });
+      const request = ask(transaction.objectStore("keys"));
+      transaction.oncomplete = () => resolve(request.result);
+      transaction.onabort = () => reject(transaction.error);
+      opening.result.close();
+    };
+  });
+}
+
+const storedKey = () => withKeys("readonly", (keys) => keys.get("device"));
+
+async function newKey() {
+  const pair = await crypto.subtle.generateKey("Ed25519", false, ["sign", "verify"]);
+  await withKeys("readwrite", (keys) => keys.put(pair, "device"));
+  navigator.storage.persist?.(); // or the browser may evict it
+  return pair;
+}
+
+// The server writes records in canonical JSON (RFC 8785). Setting their fields keeps the order of the keys, and
+// JSON.stringify writes strings and integers as that RFC does.
+async function signed(pair, record) {
+  const bytes = (text) => new TextEncoder().encode(text);
+  const base64 = (buffer) => btoa(String.fromCharCode(...new Uint8Array(buffer)));
+  const type = `application/vnd.agent-consensus.${record.type}+json`, payload = JSON.stringify(record);
+  const message = bytes(`DSSEv1 ${type.length} ${type} ${bytes(payload).length} ${payload}`);
+  const key = base64(await crypto.subtle.exportKey("raw", pair.publicKey));
+  const signature = base64(await crypto.subtle.sign("Ed25519", pair.privateKey, message));
+  return JSON.stringify({ key, record, signature, type: "devicesigned" });
+}
+
+async function send(form, button) {
+  const record = JSON.parse(form.dataset.record);
+  if (record.type === "device") record.label = form.elements.label.value;
+  if (record.type === "approval") {
+    const reason = form.elements.reason.value.trim().toWellFormed();
+    Object.assign(record, { value: button.value, reason, signed_ms: Date.now() });
+  }
+  const pair = await (record.type === "device" ? newKey() : storedKey());
+  if (!pair) throw new Error("This browser has no key. Use the one that you enrolled, or ask for: acp people invite.");
+  form.elements.signed.value = await signed(pair, record);
+  if (!form.isConnected) throw new Error("The page has changed meanwhile. Look again.");
+  form.submit();
+}
+
+let isSending = false;
+addEventListener("pageshow", () => { isSending = false; });
+document.addEventListener("submit", (event) => {
+  if (!event.target.dataset.record) return;
+  event.preventDefault();
+  if (isSending) return; // a second tap would replace the key whose request is on its way
+  isSending = true;
+  send(event.target, event.submitter).catch((error) => {
+    const alarm = document.getElementById("unsigned");
+    const isOld = error.name === "NotSupportedError";
+    alarm.lastChild.textContent = isOld ? "It takes Chrome 137, Safari 17, Firefox 129, or later." : error.message;
+    alarm.hidden = isSending = false;
+    event.submitter.closest("[popover]")?.hidePopover();
+    alarm.scrollIntoView();
+  });
+});
+
+storedKey().then((pair) => {
+  if (!pair) return;
+  for (const part of document.querySelectorAll("[data-with-key]")) part.hidden = part.dataset.withKey === "hide";
+  document.querySelector("#at-once button")?.click();
+});
