@@ -207,6 +207,8 @@ def test_a_change_of_rules_reads_the_same_everywhere(team: Team) -> None:
     assert headline in team.cluster.acp("inbox").out
     team.approve(proposal.id)
     assert headline in team.cluster.acp("show", proposal.id).out, "still compared with the rules before it"
+    page.get_by_role("link", name="All proposals").click()
+    expect(page.get_by_role("listitem").filter(has_text=headline)).to_contain_text("approved")
 
 
 def test_keys_and_invitations_cannot_be_borrowed(team: Team) -> None:

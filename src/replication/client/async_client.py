@@ -20,6 +20,7 @@ import json
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict, TypeVar, Unpack
 
@@ -55,7 +56,7 @@ from replication.forms import encode
 from replication.identity.epochs import Epoch
 from replication.limits import DEFAULT_PAGE_SIZE
 from replication.records import Signed
-from replication.verify import CertificateReport, Succession, verify_certificate
+from replication.verify import CertificateReport, Succession, VerificationError, verify_certificate
 from replication.verify.succession import read_links
 
 T = TypeVar("T")
@@ -389,7 +390,7 @@ class AsyncClient:
         text = (await self._ask(api.GetCertificateRequest(proposal_id), **how)).text
         if self.handle.genesis is None:
             return Certificate(text)
-        report = verify_certificate(text, self.handle.genesis, known or self._succession())
+        report = verify_certificate(text, self.handle.genesis, known or self.succession())
         if report.proposal_id != proposal_id:
             raise ResponseError(f"the node answered with the certificate of {report.proposal_id}, not {proposal_id}")
         return Certificate(text, report)
@@ -398,7 +399,7 @@ class AsyncClient:
         """The current members, executors and rules, verified from the genesis file. Raises `UsageError` without that
         file, and `VerificationError` if the node lied.
         """
-        known = self._succession()
+        known = self.succession()
         await self.follow_epochs(known, **how)
         return known.latest
 
@@ -411,7 +412,8 @@ class AsyncClient:
         await self.epoch(**how)
         return self._known
 
-    def _succession(self) -> Succession:
+    def succession(self) -> Succession:
+        """The epochs that this client has verified; later calls extend it. Raises `UsageError` without a genesis file."""
         if self.handle.genesis is None:
             raise UsageError("Only with the genesis file can this be proven. Give the cluster's folder with --dir DIR.")
         self._known = self._known or Succession(self.handle.genesis)
@@ -489,24 +491,30 @@ class AsyncClient:
         Asks all members again and again until such an answer `is_wanted`. Raises `UnavailableError` after `seconds`,
         and a refusal as soon as a commit quorum refuses, f + 1 of them for that reason.
         """
-        epoch, request = await self.epoch(), _checked(request)
+        known, request = self.succession(), _checked(request)
+        epoch = known.latest
         if epoch.max_faulty and not self.handle.may_learn:
             raise UsageError("Several members have to confirm this. Use a client's certificate, and leave out --node.")
-        answers: dict[str, Any] = {}
+        answers: dict[str, bytes] = {}  # encoded, since in Python 1 == True
         refusals: dict[str, str] = {}
         problems: dict[str, str] = {}
 
         async def keep_asking(node: str) -> Any:
             while True:
                 try:
-                    found = answers[node] = await self._ask(request, seconds, node)
-                    if list(answers.values()).count(found) > epoch.max_faulty and is_wanted(found):
+                    # Each witness tells its epochs first, so that no single one decides who the witnesses are.
+                    await self.follow_epochs(known, node=node)
+                    if known.latest is not epoch:
+                        return None
+                    found = await self._ask(request, seconds, node)
+                    answers[node] = encode(found)
+                    if list(answers.values()).count(answers[node]) > epoch.max_faulty and is_wanted(found):
                         return found
                 except (ConflictError, InvalidArgumentError, NotFoundError) as error:
                     refusals[node] = error.reason
                     if len(refusals) >= epoch.quorum and list(refusals.values()).count(error.reason) > epoch.max_faulty:
                         raise
-                except (RemoteError, ResponseError, UsageError) as error:
+                except (RemoteError, ResponseError, UsageError, VerificationError) as error:
                     problems[node] = f" {node}: {error}"
                 await asyncio.sleep(0.1)
 
@@ -517,6 +525,11 @@ class AsyncClient:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        if not done:  # all members that are known may have left; the handle can name others
+            with suppress(RemoteError, ResponseError, VerificationError):
+                await self.follow_epochs(known, timeout_seconds=LOOK_SECONDS)
+        if known.latest is not epoch:
+            return await self.agreed(request, is_wanted, seconds)
         if not done:
             raise UnavailableError(
                 f"Fewer than {epoch.max_faulty + 1} members confirm this. See acp status, and try again."

@@ -108,7 +108,9 @@ def describe_change(
             news = ("a new key" if name == "key" else f"{name} {new}" for name, _, new in found if name != "name")
             return Matter(deed, ", ".join(news), found)
         case Enrol(device):
-            return Matter(f"enrol {change.person}", f"their only device will be {device_text(device)}")
+            only = device_text(device)
+            found = (Difference("devices", "any that they have", only),)
+            return Matter(f"enrol {change.person}", f"their only device will be {only}", found)
         case Dismiss(person):
             return Matter(f"dismiss {person}")
         case Amend(wanted):

@@ -27,8 +27,8 @@ SHOWN: Final = 50
 
 
 def waiting_for(member: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
-    """The open proposals on which a member or "@person" has not voted, the most urgent first."""
-    waiting = [item for item in proposals if not item.decided and word_of(item, member) is None]
+    """The open proposals on which a member has not voted, the most urgent first."""
+    waiting = [item for item in proposals if not item.decided and item.vote_of(member) is None]
     return sorted(waiting, key=lambda item: (item.ends_ms, item.id))
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -21,12 +21,10 @@ from replication.api import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterPicture, merge
 from replication.client.errors import UnavailableError
 from replication.client.matter import Matter, matter_of
-from replication.client.standing import SHOWN, waiting_for, word_of
+from replication.client.standing import SHOWN
 from replication.errors import ReplicationError
 from replication.identity.epochs import Epoch
 from replication.identity.rules import Rules
-from replication.verify import Succession
-from replication.verify.succession import read_links
 
 T = TypeVar("T")
 
@@ -71,7 +69,7 @@ class Board:
         self.client = client
         self.member = member
         genesis = client.handle.genesis
-        self.cluster, self.known = ("", None) if genesis is None else (genesis.cluster, Succession(genesis))
+        self.cluster, self.known = ("", None) if genesis is None else (genesis.cluster, client.succession())
         self.people: tuple[api.PersonInfo, ...] = ()
         self.follows: dict[str, api.FollowsInfo] = {}
         """The members that say that they vote as people do."""
@@ -147,12 +145,14 @@ class Board:
         self._news.set()
         self._news = asyncio.Event()
 
-    def shown(self, voter: str, start: int) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
-        """One page of open proposals from index `start`, most urgent first: those awaiting `voter`, those it
-        has voted on, and the total number of the former.
+    def shown(
+        self, waits: Callable[[ProposalInfo], bool], start: int
+    ) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
+        """One page of open proposals from index `start`, most urgent first: each that `waits` for the reader, the
+        others, and the total number of the former.
         """
-        mine = waiting_for(voter, self.open)
-        done = sorted((one for one in self.open if word_of(one, voter)), key=lambda one: one.ends_ms)
+        urgent = sorted(self.open, key=lambda one: (one.ends_ms, one.id))
+        mine, done = [one for one in urgent if waits(one)], [one for one in urgent if not waits(one)]
         end = start + SHOWN
         return mine[start:end], done[max(start - len(mine), 0) : max(end - len(mine), 0)], len(mine)
 
@@ -202,12 +202,11 @@ class Board:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self) -> None:
-        if self.known is not None:
-            while links := (await self.ask(api.ListEpochsRequest(self.known.latest.number))).links:
-                self.known.follow(read_links(links))
-        self.membership = await self.client.members() if self.known is None else _membership(self.known.latest)
         if not self.member:
-            await self.read_people()
+            await self.read_people()  # like every agreed answer, this brings `known` up to date
+        elif self.known is not None:
+            await self.client.epoch()
+        self.membership = await self.client.members() if self.known is None else _membership(self.known.latest)
         pages = [await self.ask(api.ListProposalsRequest("open"))]
         while pages[-1].next:
             pages.append(await self.ask(api.ListProposalsRequest("open", after=pages[-1].next)))
@@ -231,7 +230,8 @@ class Board:
             try:
                 answers = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
                 before, self.picture = self.picture, merge(answers) if answers else None
-                self.follows = {node: one.follows for node, one in answers.items() if one.follows}
+                policies = self.follows | {node: one.follows for node, one in answers.items()}
+                self.follows = {node: policy for node, policy in policies.items() if policy}
                 sizes, seen = {node: getattr(one.member(node), "audit_size", 0) for node, one in answers.items()}, sizes
                 if sizes != seen or self.trouble:  # the node that is watched may keep news to itself
                     self._is_stale.set()

@@ -153,7 +153,7 @@ class Site(ABC):
         board = self._board
         if place := re.fullmatch(r"(?:from-([0-9]{1,9}))?", name, re.ASCII):
             start = int(place[1] or 0)
-            waiting, others, count = board.shown(reader.voter, start)
+            waiting, others, count = board.shown(lambda one: self._waits(one, reader), start)
             return self._render("overview.html", reader, waiting=waiting, others=others, count=count, start=start)
         proposal, earlier = await self._find(name), None
         if proposal.target and not is_update:
@@ -176,6 +176,11 @@ class Site(ABC):
             return await self._board.ask(GetProposalRequest(name))
         except (NotFoundError, UsageError):
             raise HTTPException(404, "There is no such proposal.") from None
+
+    def _waits(self, proposal: ProposalInfo, reader: Reader) -> bool:
+        if reader.person and not words.is_heard(proposal, reader.person, self._board.rules, self._board.follows):
+            return False
+        return standing.word_of(proposal, reader.voter) is None
 
     def _why_not(self, proposal: ProposalInfo, reader: Reader) -> str:
         board, handed = self._board, self._board.handed(proposal.id)
