@@ -260,7 +260,7 @@ def taken_over(cluster: Cluster, node: str, shown: api.ProposalInfo) -> Iterator
     cluster.kill(node)
     key, certificate = ((cluster.home(node) / "tls" / f"node.{kind}").read_bytes() for kind in ("key", "crt"))
     state = State(cluster.genesis, {shown.id: shown}, epochs=(b"nonsense",) * 9)
-    server = grpc.server(ThreadPoolExecutor(8), tuple(Liar(node, state).handlers()))
+    server = grpc.server(ThreadPoolExecutor(8), list(Liar(node, state).handlers()))
     address = next(one.address for one in cluster.genesis.epoch.members if one.id == node)
     server.add_secure_port(address, grpc.ssl_server_credentials([(key, certificate)]))
     server.start()
@@ -286,7 +286,7 @@ def test_a_taken_over_node_decides_nothing_that_people_did_not_say(team: Team) -
     with taken_over(cluster, "node-1", harmless) as liar, http_service(lambda *_: (200, evil)) as port:
         for name, page in team.phones.items():
             page.goto(f"http://localhost:{port}/")  # even the console's host name; only the origin differs
-            assert not any("/proposals/" in frame.url for frame in page.frames), "no clicks can be stolen"
+            assert not page.frames[1].locator("[data-now]").count(), "not framed, so no clicks can be stolen"
             loot = attack(name)
             assert not loot["read"]
             with cluster.client() as client, pytest.raises(RemoteError, match="no enrolled device"):

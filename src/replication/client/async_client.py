@@ -413,7 +413,7 @@ class AsyncClient:
         return self._known
 
     def succession(self) -> Succession:
-        """The epochs that this client has verified; later calls extend it. Raises `UsageError` without a genesis file."""
+        """The epochs verified so far; later calls extend them. Raises `UsageError` without a genesis file."""
         if self.handle.genesis is None:
             raise UsageError("Only with the genesis file can this be proven. Give the cluster's folder with --dir DIR.")
         self._known = self._known or Succession(self.handle.genesis)

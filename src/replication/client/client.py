@@ -21,6 +21,7 @@ from replication.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient
 from replication.client.connection import ClusterHandle
 from replication.client.errors import UsageError
 from replication.client.transport import require_own_process
+from replication.verify import Succession
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -71,6 +72,10 @@ class Client:
         )
         self._thread.start()
         self._loop = loop.result()
+
+    def succession(self) -> Succession:
+        """As `AsyncClient.succession`."""
+        return self._client.succession()
 
     def __enter__(self) -> Client:
         return self

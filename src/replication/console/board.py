@@ -25,6 +25,7 @@ from replication.client.standing import SHOWN
 from replication.errors import ReplicationError
 from replication.identity.epochs import Epoch
 from replication.identity.rules import Rules
+from replication.verify import Succession
 
 T = TypeVar("T")
 
@@ -69,7 +70,8 @@ class Board:
         self.client = client
         self.member = member
         genesis = client.handle.genesis
-        self.cluster, self.known = ("", None) if genesis is None else (genesis.cluster, client.succession())
+        self.cluster = "" if genesis is None else genesis.cluster
+        self.known: Succession | None = None if genesis is None else client.succession()
         self.people: tuple[api.PersonInfo, ...] = ()
         self.follows: dict[str, api.FollowsInfo] = {}
         """The members that say that they vote as people do."""
