@@ -157,7 +157,7 @@ def test_from_the_message_to_a_certificate_with_names_and_its_picture(team: Team
         anna.get_by_role("link", name="terminate agent-8: your vote is needed").click()
     expect(anna.get_by_role("main")).to_contain_text("Needs 1 approval of group oncall from @anna (you) or @carl.")
     expect(anna.get_by_role("link", name="quarantine agent-8")).to_be_visible()
-    picture(anna, "console-phone")
+    picture(anna, "console-phone", is_whole=False)
     reason = 'Ich sah\'s: "größer" \\ \N{FIRE}\n\u2028\x7f</script>'  # the browser's JSON must be canonical too
     anna.get_by_label("Why?").fill(reason)
     press(anna, "Terminate agent-8")
@@ -298,8 +298,10 @@ def test_a_taken_over_node_decides_nothing_that_people_did_not_say(team: Team) -
         def sees_the_truth() -> bool:
             expect(team.open(anna, grave).get_by_role("heading", level=1)).to_have_text("terminate payroll")
             expect(anna.get_by_role("definition")).to_have_text("the truth")
-            return liar.calls.count(("GetProposal", "node-1")) >= 5
+            return ("GetProposal", "node-1") in liar.calls
 
+        sees_the_truth()  # while the liar sends forged epochs, for which it is not even asked
+        liar.epochs = ()
         until(sees_the_truth, "the liar has been heard")
         press(anna, "Do not terminate")
         until(lambda: [one.value for one in team.now(grave.id).approvals] == ["reject"])

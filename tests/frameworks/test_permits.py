@@ -135,7 +135,7 @@ def test_a_run_goes_on_after_people_have_approved_in_the_console(bank: Cluster, 
         with served_console(Connection(home=bank.home(node)).handle()) as served:
             person = served.visitor()
             assert "amount" in person.ask(page).text
-            assert person.ask(page, {"key": person.key(page), "vote": "approve", "confirmed": "yes"}).status == 303
+            assert person.ask(page, {"key": person.key(page), "vote": "approve"}).status == 303
     for _ in range(2):  # a run that is resumed twice pays once
         getattr(run, framework)()
         assert run.paid == [2000]

@@ -27,7 +27,10 @@ def agreed(*answers: object, seconds: float = 30) -> Any:
         return answer or await asyncio.Event().wait()
 
     client: Any = SimpleNamespace(
-        epoch=lambda: asyncio.sleep(0, epoch), _ask=ask, handle=SimpleNamespace(may_learn=True)
+        succession=lambda: SimpleNamespace(latest=epoch),
+        follow_epochs=lambda *_, **__: asyncio.sleep(0),
+        _ask=ask,
+        handle=SimpleNamespace(may_learn=True),
     )
     return asyncio.run(AsyncClient.agreed(client, GetProposalRequest("prop-0001"), seconds=seconds))
 
@@ -37,6 +40,7 @@ def test_one_member_neither_deceives_nor_delays() -> None:
     unknown = NotFoundError("no such proposal")
     for first in "lie", unknown, None:
         assert agreed(first, unknown, "truth", "truth") == "truth"
+    assert agreed({"n": 1}, {"n": True}, {"n": 1}, None)["n"] is not True
     with pytest.raises(NotFoundError):
         agreed("lie", unknown, unknown, unknown)
     with pytest.raises(UnavailableError, match="Fewer than 2 members"):
