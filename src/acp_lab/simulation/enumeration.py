@@ -50,6 +50,7 @@ from replication.ordering.blame import contradict
 from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
 from replication.ordering.messages import (
     MESSAGES,
+    Agenda,
     CommandOffer,
     Message,
     NewViewMessage,
@@ -60,7 +61,7 @@ from replication.ordering.messages import (
     read_message,
     word_of,
 )
-from replication.records import Block, Commit, QuorumCertificate, Rejoin, Signed, SignedBallot
+from replication.records import Block, Commit, QuorumCertificate, Rejoin, Signed, SignedBallot, SignedBatch, SignedVote
 
 TRY: Final = Plan(3_000, is_restless=True)
 FLOOD: Final = Plan(800, burst_ms=500, is_flood=True)
@@ -484,6 +485,15 @@ class Contradicts(Sends):
         one = forger.make(kind)
         others = ((name, _word(make())) for name, make in forger.changes(kind, one).items())
         return [name for name, other in others if _word(one) and other and contradict(_word(one), other)]
+
+    def receive(self, sender: str, message: Any) -> None:
+        """Votes count, and so contradict each other, only until their proposal is decided: it votes on the agenda."""
+        super().receive(sender, message)
+        if isinstance(agenda := read_message(message), Agenda):
+            batch = decode(bytes(agenda.batches[0].command), SignedBatch)
+            votes = (SignedVote(batch.proposals[0].digest, "approve", "as seen"),)
+            self.forger.hear(SignedBallot.by(sender, self.key, batch.record.cluster, batch.record.epoch, votes))
+            self.say_next()
 
     def say(self, case: Case, said: Any) -> None:
         rejoin = self.forger.make(Signed[Rejoin])
