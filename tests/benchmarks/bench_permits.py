@@ -65,9 +65,11 @@ async def bare_member(home: NodeHome) -> None:
 class BareStream:
     def __init__(self, channel: Any) -> None:
         self.channel, self.waiting = channel, asyncio.Queue[tuple[str, asyncio.Queue[bool]]]()
-        self.task = asyncio.create_task(self.run(channel.stream_stream("/Bare/Ask")()))
+        self.task = asyncio.create_task(self.run())
 
-    async def run(self, call: Any) -> None:
+    async def run(self) -> None:
+        self.waiting.put_nowait(await self.waiting.get())  # connect when it is first needed
+        call = self.channel.stream_stream("/Bare/Ask")(wait_for_ready=True)
         while True:
             batch = [await self.waiting.get(), *(self.waiting.get_nowait() for _ in range(self.waiting.qsize()))]
             requests = [raw for raw, _ in batch]
@@ -106,7 +108,8 @@ async def compare(title: str, seconds: float, *sides: Sequence[Ask]) -> None:
             await ask()
             laps.append(time.perf_counter() - began)
 
-    await asyncio.gather(*(ask() for side in sides for ask in side))
+    for ask in {ask for side in sides for ask in side}:  # hundreds of handshakes at once would time out
+        await asyncio.wait_for(ask(), 60)
     results = [(side, list[float]()) for side in sides]
     for side, laps in results * ROUNDS:
         await asyncio.gather(*(keep_asking(ask, laps, time.perf_counter() + seconds / ROUNDS) for ask in side))
@@ -133,7 +136,10 @@ def main(seconds: float) -> None:
         ports, began = {}, time.monotonic()
         for node in cluster.ids:
             command = [sys.executable, "-m", "tests.benchmarks.bench_permits", "member", str(cluster.home(node))]
-            process: Any = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+            # A session of its own, as nodes have: Linux shares the processors out by sessions.
+            process: Any = stack.enter_context(
+                subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
+            )
             stack.callback(process.kill)
             ports[node] = int(process.stdout.readline())
         with Monitors.of(cluster.directory) as monitors:

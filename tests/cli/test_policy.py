@@ -67,7 +67,8 @@ def lines(folder: Path, *texts: str) -> Path:
 
 @pytest.mark.parametrize("node", ["node-1", "node-2", "node-3", "node-4"])
 def test_the_example_policies_vote_as_the_examples_say(attempt: Try, node: str) -> None:
-    code, found = attempt(EXAMPLES / "incidents.jsonl", "--file", POLICIES / f"{node}.toml", "--voter", node)
+    cases = EXAMPLES / "incidents.jsonl", EXAMPLES / "calls.jsonl"
+    code, found = attempt(*cases, "--file", POLICIES / f"{node}.toml", "--voter", node)
     assert code == 0
     assert len(found["incidents"]) >= 30
     assert all(item["expected"] is not None for item in found["incidents"])
