@@ -130,7 +130,7 @@ def test_the_certificate_that_is_there_is_used(tmp_path: Path) -> None:
     folder = tmp_path / "cluster"
     provision_cluster(folder, nodes=1)
     assert open_folder(folder).certificate_name.endswith("admin.crt")
-    for role in ("admin", "viewer", "executor"):
+    for role in ("admin", "viewer", "executor", "guard"):
         (folder / "clients" / f"{role}.crt").unlink()
     assert open_folder(folder).certificate_name.endswith("operator.crt")
     with pytest.raises(ConnectionSettingsError, match="no certificate for admin, but for operator"):

@@ -259,7 +259,7 @@ GOOD = rule("true")
         ),
         (
             "[[rule]]\nwhen = 'true'\nvote = 'none'\nresaon = 'x'\n",
-            "rule 1: `resaon` is not known; known are reason, vote, when",
+            "rule 1: `resaon` is not known; known are hold_seconds, reason, vote, when",
         ),
         ("[[rule]]\nwhen = 'true'\n", "rule 1: Object missing required field `vote`"),
         ("[[rule]]\nwhen = 'true'\nvote = 'Approve'\n", "rule 1: vote must be one of"),
@@ -345,7 +345,7 @@ BAD_REASON: Any = 7
 @pytest.mark.parametrize(
     "result",
     [
-        *(True, 1, "Approve", "", ("approve", "why"), {"vote": "approve"}, [], Unprintable()),
+        *(True, 1, "Approve", "", ("Approve", "why"), ("approve", 1), {"vote": "approve"}, [], Unprintable()),
         *(Choice(BAD_VALUE, "x"), Choice(APPROVE, BAD_REASON)),
     ],
 )
