@@ -18,6 +18,7 @@ from tests.unit.report.test_story import story_of
 
 from replication.api import ClusterStatus, Counters, MemberState, MissingInfo
 from replication.client.diagnosis import Finding
+from replication.client.matter import Matter
 from replication.client.survey import ClusterPicture
 from replication.report import page as module
 from replication.report.page import Live, Subject, render
@@ -68,6 +69,7 @@ def test_the_text_of_strangers_is_text() -> None:
     subject = replace(subject_of(record), name=EVIL, source=EVIL, missing=lacking)
     for case in subject.story.cases:
         case.action = EVIL  # no record has such a name, but a node can show anything
+        case.matter = Matter(f"{case.action} {case.target}")
     made = render(subject)
     assert {"script", "i"}.isdisjoint(Page(made).tags)
     assert "Needs 1 approval of group <i> from <script>" in Page(made).text
