@@ -267,10 +267,14 @@ class AnswerCount:
         return member not in self._answers and member not in self._refusals and member in self._members
 
     @property
+    def missing(self) -> int:
+        """How many members have not spoken."""
+        return self._members.n - len(self._answers) - len(self._refusals)
+
+    @property
     def outcome(self) -> AnswerValue | None:
         """What the answers amount to; None while the missing ones could change that."""
-        quorum, willing = self._members.quorum, len(self._answers)
-        missing = self._members.n - willing - len(self._refusals)
+        quorum, willing, missing = self._members.quorum, len(self._answers), self.missing
         if self._yes >= quorum:
             return "yes"
         if willing + missing < quorum:

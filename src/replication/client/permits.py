@@ -136,7 +136,7 @@ class PermitClient:
         await self._transport.close()
 
     async def ask(self, request: PermitRequest, members: Epoch, seconds: float) -> AnswerCount:
-        """Ask all `members` at once; their answers, once the rest cannot change the outcome or `seconds` are over."""
+        """Ask all `members` at once; their answers, as soon as they allow or refuse, within `seconds` at most."""
         if request.digest in self._calls:
             raise refusal(request.agent, request.tool, "the same call with the same id is under way")
         if members.members is not self._members:
@@ -221,7 +221,8 @@ class PermitClient:
 
 
 def _settle(count: AnswerCount, settled: asyncio.Future[None]) -> None:
-    if not settled.done() and count.outcome is not None:
+    # Before people are asked, slow members get their time: a yes among them is a vote that no person has to cast.
+    if not settled.done() and (count.outcome in ("yes", "no") or not count.missing):
         settled.set_result(None)
 
 
