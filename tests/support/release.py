@@ -8,11 +8,16 @@ from __future__ import annotations
 import lzma
 import shutil
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
-from tests.support.real_cluster import Cluster, known, made_cluster
+from tests.support.people import Phone
+from tests.support.real_cluster import Cluster, known, made_cluster, until
 
 from replication import __version__
+from replication.agents.permits import Monitors
+from replication.forms import encode
+from replication.permits import PermitPendingError
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 MEMBER = "node-2"
@@ -31,8 +36,21 @@ def approve(cluster: Cluster, number: int, *nodes: str) -> None:
             acp(cluster, "vote", str(number), "approve", "--node", node, "--yes")
 
 
+def permit_by_a_person(cluster: Cluster) -> None:
+    phone, gate = Phone(cluster.genesis.cluster, "anna"), cluster.keep_gate()
+    with cluster.client() as client, Monitors.of(cluster.directory, gate) as monitors:
+        client.propose("membership", "anna", phone.enrolment)
+        approve(cluster, 5, *cluster.ids[1:])
+        with suppress(PermitPendingError):
+            monitors.permit("agent-9", "pay", {"amount": 900}, wait=False)
+        cluster.settle(3)
+        client.submit_statement(encode(phone.approval(client.get_proposal("prop-0006").digest)))
+        approve(cluster, 6, *cluster.ids[1:])
+        until(lambda: len(client.audit_entries(0, 9, event_type="answers").items) == 3, "the answers are on record")
+
+
 def main() -> None:
-    """A latch, a change of epoch, a change of view, a decision that is due, and an open proposal with a vote."""
+    """A latch, changes of epoch and view, a due decision, an open proposal with a vote, a person, and a permit."""
     folder = RELEASES / __version__
     folder.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as scratch, made_cluster(Path(scratch) / "cluster") as cluster:
@@ -45,13 +63,15 @@ def main() -> None:
         approve(cluster, 3, *cluster.ids[1:])
         acp(cluster, "propose", "release", "crew-7")
         approve(cluster, 4, MEMBER)
+        permit_by_a_person(cluster)
         cluster.settle(3)
         acp(cluster, "certificate", "1", "-o", str(folder / "certificate.json"))
         acp(cluster, "audit", "export", "-o", str(folder / "export.jsonl"))
         assert cluster.stop(MEMBER) == 0
         for name in ("config.toml", "genesis.json"):
             shutil.copy(cluster.home(MEMBER) / name, folder)
-        (folder / "ledger.db.xz").write_bytes(lzma.compress((cluster.home(MEMBER) / "data/ledger.db").read_bytes()))
+        for file in cluster.home(MEMBER).glob("data/*.db"):
+            (folder / f"{file.name}.xz").write_bytes(lzma.compress(file.read_bytes()))
 
 
 if __name__ == "__main__":
