@@ -61,6 +61,8 @@ class Connection:
         self._next_stream = 1
         self.room: dict[int, int] = {}
         """What may still be sent on each stream."""
+        self.room_in_all = 65_535
+        """The same for the connection. The other side closes it when more is sent (RFC 9113, section 6.9.1)."""
         self.ended: dict[int, None] = {}
         """Streams that the other side has ended."""
         self._room_of_new = 65_535
@@ -86,6 +88,7 @@ class Connection:
     def send(self, stream: int, data: bytes, *, end: bool = False) -> None:
         """Send some of a request, all of which must have room."""
         self.room[stream] -= len(data)
+        self.room_in_all -= len(data)
         while True:
             part, data = data[:MAX_FRAME_BYTES], data[MAX_FRAME_BYTES:]
             self._writer.write(frame(DATA, END_STREAM if end and not data else 0, stream, part))
@@ -116,6 +119,8 @@ class Connection:
                     self._room_of_new = value
         elif (kind == HEADERS and flags & END_STREAM) or kind == RST_STREAM:
             self.ended[stream] = None
+        elif kind == WINDOW_UPDATE and not stream:
+            self.room_in_all += int.from_bytes(body, "big")
         elif kind == WINDOW_UPDATE and stream in self.room:
             self.room[stream] += int.from_bytes(body, "big")
 
