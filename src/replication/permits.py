@@ -12,7 +12,7 @@ Certificate Transparency (RFC 6962). The formats are described in `records.md`. 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Raw
@@ -34,7 +34,7 @@ from replication.forms import (
     encode,
     signing_input,
 )
-from replication.identity.epochs import MAX_MEMBERS, Epoch
+from replication.identity.epochs import MAX_MEMBERS, Epoch, Member
 from replication.identity.keys import Signer, verify
 from replication.identity.merkle import Tree, root_from_path
 from replication.printing import printable
@@ -45,6 +45,9 @@ MAX_REQUEST_BYTES: Final = 60 * 1024
 
 MAX_BATCH_BYTES: Final = 128 * 1024
 """Of one message with requests, which a member reads without a break."""
+
+MAX_ANSWERS_BYTES: Final = 1024 * 1024
+"""Of one message of a member: more than a full batch of the longest answers."""
 
 MAX_REASON: Final = 200
 """Characters of the reason in an answer. Each is kept for weeks, and shown to a language model."""
@@ -92,10 +95,22 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         """Its leaf hash in hex, which names it in answers."""
         return self.leaf.hex()
 
+    @cached
+    def subject(self) -> tuple[str, str, str, str, int]:
+        """What an answer repeats of it."""
+        return self.digest, self.guard, self.agent, self.tool, min(self.asked_ms, 2**47)
+
     @property
     def evidence(self) -> dict[str, Any]:
         """The call as rules and people see it. It has no time, so that asking again finds the same proposal."""
-        return {name: getattr(self, name) for name in ("guard", "tool", "arguments", "context", "call_id", "taker")}
+        return {
+            "guard": self.guard,
+            "tool": self.tool,
+            "arguments": self.arguments,
+            "context": self.context,
+            "call_id": self.call_id,
+            "taker": self.taker,
+        }
 
     @property
     def call(self) -> str:
@@ -141,7 +156,7 @@ class PermitAnswer(Leaf, frozen=True, tag="permitanswer"):
     @classmethod
     def to(cls, request: PermitRequest, number: int, value: AnswerValue, reason: str) -> PermitAnswer:
         """The answer to a request. A reason that is too long is cut."""
-        return cls(number, *_subject(request), value, reason[:MAX_REASON])
+        return cls(number, *request.subject, value, reason[:MAX_REASON])
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
@@ -150,11 +165,7 @@ class PermitAnswer(Leaf, frozen=True, tag="permitanswer"):
 
     def is_about(self, request: PermitRequest) -> bool:
         """Whether it answers this request. One that is logged under another agent or tool does not count."""
-        return self.subject == _subject(request)
-
-
-def _subject(request: PermitRequest) -> tuple[str, str, str, str, int]:
-    return request.digest, request.guard, request.agent, request.tool, min(request.asked_ms, 2**47)
+        return self.subject == request.subject
 
 
 class AnswerBatch(Form, frozen=True, tag="answerbatch"):
@@ -211,10 +222,13 @@ class SignedAnswers(Form, frozen=True, tag="signedanswers"):
         batch = AnswerBatch(cluster, self._tree.root.hex(), len(self.answers))
         return verify(public_key, self.signature, batch.message)
 
+    @cached
+    def _paths(self) -> list[tuple[str, ...]]:
+        return self._tree.hex_paths()
+
     def proof(self, index: int) -> AnswerProof:
         """One answer, without its neighbours."""
-        path = tuple(map(bytes.hex, self._tree.path(index)))
-        return AnswerProof(self.answers[index], index, len(self.answers), path, self.signature)
+        return AnswerProof(self.answers[index], index, len(self.answers), self._paths[index], self.signature)
 
 
 class Permit(Form, frozen=True, tag="permit"):
@@ -242,7 +256,9 @@ class AnswerCount:
 
     def __init__(self, request: PermitRequest, members: Epoch) -> None:
         self.request = request
-        self._members = members
+        self.missing = set(members.ids)
+        """The members that have not spoken."""
+        self._quorum = members.quorum
         self._answers: dict[str, tuple[SignedAnswers, int]] = {}
         self._refusals: dict[str, str] = {}
         self._yes = 0
@@ -254,27 +270,21 @@ class AnswerCount:
             self.refuse(member, "it has answered for another call")
         elif answer.value == "no":
             self.refuse(member, answer.reason)
-        elif self._is_awaited(member):
+        elif member in self.missing:
+            self.missing.remove(member)
             self._answers[member] = batch, index
             self._yes += answer.value == "yes"
 
     def refuse(self, member: str, reason: str) -> None:
         """Count a member as against the call, unless it has spoken."""
-        if self._is_awaited(member):
+        if member in self.missing:
+            self.missing.remove(member)
             self._refusals[member] = reason
-
-    def _is_awaited(self, member: str) -> bool:
-        return member not in self._answers and member not in self._refusals and member in self._members
-
-    @property
-    def missing(self) -> int:
-        """How many members have not spoken."""
-        return self._members.n - len(self._answers) - len(self._refusals)
 
     @property
     def outcome(self) -> AnswerValue | None:
         """What the answers amount to; None while the missing ones could change that."""
-        quorum, willing, missing = self._members.quorum, len(self._answers), self.missing
+        quorum, willing, missing = self._quorum, len(self._answers), len(self.missing)
         if self._yes >= quorum:
             return "yes"
         if willing + missing < quorum:
@@ -287,6 +297,54 @@ class AnswerCount:
         if self.outcome in ("no", None):
             raise refusal(self.request.agent, self.request.tool, reasons_of(self._refusals))
         return Permit(self.request, {member: batch.proof(index) for member, (batch, index) in self._answers.items()})
+
+
+class OpenCalls:
+    """A guard's calls that wait for answers. Whatever a member sends comes in by `hear`."""
+
+    def __init__(self, cluster: str) -> None:
+        self._cluster = cluster
+        self._calls: dict[str, tuple[AnswerCount, Callable[[], object]]] = {}
+
+    def open(self, request: PermitRequest, members: Epoch, settled: Callable[[], object]) -> AnswerCount:
+        """Count the answers to a request; `settled` is called once, when they suffice. Raises PermitRefusedError."""
+        if request.digest in self._calls:
+            raise refusal(request.agent, request.tool, "the same call with the same id is under way")
+        count, _ = self._calls[request.digest] = AnswerCount(request, members), settled
+        return count
+
+    def close(self, count: AnswerCount) -> None:
+        """Give a call up, unless it is settled."""
+        if self._calls.get(count.request.digest, (None,))[0] is count:
+            del self._calls[count.request.digest]
+
+    def hear(self, member: Member, raw: bytes) -> int:
+        """Count a member's `SignedAnswers`; returns how many they are. Raises MalformedError, and then counts none."""
+        if len(raw) > MAX_ANSWERS_BYTES:
+            raise MalformedError("it is too long")
+        batch, calls = decode(raw, SignedAnswers), self._calls
+        awaited = [(index, answer.request) for index, answer in enumerate(batch.answers) if answer.request in calls]
+        if awaited and not batch.verifies(self._cluster, member.public_key):
+            raise MalformedError("its signature does not verify")
+        for index, digest in awaited:
+            if digest in calls:  # the batch may answer it twice
+                calls[digest][0].add(member.id, batch, index)
+                self._settle(digest)
+        return len(batch.answers)
+
+    def refuse(self, members: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
+        """Count members that have not spoken as against these calls, or against all."""
+        for digest in [digest for digest in digests or self._calls if digest in self._calls]:
+            for member in members:
+                self._calls[digest][0].refuse(member, reason)
+            self._settle(digest)
+
+    def _settle(self, digest: str) -> None:
+        count, settled = self._calls[digest]
+        # Before people are asked, slow members get their time: a yes among them is a vote that no person has to cast.
+        if count.outcome in ("yes", "no") or not count.missing:
+            del self._calls[digest]
+            settled()
 
 
 def refusal(agent: str, tool: str, why: object) -> PermitRefusedError:

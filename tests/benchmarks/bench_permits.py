@@ -24,7 +24,7 @@ import grpc
 from msgspec.json import decode, encode
 from nacl.signing import SigningKey
 from tests.support.permits import bank_cluster
-from tests.support.real_cluster import Cluster
+from tests.support.real_cluster import Cluster, until
 
 from replication.agents.gate import Gate
 from replication.agents.permits import Monitors, PermitGuard, ToolCall
@@ -33,7 +33,9 @@ from replication.client import open_folder
 from replication.identity.merkle import merkle_root
 from replication.identity.roles import Role
 from replication.node.home import NodeHome
+from replication.policy.settings import PolicySettings
 from replication.setup import enrolment
+from replication.setup.provision import configure
 
 KEY, ARGUMENTS, ROUNDS = SigningKey(bytes(32)), {"amount": 900, "to": "x" * 40}, 5
 Ask = Callable[[], Awaitable[object]]
@@ -113,20 +115,25 @@ async def compare(title: str, seconds: float, *sides: Sequence[Ask]) -> None:
     results = [(side, list[float]()) for side in sides]
     for side, laps in results * ROUNDS:
         await asyncio.gather(*(keep_asking(ask, laps, time.perf_counter() + seconds / ROUNDS) for ask in side))
-    cells = (f"{1000 * median(laps):9.1f} ms {len(side) * len(laps) / sum(laps):6.0f}/s" for side, laps in results)
-    print(f"{title:32}", *cells, flush=True)
+    figures = [(1000 * median(laps), len(side) * len(laps) / sum(laps)) for side, laps in results]
+    ratios = (f"{real / bare:6.2f}" for bare, real in zip(figures[0], figures[-1], strict=True) if len(sides) > 1)
+    print(f"{title:32}", *(f"{ms:9.1f} ms {rate:6.0f}/s" for ms, rate in figures), *ratios, flush=True)
 
 
 async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> None:
     guards, bare = [real_guard(cluster, f"host-{number}") for number in range(64)], [bare_guard(cluster, ports)]
     real = [partial(guard.admit, "agent-7", ToolCall("pay", ARGUMENTS)) for guard in guards]
-    print(f"{'p50 and rate':32} {'bare pattern':>21} {'PermitGuard':>21}")
+    print(f"{'p50 and rate':32} {'bare pattern':>21} {'PermitGuard':>21} {'ratios':>13}")
     await compare("one guard, one call", seconds, bare, real[:1])
     await compare("one guard, 64 calls", seconds, bare * 64, real[:1] * 64)
     await compare("64 guards, one call each", seconds, [bare_guard(cluster, ports) for _ in real], real)
     await asyncio.gather(*(guard.close() for guard in guards[1:]))
     cluster.kill("node-4")
     await compare("one call, one real member down", seconds, bare, real[:1])
+    (refusing := cluster.directory / "refusing.toml").write_text('[default]\nvote = "reject"\nreason = "a lie"\n')
+    configure(cluster.home("node-4"), policy=PolicySettings("cel", str(refusing)))
+    cluster.start_one("node-4")
+    await compare("one call, one real member lies", seconds, bare, real[:1])
     await guards[0].close()
 
 
@@ -148,7 +155,7 @@ def main(seconds: float) -> None:
                 asyncio.run(compare(f"Monitors.apermit, {calls} under way", seconds, [ask] * calls))
         asyncio.run(measure(cluster, ports, seconds))
         with cluster.client() as client:
-            entries = client.audit_entries(event_type="answers").items
+            entries = until(lambda: client.audit_entries(event_type="answers").items, "answers are on record", 120)
         print(f"entries on record after {time.monotonic() - began:.0f} s: {len(entries)}")
 
 

@@ -184,8 +184,9 @@ def test_a_guard_sends_people_only_what_members_want_and_not_much(cluster: Clust
 
 
 def test_members_do_not_rely_on_the_guard(cluster: Cluster) -> None:
-    cluster.decide("rogue", node="node-1")
     with as_guard(cluster) as channel:
+        assert ask(channel, request(cluster, agent="rogue/2").line).answers[0].value == "yes"
+        cluster.decide("rogue", node="node-1")
         ask(channel, *(request(cluster).line for _ in range(300)))
         for other, why in (({"agent": "rogue/2"}, "quarantine rogue"), ({"asked_ms": 2**53 - 1}, "clock")):
             [answer] = ask(channel, request(cluster, 1, **other).line).answers

@@ -15,12 +15,17 @@ CLUSTER = "cluster/test_permits.py -k "
 
 BUGS = [
     (ANSWERING, "permits.py", "if self._yes >= quorum:", "if self._yes >= quorum - 1:"),
-    (ANSWERING, "permits.py", "member not in self._answers and ", ""),
+    (
+        ANSWERING,
+        "permits.py",
+        "elif member in self.missing:\n            self.missing.remove(",
+        "else:\n            self.missing.discard(",
+    ),
     (ANSWERING, "permits.py", "if not answer.is_about(self.request):", "if False:"),
     (ANSWERING, "permits.py", " > self._yes + missing", ""),
     (ANSWERING, "permits.py", "    read_object(bytes(request.arguments))\n", ""),
     (ANSWERING, "policy/permits.py", "abs(request.asked_ms - now_ms)", "0"),
-    (ANSWERING, "policy/permits.py", "name in agents for", "True for"),
+    (ANSWERING, "policy/permits.py", ".isdisjoint(agents)", " is None"),
     (ANSWERING, "policy/permits.py", "if reason := self._insist(request, now_ms):", "if False:"),
     (ANSWERING, "policy/permits.py", "if now_ms < until_ms", "if False"),
     (ANSWERING, "node/permits.py", "core.closing_latch(", "core.application.state.closing_latch("),
@@ -40,7 +45,8 @@ BUGS = [
     (RECORDING, "ledger/rulebook.py", "record.first < end or ", ""),
     (RECORDING, "identity/rules.py", "RELEASE.value, MEMBERSHIP, PERMIT", "RELEASE.value, MEMBERSHIP"),
     (CLUSTER + "900", "agents/permits.py", "require(judged ==", "require(True or judged =="),
-    (CLUSTER + "lies", "client/permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
+    (CLUSTER + "lies", "permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
+    (CLUSTER + "rely", "node/permits.py", "self._why_closed.cache_clear()", "pass"),
     (CLUSTER + "only_what", "node/permits.py", '("yes", "people")', '("yes", "people", "no")'),
 ]
 

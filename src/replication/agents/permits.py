@@ -154,14 +154,14 @@ class PermitGuard:
         return request
 
     async def _ask(self, request: PermitRequest) -> Permit:
-        members, call = self._gate.members(), request.call
-        if call in self._referred:
+        members = self._gate.members()
+        if self._referred and (call := request.call) in self._referred:
             return await self._refer(call, self._referred.pop(call), members)
         life_ms = members.rules.permit_life_ms
         count = await self._client.ask(request, members, life_ms / 1500)  # a third of its life is left to use it
         permit = count.permit()
         if count.outcome == "people":
-            return await self._refer(call, permit, members)
+            return await self._refer(request.call, permit, members)
         require(_now_ms() <= request.asked_ms + life_ms, "the permit has expired")  # this process may have stood still
         self._gate.require(request.agent)
         return permit

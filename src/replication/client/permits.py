@@ -27,10 +27,10 @@ from replication.limits import MAX_PAGE_SIZE
 from replication.permits import (
     MAX_BATCH_BYTES,
     AnswerCount,
+    OpenCalls,
     Permit,
     PermitPendingError,
     PermitRequest,
-    SignedAnswers,
     reasons_of,
     refusal,
 )
@@ -44,8 +44,10 @@ REOPEN_SECONDS: Final = 0.25
 REFER_SECONDS: Final = 5.0
 """How long one member may take to bring a call before people, before the next is asked."""
 
-MAX_ANSWERS_BYTES: Final = 1024 * 1024
-"""Of one message of a member: more than a full batch of the longest answers."""
+LINGER_SECONDS: Final = 0.02
+"""While a member owes answers, new requests wait for them, but no longer than this (Nagle's algorithm, RFC 896). A
+message costs as much as ten requests in it; without the wait, calls that were once apart would never travel together.
+"""
 
 
 class _MemberStream:
@@ -55,14 +57,15 @@ class _MemberStream:
         self,
         channel: grpc.aio.Channel,
         endpoint: Endpoint,
-        answered: Callable[[SignedAnswers], None],
+        answered: Callable[[bytes], int],
         failed: Callable[[str], None],
     ) -> None:
         self.outbox: dict[str, bytes] = {}
         self.failure = ""
         """Why the member is not asked at the moment."""
         self._unanswered = 0
-        self._has_requests = asyncio.Event()
+        self._is_due = asyncio.Event()
+        self._lingering: asyncio.TimerHandle | None = None
         self._open: Any = channel.stream_stream(api.ASK_PATH)
         self._endpoint, self._answered, self._failed = endpoint, answered, failed
         self.task = asyncio.create_task(self._run())
@@ -70,11 +73,21 @@ class _MemberStream:
     def send(self, request: PermitRequest) -> None:
         """What is sent within one turn of the loop travels together."""
         self.outbox[request.digest] = request.line
-        self._has_requests.set()
+        if not self._unanswered:
+            self._is_due.set()
+        elif self._lingering is None:
+            self._lingering = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._flush)
+
+    def _flush(self) -> None:
+        if self._lingering is not None:
+            self._lingering.cancel()
+            self._lingering = None
+        if self.outbox:
+            self._is_due.set()
 
     async def _run(self) -> None:
-        while await self._has_requests.wait():
-            call, self._unanswered = self._open(), 0
+        while await self._is_due.wait():
+            call = self._open()
             writing = asyncio.create_task(self._write(call))
             try:
                 await self._read(call)
@@ -87,19 +100,21 @@ class _MemberStream:
                 writing.cancel()
                 call.cancel()
             self.outbox.clear()
-            self._has_requests.clear()
+            self._is_due.clear()
+            self._unanswered = 0
             self._failed(self.failure)
             await asyncio.sleep(REOPEN_SECONDS)
             self.failure = ""
 
     async def _write(self, call: Any) -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader hears why
-            while await self._has_requests.wait():
-                if requests := self._take_batch():
+            while await self._is_due.wait():
+                requests = self._take_batch()
+                if not self.outbox:
+                    self._is_due.clear()
+                if requests:
                     self._unanswered += len(requests)
                     await call.write(AskRequest(requests=requests).SerializeToString())
-                else:
-                    self._has_requests.clear()
 
     def _take_batch(self) -> list[bytes]:
         digests, size = [], 0
@@ -111,13 +126,11 @@ class _MemberStream:
 
     async def _read(self, call: Any) -> None:
         async for message in call:
-            if len(message) > MAX_ANSWERS_BYTES:
-                raise ResponseError("it is too long")
-            batch = decode(AskResponse.FromString(message).answers, SignedAnswers)
-            self._unanswered -= len(batch.answers)
+            self._unanswered -= self._answered(AskResponse.FromString(message).answers)
             if self._unanswered < 0:  # or one member could keep the guard busy
                 raise ResponseError("nobody has asked for it")
-            self._answered(batch)
+            if not self._unanswered:
+                self._flush()
 
 
 class PermitClient:
@@ -128,7 +141,7 @@ class PermitClient:
         self._transport = Transport(replace(handle, may_learn=False))  # members come from the signed list
         self._members: tuple[Member, ...] = ()
         self._streams: dict[Member, _MemberStream] = {}
-        self._calls: dict[str, tuple[AnswerCount, asyncio.Future[None]]] = {}
+        self._calls = OpenCalls(genesis.cluster)
 
     async def close(self) -> None:
         """End all streams. Calls under way are refused."""
@@ -137,56 +150,35 @@ class PermitClient:
 
     async def ask(self, request: PermitRequest, members: Epoch, seconds: float) -> AnswerCount:
         """Ask all `members` at once; their answers, as soon as they allow or refuse, within `seconds` at most."""
-        if request.digest in self._calls:
-            raise refusal(request.agent, request.tool, "the same call with the same id is under way")
         if members.members is not self._members:
             self._follow(members.members)
-        loop, count = asyncio.get_running_loop(), AnswerCount(request, members)
-        _, settled = self._calls[request.digest] = count, loop.create_future()
-        timer = loop.call_later(seconds, self._refuse, request.digest, members.ids, "no answer in time")
+        loop = asyncio.get_running_loop()
+        settled = loop.create_future()
+        count = self._calls.open(request, members, lambda: None if settled.done() else settled.set_result(None))
+        timer = loop.call_later(seconds, self._calls.refuse, members.ids, "no answer in time", [request.digest])
         try:
             for member, stream in self._streams.items():
                 if stream.failure:
-                    self._refuse(request.digest, [member.id], stream.failure)
+                    self._calls.refuse([member.id], stream.failure, [request.digest])
                 else:
                     stream.send(request)
             await settled
             return count
         finally:
             timer.cancel()
-            del self._calls[request.digest]
+            self._calls.close(count)
             for stream in self._streams.values():  # nothing piles up for a member that does not read
                 stream.outbox.pop(request.digest, None)
 
     def _follow(self, members: tuple[Member, ...]) -> None:
         for gone in self._streams.keys() - set(members):
             self._streams.pop(gone).task.cancel()
-            self._failed(gone, "it is not asked any more")
+            self._calls.refuse([gone.id], "it is not asked any more")
         for new in set(members) - self._streams.keys():
             endpoint = Endpoint(new.address, new.id)
-            self._streams[new] = _MemberStream(
-                self._transport.channel(endpoint), endpoint, partial(self._answered, new), partial(self._failed, new)
-            )
+            answered, failed = partial(self._calls.hear, new), partial(self._calls.refuse, [new.id])
+            self._streams[new] = _MemberStream(self._transport.channel(endpoint), endpoint, answered, failed)
         self._members = members
-
-    def _answered(self, member: Member, batch: SignedAnswers) -> None:
-        calls = ((index, self._calls.get(answer.request)) for index, answer in enumerate(batch.answers))
-        awaited = [(index, *call) for index, call in calls if call is not None and not call[1].done()]
-        if awaited and not batch.verifies(self._genesis.cluster, member.public_key):
-            raise ResponseError("its signature does not verify")
-        for index, count, settled in awaited:
-            count.add(member.id, batch, index)
-            _settle(count, settled)
-
-    def _failed(self, member: Member, reason: str) -> None:
-        for digest in self._calls:
-            self._refuse(digest, [member.id], reason)
-
-    def _refuse(self, digest: str, members: Sequence[str], reason: str) -> None:
-        count, settled = self._calls[digest]
-        for member in members:
-            count.refuse(member, reason)
-        _settle(count, settled)
 
     async def refer(self, permit: Permit, members: Epoch) -> Permit:
         """Bring a call before people, or look what they have decided; the permit with their approval.
@@ -218,12 +210,6 @@ class PermitClient:
             raise refusal(request.agent, request.tool, reasons_of(ended | errors))
         proposal_id = max(pending, key=pending.count, default="")
         raise PermitPendingError(f"the call of {request.tool} waits for people: {proposal_id or 'soon'}", proposal_id)
-
-
-def _settle(count: AnswerCount, settled: asyncio.Future[None]) -> None:
-    # Before people are asked, slow members get their time: a yes among them is a vote that no person has to cast.
-    if not settled.done() and (count.outcome in ("yes", "no") or not count.missing):
-        settled.set_result(None)
 
 
 def _why_not_approved(said: api.Referral) -> str:

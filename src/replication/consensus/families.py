@@ -8,6 +8,7 @@ for its family, so whoever enforces decisions looks at each name of `lineage(age
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from hashlib import sha256
 from typing import Final
 
@@ -32,8 +33,11 @@ _MAX_LABEL_LENGTH: Final = 64
 
 def is_agent(name: str) -> bool:
     """Whether `name` may name one agent. If so, every name above it but `*` may too."""
-    if not is_target(name):
-        return False
+    return is_target(name) and _has_legal_parts(name)
+
+
+@lru_cache(maxsize=1024)  # each call of an agent is checked, several times
+def _has_legal_parts(name: str) -> bool:
     parts = name.split("/")
     return len(parts) <= MAX_PARTS and all(part == part.strip() and part not in _RESERVED_PARTS for part in parts)
 

@@ -1,7 +1,8 @@
 """A member's side of permits (see `replication.permits`): streams of guards, calls that go to people, and the log.
 
 Answers bypass the driver: they read the core's state and change none of it. They have policy processes of their own, so
-a vote on a quarantine never waits behind the suspect's calls. Nothing is started or written before the first request.
+a vote on a quarantine never waits behind the suspect's calls; simple rules need none (`InlineRules`). Nothing is
+started or written before the first request.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import count
 from typing import Final
 
@@ -47,8 +48,8 @@ from replication.permits import (
     read_request,
 )
 from replication.policy.permits import PermitJudge
-from replication.policy.process import PolicyProcess
-from replication.policy.rules import Choice
+from replication.policy.process import InlineRules, PolicyProcess
+from replication.policy.rules import Choice, Incident, report
 from replication.records import MAX_ITEMS, AnswerRoot, Disclosure, SignedProposal
 from replication.v1.api_pb2 import AskRequest, AskResponse
 from replication.verify import VerificationError
@@ -60,7 +61,10 @@ UNANSWERED_BYTES: Final = 512 * 1024
 """Of requests on one stream. With more, it is not read on."""
 
 READING_SHARE: Final = 0.25
-"""Of the node's time, for reading the requests of one guard."""
+"""Of the node's time, for reading the requests of one guard, and judging them inline."""
+
+INLINE_SECONDS: Final = 0.01
+"""When one message has taken so long, the rest of its requests go to the policy's process."""
 
 MAX_WAITING_OF_GUARD: Final = 16
 """Calls of one guard that one member has proposed to people, and that are not decided."""
@@ -90,7 +94,8 @@ class PermitService:
         config = checked.config
         self._settings, self._path, self._key = config.permits, checked.home.data / LOG_FILE, checked.signing_key
         self._driver, self._core, self._cluster = driver, driver.core, checked.genesis.cluster
-        self._judge = PermitJudge(config.id, self._cluster, partial(why_closed, driver.core))
+        self._why_closed = cache(partial(why_closed, driver.core))  # for one turn: see `_begin_turn`
+        self._judge = PermitJudge(config.id, self._cluster, self._why_closed)
         driver.permit_vote = self._judge.vote
         self._policies = [
             PolicyProcess(config.policy, checked.home.path, think_seconds=config.permits.think_seconds)
@@ -143,12 +148,11 @@ class PermitService:
             self._readers.pop(stream).cancel()
 
     async def _read(self, stream: _Stream, messages: AsyncIterator[bytes]) -> None:
+        inline = await asyncio.to_thread(lambda: self._policies[0].inline) if self._policies else None
         async for message in messages:
             began = time.thread_time()
             try:
-                self._require_signing(stream.guard.name, self._driver.clock())  # before a policy works for nothing
-                for request in _requests_in(message):
-                    self._submit(stream, request)
+                self._submit(stream, message, inline)
             finally:
                 spent_ms = 1000 * (time.thread_time() - began) + 0.1  # and what gRPC takes for any message
                 if rest := self._reading_ms.reserve(stream.guard.name, time.monotonic(), spent_ms):
@@ -157,18 +161,29 @@ class PermitService:
                 stream.has_room.clear()
                 await stream.has_room.wait()
 
-    def _submit(self, stream: _Stream, request: PermitRequest) -> None:
-        _require_own(request, stream.guard)
-        stream.unanswered_bytes += len(request.line)
-        bound_ms = self._core.application.epoch.rules.clock_bound_ms
-        objection = self._judge.objection(request, stream.guard.agents, self._driver.clock(), bound_ms)
-        if objection or not self._load:
-            stream.add(request, objection or None)
-            return
+    def _submit(self, stream: _Stream, message: bytes, inline: InlineRules | None) -> None:
+        """Have the requests in a message judged."""
+        now_ms, bound_ms = self._begin_turn(stream.guard.name), self._core.application.epoch.rules.clock_bound_ms
+        inline_until = time.thread_time() + INLINE_SECONDS
+        for request in _requests_in(message):
+            _require_own(request, stream.guard)
+            stream.unanswered_bytes += len(request.line)
+            objection = self._judge.objection(request, stream.guard.agents, now_ms, bound_ms)
+            if objection or not self._policies:
+                stream.add(request, objection or None)
+                continue
+            incident = self._judge.incident(request)
+            if inline and time.thread_time() < inline_until and (judgement := inline.judge(incident)):
+                report(self._policies[0].name, incident, judgement)
+                stream.add(request, judgement.choice)
+            else:
+                self._queue(stream, request, incident)
+
+    def _queue(self, stream: _Stream, request: PermitRequest, incident: Incident) -> None:
         key, queue = next(self._keys), min(self._load, key=self._load.__getitem__)
         self._judging[key] = stream, request, queue
         self._load[queue] += 1
-        queue.ask(key, self._judge.incident(request))
+        queue.ask(key, incident)
 
     def _keep_asking(self, key: str) -> bool:
         """It is a request's turn at the policy. Refuse it instead, and return False, if a yes would be of no use."""
@@ -185,8 +200,7 @@ class PermitService:
 
     def _sign(self, stream: _Stream) -> SignedAnswers:
         """Number, log and sign what is judged, without a break: no COMMIT comes between the check and the signature."""
-        now_ms, answers = self._driver.clock(), []
-        self._require_signing(stream.guard.name, now_ms)
+        now_ms, answers = self._begin_turn(stream.guard.name), []
         recorded_end, _ = self._core.application.state.answered.get(self._core.member, (0, 0))
         batch, stream.judged = stream.judged[:MAX_ITEMS], stream.judged[MAX_ITEMS:]
         for number, (request, judgement) in enumerate(batch, self._log.next_number(now_ms, recorded_end)):
@@ -200,7 +214,10 @@ class PermitService:
         stream.has_room.set()
         return SignedAnswers.by(self._key, self._cluster, tuple(answers))
 
-    def _require_signing(self, guard: str, now_ms: int) -> None:
+    def _begin_turn(self, guard: str) -> int:
+        """Begin work for a guard that goes on without a break; the time. Raises what keeps this member from signing."""
+        now_ms = self._driver.clock()
+        self._why_closed.cache_clear()
         if self._log.is_overdue(now_ms):
             minutes = MAX_UNRECORDED_MS // 60_000
             raise NotSigningError(f"it could not put its answers on record for {minutes} minutes; acp doctor says why")
@@ -209,6 +226,7 @@ class PermitService:
         if not self._log.has_room(guard, self._settings.max_mib * 2**20):
             message = f"{guard} has used up its share of the log of answers; see [permits] in the node's config.toml"
             raise RefusedError("RECORD_GROWS_TOO_FAST", message)
+        return now_ms
 
     def _has_expired(self, request: PermitRequest) -> bool:
         return self._driver.clock() > request.asked_ms + self._core.application.epoch.rules.permit_life_ms

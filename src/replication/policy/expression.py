@@ -1,14 +1,13 @@
 """One rule's condition, compiled from the Common Expression Language (CEL).
 
-Names and functions are checked at load time. Cost cannot be bounded from the text: `process` enforces a time limit.
+Names and functions are checked at load time. The text bounds the cost only of a condition that `is_linear`; for all
+others `process` enforces a time limit.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from replication.limits import shortened
 from replication.settings import did_you_mean
@@ -29,6 +28,17 @@ _FUNCTIONS: Final = (
     *("timestamp", "type", "uint", "getDate", "getDayOfMonth", "getDayOfWeek", "getDayOfYear", "getFullYear"),
     *("getHours", "getMilliseconds", "getMinutes", "getMonth", "getSeconds"),
 )
+_LINEAR: Final = frozenset((
+    "_&&_", "_||_", "!_", "_?_:_", "_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "@in", "_[_]",
+    "-_", "_-_", "_*_", "_/_", "_%_", "contains", "double", "endsWith", "int", "size", "startsWith", "type",
+))  # fmt: skip
+"""Operations that look at their operands once, and make nothing larger. `+` joins lists, and so is not among them; nor
+is any macro that loops, since each is expanded into `+` or `@not_strictly_false`.
+"""
+
+_SELECTION: Final = re.compile(r"evidence(?:\.(\w+)\b(?!\s*[(/]))?", re.ASCII)
+"""Each mention of the evidence, with its key if one is selected: neither a call follows, nor a comment before one."""
+
 _UNDEFINED: Final = re.compile(r"Undefined variable or function: '(\w+)'")
 _TOKEN: Final = re.compile(
     r"""
@@ -51,16 +61,21 @@ class ExpressionError(ValueError):
 class Expression:
     """One compiled CEL expression. `source` is its text. Raises ExpressionError: CEL does not accept it, or it uses a
     name, function or form that cannot work here.
+
+    `variables` are those that it reads, `keys` the keys of the evidence (None: it may read any). If it `is_linear`, it
+    takes no longer than in proportion to its length times the size of the incident.
     """
 
     def __init__(self, source: str) -> None:
         if len(source) > _MAX_EXPRESSION_LENGTH:
             raise ExpressionError(f"it is longer than {_MAX_EXPRESSION_LENGTH} characters")
         self.source = source
-        with _native_errors():
+        try:
             import cel  # a fifth of the start of a node, which may have no rules
 
             self._program = cel.compile(source)
+        except BaseException as error:
+            _translate(error)
         bound = _bound(_tokens(source))
         for name in self._program.variables():
             if name not in VARIABLES and name not in _TYPES and name not in bound:
@@ -68,31 +83,34 @@ class Expression:
         for name in self._program.functions():
             if name[0].isalpha() and name not in _FUNCTIONS:
                 raise ExpressionError(f"there is no function {name!r:.80}; {did_you_mean(name, _FUNCTIONS)}")
+        self.is_linear = _LINEAR.issuperset(self._program.functions())
+        # From the bare text, strings and comments included: a name too many costs time, one too few would skip a rule.
+        self.variables = frozenset(name for name in VARIABLES if name in source)
+        keys = frozenset(_SELECTION.findall(source))
+        self.keys = None if "" in keys else keys
 
     def evaluate(self, context: cel.Context) -> object:
         """The value; `LookupError` if the evidence has no such key, `ExpressionError` on other failures."""
-        with _native_errors():
+        try:
             return self._program.execute(context)
+        except BaseException as error:
+            _translate(error)
 
 
-@contextmanager
-def _native_errors() -> Iterator[None]:
-    """Turn the CEL engine's errors into `ExpressionError`, including Rust panics, which are no `Exception`."""
-    try:
-        yield
-    except (LookupError, KeyboardInterrupt):
-        raise
-    except BaseException as error:
-        text = str(error)
-        if (undefined := _UNDEFINED.match(text)) is not None:
-            # Names were checked when the rule was loaded: the function is not defined for this type.
-            text = f"{undefined[1]}() is not defined for a value of this type"
-        if text.startswith("No such overload"):
-            text = "an operation is not defined for values of these types"
-        _, found, first = text.partition("ERROR: <input>:")
-        text = first.partition("\n")[0] if found else text.partition(" CEL does not coerce")[0]
-        text = text.removesuffix(" Check function arguments and their types.")
-        raise ExpressionError(short_text(text, quoted=False)) from error
+def _translate(error: BaseException) -> NoReturn:
+    """Raise an error of the CEL engine as `ExpressionError`. That includes Rust's panics, which are no `Exception`."""
+    if isinstance(error, LookupError | KeyboardInterrupt):
+        raise error
+    text = str(error)
+    if (undefined := _UNDEFINED.match(text)) is not None:
+        # Names were checked when the rule was loaded: the function is not defined for this type.
+        text = f"{undefined[1]}() is not defined for a value of this type"
+    if text.startswith("No such overload"):
+        text = "an operation is not defined for values of these types"
+    _, found, first = text.partition("ERROR: <input>:")
+    text = first.partition("\n")[0] if found else text.partition(" CEL does not coerce")[0]
+    text = text.removesuffix(" Check function arguments and their types.")
+    raise ExpressionError(short_text(text, quoted=False)) from error
 
 
 def _tokens(source: str) -> list[str]:

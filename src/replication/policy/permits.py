@@ -57,7 +57,7 @@ class PermitJudge:
         """Why a request is refused without asking the policy, or nothing. `agents` are those of its guard."""
         if request.cluster != self._cluster:
             return "the request is for another cluster"
-        if not any(name in agents for name in lineage(request.agent)):
+        if set(lineage(request.agent)).isdisjoint(agents):
             return f"the certificate of {request.guard} does not name this agent"
         if abs(request.asked_ms - now_ms) > clock_bound_ms:  # or a guard could collect answers over days
             return f"the request is dated {(request.asked_ms - now_ms) / 1000:+.0f} s from now: check the guard's clock"
@@ -65,7 +65,7 @@ class PermitJudge:
 
     def incident(self, request: PermitRequest) -> Incident:
         """What the policy sees of a request."""
-        evidence = {**request.evidence, "refusals": self._by_agent[request.agent]}
+        evidence = {**request.evidence, "refusals": self._by_agent.get(request.agent, 0)}
         return Incident(request.guard, PERMIT, request.agent, evidence, True, 0, 0, request.asked_ms, self._member)
 
     def answer(self, request: PermitRequest, choice: Choice | None, now_ms: int) -> tuple[AnswerValue, str]:
@@ -97,6 +97,8 @@ class PermitJudge:
 
     def _insist(self, request: PermitRequest, now_ms: int) -> str:
         """Why the call is refused by what is known already. Repeating a refused call counts as another refusal."""
+        if not self._ageing:  # the usual case: nothing was refused lately
+            return self._why_closed(request.agent)
         self._forget(now_ms)
         if reason := self._why_barred(request):
             return reason

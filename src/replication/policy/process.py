@@ -4,6 +4,8 @@ Hostile evidence can make a policy slow: one regular expression over 64 KiB can 
 that exceeds `RULES_CPU_SECONDS` (CEL only) or `THINK_SECONDS` casts no vote. Its process is killed and restarted for
 the next incident, so a Python policy loses its in-memory state.
 
+The way to the child and back costs more than most rules do. `InlineRules` spare it where the cost is known to be small.
+
 Parent and child exchange JSON lines: the policy and its load result, then lists of incidents and of judgements.
 """
 
@@ -17,13 +19,15 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
 
 from msgspec import convert
-from msgspec.json import encode
+from msgspec.json import Decoder, encode
 
 from replication.policy.rules import (
+    CelPolicy,
     Incident,
     Judgement,
     PolicyError,
@@ -51,6 +55,25 @@ TELL_SECONDS: Final = 0.01
 
 MAX_LINE_BYTES: Final = 4 * 1024 * 1024
 
+INLINE_RULE_CHARACTERS: Final = 4096
+INLINE_INCIDENT_BYTES: Final = 2048
+"""The most that `InlineRules` take: of all conditions together, and of one incident."""
+
+_read_incident: Final = Decoder(Incident).decode
+_read_incidents: Final = Decoder(list[Incident]).decode
+
+
+class InlineRules:
+    """Short CEL rules without loops or patterns, to be evaluated in the caller's own process."""
+
+    def __init__(self, policy: CelPolicy) -> None:
+        self._policy = policy
+
+    def judge(self, incident: Incident) -> Judgement | None:
+        """What the child would say; None if the incident is so large that the child has to be asked."""
+        line = encode(incident)  # read as the child reads it, so that both judge the same values
+        return self._policy.judge(_read_incident(line)) if len(line) <= INLINE_INCIDENT_BYTES else None
+
 
 class PolicyProcess:
     """The policy of a node's configuration; a relative file is looked up in `home`, and read once.
@@ -70,6 +93,16 @@ class PolicyProcess:
             self._source["text"] = read_rules(file)
         self._think_seconds = think_seconds
         self._process: asyncio.subprocess.Process | None = None
+
+    @cached_property
+    def inline(self) -> InlineRules | None:
+        """The same policy without the child, if its cost is bounded. The first use takes some tenths of a second."""
+        if self.kind != "cel":
+            return None
+        policy = parse_cel_policy(self._source["text"], self.name)
+        return (
+            InlineRules(policy) if policy.is_linear and len("".join(policy.rules)) <= INLINE_RULE_CHARACTERS else None
+        )
 
     async def start(self) -> None:
         """Start the child and load the policy, unless it is running.
@@ -221,8 +254,7 @@ def _serve() -> None:
     say({"problem": "", "rules": policy.rules})
     for line in questions:
         judgements, told = [], time.monotonic()
-        for item in json.loads(line):
-            incident = Incident(**item)
+        for incident in _read_incidents(line):
             # These signals kill the process even inside native code. The second covers a parent that has died.
             signal.setitimer(signal.ITIMER_PROF, RULES_CPU_SECONDS if policy.kind == "cel" else 0)
             signal.setitimer(signal.ITIMER_REAL, 2 * source["seconds"])

@@ -27,7 +27,7 @@ from replication.errors import OperatorError
 from replication.forms import read
 from replication.identity.private_files import read_file
 from replication.limits import MAX_TEXT, shortened
-from replication.policy.expression import VARIABLES, Expression, ExpressionError, short_text
+from replication.policy.expression import Expression, ExpressionError, short_text
 from replication.settings import read_toml
 
 if TYPE_CHECKING:
@@ -158,11 +158,20 @@ class CelPolicy:
         self._default = default
         self.rules = tuple(when.source for when, _ in rules)
         """The condition of each rule, in order."""
+        conditions = [when for when, _ in rules]
+        self.is_linear = all(when.is_linear for when in conditions)
+        self._variables = {name for when in conditions for name in when.variables}
+        selects = all(when.keys is not None for when in conditions)
+        self._keys = {key for when in conditions for key in when.keys or ()} if selects else None
 
     def judge(self, incident: Incident) -> Judgement:
         """Evaluate the rules in order; see the class."""
+        # Handing a value to the engine takes longer than evaluating a rule, so it gets only those that are read.
+        values = {name: getattr(incident, name) for name in self._variables}
+        if self._keys and "evidence" in values:
+            values["evidence"] = {key: incident.evidence[key] for key in self._keys if key in incident.evidence}
         try:
-            context = self._context({name: getattr(incident, name) for name in VARIABLES})
+            context = self._context(values)
         except Exception as error:
             return undecided(f"evidence is not fit for rules: {short_text(error)}")
         diagnostics: list[Diagnostic] = []

@@ -37,6 +37,12 @@ def test_paths_are_those_of_the_reference(case: dict[str, Any]) -> None:
     assert [node.hex() for node in path] == case["path"]
 
 
+def test_all_paths_at_once_are_those_of_each_leaf() -> None:
+    for size in range(70):
+        tree = merkle.Tree([merkle.leaf_hash(b"%d" % number) for number in range(size)])
+        assert tree.hex_paths() == [tuple(map(bytes.hex, tree.path(index))) for index in range(size)]
+
+
 def test_leaves_and_nodes_are_hashed_apart() -> None:
     left, right = merkle.leaf_hash(b"l"), merkle.leaf_hash(b"r")
     assert left == sha256(b"\x00l").digest()

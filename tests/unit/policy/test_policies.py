@@ -193,8 +193,26 @@ def test_interrupt_is_not_swallowed(monkeypatch: pytest.MonkeyPatch) -> None:
         policy(rule("true"))
 
 
+@pytest.mark.parametrize(
+    "when",
+    [
+        "evidence.a == 1 && evidence.b.c == 2 && !has(evidence.z)",
+        'evidence.a == 1 && evidence["b"].c == 2',
+        "evidence.a == 1 && evidence . b.c == 2",
+        "evidence.a == 1 && size(evidence) == 3",
+        "evidence.a == 1 && evidence.size () == 3",
+        "evidence.a == 1 && evidence.size // why\n() == 3",
+        'evidence.a == 1 && evidence.exists(key, key == "size")',
+        "evidence.size == 7 && evidence.a/1 == 1",
+        'evidence.a == 1 && "b" in evidence && {target: voter}.size() == 1',
+    ],
+)
+def test_a_rule_sees_all_that_it_reads(when: str) -> None:
+    assert matches(when, {"a": 1, "b": {"c": 2}, "size": 7})
+
+
 def test_evidence_that_cel_cannot_hold() -> None:
-    judgement = policy(rule("true")).judge(incident({"s": "\ud800"}))
+    judgement = policy(rule("true"), rule("has(evidence.s)")).judge(incident({"s": "\ud800"}))
     assert judgement.choice is None
     assert "not fit for rules" in str(judgement.diagnostics[0])
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import Raw
 
 from replication.consensus import VoteValue
 from replication.node.policy_queue import PolicyQueue
@@ -219,3 +220,34 @@ def test_each_is_answered_once_in_order() -> None:
         assert [choice is None for _, choice in answers] == [number % 5 == 0 for number in range(20)]
 
     asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+def process_of(folder: Path, *conditions: str) -> PolicyProcess:
+    rules = (f"[[rule]]\nwhen = '''{when} '''\nvote = 'approve'\nreason = 'yes'\n" for when in conditions)
+    (folder / "inline.toml").write_text("".join(rules))
+    return PolicyProcess(PolicySettings("cel", file="inline.toml"), folder)
+
+
+@pytest.mark.parametrize("place", ["%s == 1", "has({1: %s}.a)", "{%s: 1}.a", "[%s][0]", "size(%s) > 1", "(%s).size()"])
+@pytest.mark.parametrize(
+    "costly",
+    [
+        *(f"evidence.a.{macro}(x, x)" for macro in ("all", "exists", "exists_one", "map", "filter")),
+        'evidence.a.matches("b")',
+        "evidence.a + evidence.a",
+    ],
+)
+def test_what_can_take_long_is_never_judged_inline(tmp_path: Path, place: str, costly: str) -> None:
+    assert process_of(tmp_path, "true", place % "evidence.a").inline is not None
+    assert process_of(tmp_path, "true", place % costly).inline is None
+
+
+def test_inline_rules_say_what_the_child_says_of_what_is_small(tmp_path: Path) -> None:
+    assert process_of(tmp_path, *["evidence.a > 1"] * 250, "true || " * 80 + "true").inline is None
+    process = process_of(tmp_path, "evidence.a > 1000")
+    assert process.inline is not None
+    texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'"%b"' % (b"x" * 2048)
+    *small, large = (Incident("g", "permit", "a", {"a": Raw(text)}, True, 0, 0, 0, "m") for text in texts)
+    with judging(PolicySettings("cel", file="inline.toml"), tmp_path) as (child, _):
+        assert list(map(process.inline.judge, small)) == list(map(child, small))
+    assert process.inline.judge(large) is None
