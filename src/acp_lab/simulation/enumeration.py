@@ -39,11 +39,13 @@ from acp_lab.simulation.arena import (
 )
 from acp_lab.simulation.forge import Forger, kind_of, kinds
 from acp_lab.simulation.host import Host, Pairs
+from acp_lab.simulation.permits import CHOICES
 from acp_lab.simulation.runner import spread
 from acp_lab.simulation.signatures import FastKey, fast_signatures
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import CallerError, PeerError, ReplicationError
 from replication.forms import decode, encode
+from replication.identity.keys import verifications
 from replication.node.core import Core
 from replication.ordering.application import Body, Command
 from replication.ordering.blame import contradict
@@ -61,6 +63,7 @@ from replication.ordering.messages import (
     read_message,
     word_of,
 )
+from replication.permits import PermitRequest, SignedAnswers
 from replication.records import Block, Commit, QuorumCertificate, Rejoin, Signed, SignedBallot, SignedBatch, SignedVote
 
 TRY: Final = Plan(3_000, is_restless=True)
@@ -558,8 +561,7 @@ class Asks(Absent):
             self.world.hosts[VICTIM].put(partial(self._put, case.kind, said))
             self.engine.after(20_000, self._ask)
 
-    @staticmethod
-    def _put(name: str, said: Any, core: Core, now_ms: int) -> None:
+    def _put(self, name: str, said: Any, core: Core, now_ms: int) -> None:
         method = getattr(core, name)
         given = {part: getattr(said, part) for part in said.__struct_fields__}
         hints = method.__annotations__
@@ -567,12 +569,63 @@ class Asks(Absent):
         method(lambda *_: None, **given, **({"now_ms": now_ms} if "now_ms" in hints else {}))
 
 
+class Answers(Absent):
+    """Answers a guard, twice and before the others: once for each thing that they can say. They alone decide."""
+
+    kinds = kinds(SignedAnswers)
+
+    def begin(self, cases: Sequence[Case], times: int) -> None:
+        super().begin(cases, times)
+        self._ask()
+
+    def _ask(self) -> None:
+        if (found := self.next_case()) is not None:
+            self._case = found[0]
+            self.world.result.tried.add(self._case.name)
+            for tool in CHOICES:
+                self.world.guard.ask(self.world.guard.request(tool))
+            self.engine.after(10_000, self._ask)
+
+    def answer_falsely(self, request: PermitRequest, reply: Callable[[bytes], None]) -> None:
+        """At the price of one signature check at most."""
+        case, checked = self.world.faulty[0]._case, verifications.count
+        raw = encode(self.made(case, self.yes_to(request)))
+        reply(raw)
+        if verifications.count > checked + 1:
+            self.world.result.too_costly[case.name] = f"{verifications.count - checked} signatures are checked"
+        reply(raw)
+
+    def judge(self) -> Iterator[str]:
+        usual = {("read", "yes"), ("pay", "people"), ("delete", "no")}
+        outcomes = set(self.world.guard.outcomes)
+        if outcomes != usual:
+            yield f"calls come to {sorted(outcomes)}, and without it to {sorted(usual)}"
+
+
+class Requests(Asks):
+    """A guard asks a member for a permit. What that signs, every guard can read."""
+
+    seats: ClassVar = {"guard": STRANGER}
+    kinds = kinds(PermitRequest)
+
+    def made(self, case: Case, as_it_is: Any = None) -> Any:
+        return super().made(case, self.world.guard.request("read"))
+
+    def _put(self, name: str, said: Any, core: Core, now_ms: int) -> None:
+        guard, victim = self.world.guard, self.world.hosts[VICTIM]
+        answers = encode(guard.judged(victim, encode(said), core, now_ms))
+        try:
+            decode(answers, SignedAnswers)
+        except PeerError as error:  # it would end the stream, and could not be read in the member's log
+            self.engine.violate("permit", f"{VICTIM} signs an answer that nobody can read: {error}")
+
+
 VICTIM: Final = "m3"
 """To whom a member lies that tells others the truth."""
 
 WAYS: Final[dict[str, type[Attacker]]] = {
     way.__name__.lower(): way
-    for way in (Sends, Offers, Hides, Forges, Orders, Pads, Shows, Serves, Loses, Contradicts, Asks)
+    for way in (Sends, Offers, Hides, Forges, Orders, Pads, Shows, Serves, Loses, Contradicts, Asks, Answers, Requests)
 }
 
 

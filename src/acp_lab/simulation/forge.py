@@ -26,6 +26,7 @@ from replication.limits import MAX_INTEGER
 from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.ordering.messages import CommandOffer
+from replication.permits import SignedAnswers
 from replication.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed
 
 Make = Callable[[], Any]
@@ -254,6 +255,8 @@ class Forger:
 
     def _passed_on(self, info: Any) -> Any:
         """The newest that others have said of this."""
+        if not isinstance(_some(info), inspect.StructType):
+            return None
         fields = {field.name: field.type for field in _some(info).fields}
         record = _class_of(_some(fields["record"])) if "record" in fields else type(None)
         return self._newest.get((_class_of(_some(info)), record))
@@ -303,6 +306,8 @@ class Forger:
                 yield " wrong", lambda: bytes(len(value))
             case inspect.BoolType():
                 yield " turned", lambda: not value
+            case inspect.LiteralType():
+                yield from ((f" {one}", lambda one=one: one) for one in info.values if one != value)  # type: ignore[misc]
             case inspect.EnumType():
                 yield from ((f" {other.name}", partial(info.cls, other)) for other in info.cls if other != value)
             case inspect.RawType():
@@ -401,6 +406,8 @@ class Forger:
             return value if value.record == before.record else self.sign(self._seal(value.record, before.record))
         if isinstance(value, DeviceSigned) and value.record != before.record:
             return DeviceSigned.by(self._key, value.record)
+        if isinstance(value, SignedAnswers) and value.answers != before.answers:
+            return SignedAnswers.by(self._key, self._now["cluster", str], value.answers)
         if hasattr(value, "is_rooted") and value.items != before.items:
             return self._rooted(value, list(value.items))
         parts = {name: self._seal(getattr(value, name), getattr(before, name)) for name in value.__struct_fields__}

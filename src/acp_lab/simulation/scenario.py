@@ -125,6 +125,8 @@ class Scenario:
     is_unanimous: bool = False
     statements: int = 0
     """How often people act. If they do, the rules require them, and the last member follows them."""
+    suspects: int = 0
+    """Agents that ask for permits, and are quarantined meanwhile."""
 
     def describe(self) -> str:
         """All parameters that differ from a calm run, in a few lines."""
