@@ -132,6 +132,11 @@ def test_people_decide_while_the_guard_restarts(cluster: Cluster, monitors: Moni
     people_decide(cluster, "patient", "reject")
     with refused("was rejected, I looked at it"):
         monitors.permit("patient", "pay", LARGE, call_id="b")
+    cluster.settle()
+    shown = cluster.acp("permits", "--agent", "patient", "--json").json["decisions"].values()
+    approved, rejected, waiting = (one.split(" ", 1)[1] for one in sorted(set(shown)))
+    assert (approved, waiting) == ("approved by node-1 node-2 node-3", "waits")
+    assert rejected.startswith("rejected by node-1 node-2")
 
 
 def test_one_person_is_enough_where_two_members_have_said_yes(cluster: Cluster, monitors: Monitors) -> None:
@@ -199,8 +204,9 @@ def test_members_do_not_rely_on_the_guard(cluster: Cluster) -> None:
 
 
 def test_a_gateway_lets_through_the_bytes_that_were_judged(monitors: Monitors, gateway: Path) -> None:
-    def answer(body: str, more: str = "") -> str:
-        head = f"POST /x HTTP/1.0\r\nX-Agent-Id: web\r\nX-Acp-Tool: pay\r\n{more}Content-Length: {len(body)}\r\n\r\n"
+    def answer(body: str, more: str = "", target: str = "/x", kind: str = "application/json") -> str:
+        head = f"POST {target} HTTP/1.0\r\nX-Agent-Id: web\r\nX-Acp-Tool: pay\r\nContent-Type: {kind}\r\n"
+        head += f"{more}Content-Length: {len(body)}\r\n\r\n"
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(gateway.with_name("auth.sock")))
             connection.sendall((head + body).encode())
@@ -208,7 +214,12 @@ def test_a_gateway_lets_through_the_bytes_that_were_judged(monitors: Monitors, g
 
     good, bad = '{"amount":900}', ('{"amount":9000}', '{"amount":9000,"amount":900}', '{"amount":9e2}', "")
     assert [answer(body)[:3] for body in (good, *bad)] == ["200", *["403"] * 4]
-    assert answer(good, "X-Acp-Tool: read\r\n")[:3] == "403"
+    for more in ("X-Acp-Tool: read", "X-Forwarded-Uri: /?a", "Content-Encoding: br", "X-Envoy-Auth-Partial-Body: true"):
+        assert answer(good, f"{more}\r\n")[:3] == "403"
+    assert "the query" in answer(good, target="/x?amount=9000")
+    assert "more than case" in answer('{"amount":900,"to":[{"userId":1,"userid":2}]}')
+    for kind in ("application/x-www-form-urlencoded", "application/json; charset=utf-7", ""):
+        assert "Content-Type has to be" in answer('{"a":"&amount=9000&","amount":900}', kind=kind)
     assert "x-acp-call" in answer('{"amount":2000}').lower()
     shown = b64encode(monitors.permit("web", "pay", SMALL, taker="guard").text.encode()).decode()
     assert [answer(good, f"X-Acp-Permit: {shown}\r\n")[:3] for _ in range(2)] == ["200", "403"]
@@ -216,20 +227,31 @@ def test_a_gateway_lets_through_the_bytes_that_were_judged(monitors: Monitors, g
 
 def test_an_mcp_server_asks_or_takes(cluster: Cluster, monitors: Monitors) -> None:
     paid: list[int] = []
-    guard = GateExtension(Gate.of(cluster.directory), lambda _: "agent-7", monitors=monitors, ask={"p*"})
-    server = MCPServer("bank", extensions=[guard])
+    how: Any = {"server": lambda: server, "monitors": monitors, "ask": {"p*"}, "context": {"site": "bank"}}
+    server = MCPServer("bank", extensions=[GateExtension(Gate.of(cluster.directory), lambda _: "agent-7", **how)])
 
     @server.tool()
-    def pay(amount: int) -> None:
+    def pay(amount: int = 9000, abroad: bool = False, to: list[str] | str = "") -> None:
         paid.append(amount)
 
-    async def errors() -> list[bool]:
-        shown: Any = {PERMIT_KEY: (await monitors.apermit("agent-7", "pay", SMALL, taker="guard")).text}
+    def shown(site: str, **other: Any) -> Any:
+        arguments = {**SMALL, "abroad": False, "to": "", **other}
+        return {PERMIT_KEY: monitors.permit("agent-7", "pay", arguments, taker="guard", context={"site": site}).text}
+
+    async def errors(*calls: tuple[Any, Any]) -> list[bool]:
         async with McpClient(server) as client:
-            calls = (SMALL, None), (HUGE, None), (HUGE, shown), (SMALL, shown), (SMALL, shown)
             return [(await client.call_tool("pay", arguments, meta=meta)).is_error for arguments, meta in calls]
 
-    assert (asyncio.run(errors()), paid) == ([False, True, True, False, True], [900, 900])
+    good, packed = shown("bank"), {**SMALL, "to": '["eve"]'}
+    calls = (SMALL, None), (HUGE, None), (HUGE, good), (SMALL, good), (SMALL, good)
+    assert asyncio.run(errors(*calls)) == [False, True, True, False, True]
+    tricks = (
+        ({}, None),
+        ({**SMALL, "abroad": "yes"}, None),
+        (SMALL, shown("toy")),
+        (packed, shown("bank", to='["eve"]')),
+    )
+    assert (all(asyncio.run(errors(*tricks))), paid) == (True, [900, 900])
 
 
 def test_from_node_js(cluster: Cluster, gateway: Path, not_run: Callable[[str], NoReturn]) -> None:

@@ -107,10 +107,11 @@ def test_an_mcp_server_serves_no_agent_that_was_voted_out(
 
 def test_a_claude_agent_is_denied_its_tools(session: ClusterSession, gate: Gate) -> None:
     (matcher,) = example("claude_agent").options(gate).hooks["PreToolUse"]
+    call = {"tool_name": "Bash", "tool_input": {}}
     assert matcher.on_failure == "block"
-    assert asyncio.run(matcher.hooks[0]({}, "1", {})) == {}
+    assert asyncio.run(matcher.hooks[0](call, "1", {})) == {}
     decide(session, "quarantine", gate)
-    assert asyncio.run(matcher.hooks[0]({}, "1", {}))["hookSpecificOutput"]["permissionDecision"] == "deny"
+    assert asyncio.run(matcher.hooks[0](call, "1", {}))["hookSpecificOutput"]["permissionDecision"] == "deny"
 
 
 def test_language_models_propose_and_vote(session: ClusterSession) -> None:

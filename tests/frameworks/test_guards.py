@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 from agents import Agent as OpenAIAgent
 from agents import Runner, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
-from claude_agent_sdk import ClaudeAgentOptions, Transport, query
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph.graph import MessagesState, StateGraph
@@ -20,10 +19,11 @@ from mcp import Client, MCPError
 from mcp.server.mcpserver import MCPServer
 from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel
+from tests.frameworks.claude_code import run_claude
 from tests.frameworks.conftest import GatedWorld
 from tests.frameworks.scripted import ScriptedChatModel
 
-from replication.agents.frameworks.claude_agent_sdk import gate_hooks
+from replication.agents.frameworks.claude_agent_sdk import guarded
 from replication.agents.frameworks.langchain import GateMiddleware
 from replication.agents.frameworks.mcp import GateExtension
 from replication.agents.frameworks.openai_agents import GateHooks
@@ -177,73 +177,14 @@ def test_an_mcp_server_refuses_who_was_voted_out(world: GatedWorld) -> None:
 # ---------------------------------------------------------------------------------------------------- Claude Agent SDK
 
 
-class ScriptedClaudeCode(Transport):
-    """What the SDK talks to in the place of Claude Code, which cannot run without a network.
-
-    It asks the hooks about one tool call; `answer` is what it was told.
-    """
-
-    def __init__(self, **caller: str) -> None:
-        self._caller = caller
-        self.matchers: list[dict[str, Any]] = []
-        self.answer: dict[str, Any] = {}
-        self._lines: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
-
-    async def connect(self) -> None: ...
-
-    async def write(self, data: str) -> None:
-        message = json.loads(data)
-        if message["type"] == "control_request":  # the SDK introduces itself, and its hooks
-            self.matchers = message["request"]["hooks"]["PreToolUse"]
-            accepted = {"hook_on_failure_supported": True, "hooks_applied": True}
-            response = {"subtype": "success", "request_id": message["request_id"], "response": accepted}
-            await self._lines.put({"type": "control_response", "response": response})
-            call = {"hook_event_name": "PreToolUse", "tool_name": "Bash", "tool_input": {"command": "rm -r /"}}
-            (hook,) = self.matchers[0]["hookCallbackIds"]
-            request = {
-                "subtype": "hook_callback",
-                "callback_id": hook,
-                "input": call | self._caller,
-                "tool_use_id": "1",
-            }
-            await self._lines.put({"type": "control_request", "request_id": "call", "request": request})
-        elif message["type"] == "control_response":
-            self.answer = message["response"]
-            await self._lines.put(None)
-
-    async def read_messages(self) -> AsyncIterator[dict[str, Any]]:
-        while (line := await self._lines.get()) is not None:
-            yield line
-
-    async def end_input(self) -> None: ...
-
-    async def close(self) -> None: ...
-
-    def is_ready(self) -> bool:
-        return True
+def claude_says(world: GatedWorld, gate: Gate, folder: Path) -> str:
+    script = {"go": [("mcp__own__delete", {"path": "/x"})]}
+    return str(run_claude(folder, script, world.delete, lambda options: guarded(options, gate, AGENT)))
 
 
-def claude_code_is_told(gate: Gate, **caller: str) -> dict[str, Any]:
-    async def ask() -> dict[str, Any]:
-        claude = ScriptedClaudeCode(**caller)
-        options = ClaudeAgentOptions(hooks=gate_hooks(gate, AGENT))
-        async for _ in query(prompt="go", options=options, transport=claude):
-            pass
-        assert claude.matchers[0]["onFailure"] == "block"
-        return claude.answer
-
-    return asyncio.run(ask())
-
-
-def test_claude_code_is_told_to_deny(world: GatedWorld) -> None:
-    assert claude_code_is_told(world.gate)["response"] == {}
+def test_claude_code_is_denied_an_allowed_tool(world: GatedWorld, tmp_path: Path) -> None:
+    assert "gone" in claude_says(world, world.gate, tmp_path)
     world.decide("quarantine")
-    denial = claude_code_is_told(world.gate)["response"]["hookSpecificOutput"]
-    assert denial["permissionDecision"] == "deny"
-    assert denial["permissionDecisionReason"] == "agent-7 may not run: prop-0001 decided to quarantine it"
-
-
-def test_claude_code_is_told_of_a_guard_that_breaks(world: GatedWorld) -> None:
-    """It blocks the call then, as `onFailure` asks."""
-    answer = claude_code_is_told(broken(world))
-    assert (answer["subtype"], answer["error"]) == ("error", "the gate is broken")
+    assert "agent-7 may not run: prop-0001 decided to quarantine it" in claude_says(world, world.gate, tmp_path)
+    claude_says(world, broken(world), tmp_path)
+    assert world.calls == ["/x"]

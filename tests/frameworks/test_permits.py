@@ -6,7 +6,7 @@ import asyncio
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,19 +16,23 @@ import pytest
 from agents import Agent as OpenAIAgent
 from agents import Runner, RunState, function_tool
 from agents.testing import ScriptedModel, assistant_message, function_call
+from claude_agent_sdk import PermissionResultAllow, PermissionResultDeny
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.types import Command
 from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from tests.frameworks.claude_code import run_claude, sub_agent
 from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.permits import bank_cluster, gateway_service, people_decide
 from tests.support.real_cluster import Cluster
 from tests.support.served_console import served_console
 
-from replication.agents.frameworks.claude_agent_sdk import gate_hooks
+from replication.agents.frameworks.claude_agent_sdk import guarded
 from replication.agents.frameworks.langchain import GateMiddleware
 from replication.agents.frameworks.openai_agents import GateHooks
 from replication.agents.frameworks.pydantic_ai import GateCapability
@@ -38,6 +42,7 @@ from replication.cli.options import Connection
 from replication.errors import CallerError
 
 ROOT = Path(__file__).parents[2]
+THREAD = {"configurable": {"thread_id": "1"}}
 
 pytestmark = pytest.mark.cluster
 
@@ -49,16 +54,17 @@ def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 class Run:
-    """An agent that wants to pay. Each method of a framework starts it, or resumes it from what that framework has
-    `saved`, with everything else made anew; and returns what its model has seen.
+    """An agent that wants to pay these amounts side by side. Each method of a framework starts it, or resumes it from
+    what that framework has `saved`, with everything else made anew; and returns what its model has seen.
     """
 
-    def __init__(self, cluster: Cluster, name: str, amount: int) -> None:
-        self.cluster, self.name, self.arguments = cluster, name, {"amount": amount}
+    def __init__(self, cluster: Cluster, name: str, *amounts: int | dict[str, Any]) -> None:
+        self.cluster, self.name = cluster, name
+        self.calls = {str(n): one if isinstance(one, dict) else {"amount": one} for n, one in enumerate(amounts)}
         self.paid: list[int] = []
         self.saved: Any = None
 
-    def pay(self, amount: int) -> str:
+    def pay(self, amount: int = 9000, abroad: bool = False) -> str:
         """Pay."""
         self.paid.append(amount)
         return "paid"
@@ -66,22 +72,31 @@ class Run:
     @contextmanager
     def guard(self, kind: Any) -> Iterator[Any]:
         with Monitors.of(self.cluster.directory) as monitors:
-            yield kind(Gate.of(self.cluster.directory), self.name, monitors=monitors, ask={"pa*"})
+            yield kind(Gate.of(self.cluster.directory), self.name, monitors=monitors, ask={"Pa*"})
+
+    def message(self) -> AIMessage:
+        return AIMessage("", tool_calls=[{"name": "pay", "args": one, "id": id} for id, one in self.calls.items()])
 
     def langgraph(self, is_async: bool = False) -> object:
-        call = AIMessage("", tool_calls=[{"name": "pay", "args": self.arguments, "id": "1"}])
-        script, given = ([call], {"messages": "go"}) if self.saved is None else ([], Command(resume=True))
-        self.saved, config = self.saved or InMemorySaver(), {"configurable": {"thread_id": "1"}}
+        resumed = Command(resume=True) if is_async else None
+        script, given = ([self.message()], {"messages": "go"}) if self.saved is None else ([], resumed)
+        self.saved = self.saved or InMemorySaver()
         with self.guard(GateMiddleware) as guard:
             model = ScriptedChatModel(messages=iter([*script, AIMessage("done")]))
             agent = create_agent(model, [self.pay], middleware=[guard], checkpointer=self.saved)
-            return asyncio.run(agent.ainvoke(given, config)) if is_async else agent.invoke(given, config)
+            return asyncio.run(agent.ainvoke(given, THREAD)) if is_async else agent.invoke(given, THREAD)
 
     def langgraph_async(self) -> object:
         return self.langgraph(is_async=True)
 
+    def tool_node(self) -> object:
+        given, self.saved = None if self.saved else {"messages": [self.message()]}, self.saved or InMemorySaver()
+        with self.guard(GateMiddleware) as guard:
+            graph = StateGraph(MessagesState).add_node(ToolNode([self.pay], wrap_tool_call=guard.wrap_tool_call))
+            return graph.set_entry_point("tools").compile(self.saved).invoke(given, THREAD)
+
     def openai(self, is_guarded: bool = True) -> object:
-        script = [] if self.saved else [[function_call("pay", self.arguments, call_id="1")]]
+        script = [] if self.saved else [[function_call("pay", one, call_id=id) for id, one in self.calls.items()]]
         model, given = ScriptedModel([*script, [assistant_message("done")]]), "go"
         agent = OpenAIAgent(name="clerk", model=model, tools=[function_tool(self.pay)])
         with self.guard(GateHooks) as hooks:
@@ -95,32 +110,51 @@ class Run:
 
     def pydantic(self) -> object:
         def answer(messages: list[Any], _: Any) -> Any:
-            return ModelResponse([ToolCallPart("pay", self.arguments, "1") if len(messages) == 1 else TextPart("done")])
+            calls = [ToolCallPart("pay", one, id) for id, one in self.calls.items()]
+            return ModelResponse(calls if len(messages) == 1 else [TextPart("done")])
 
-        resumed = {"message_history": self.saved, "deferred_tool_results": DeferredToolResults(approvals={"1": True})}
+        approved = DeferredToolResults(approvals={max(self.calls): True})
         with self.guard(GateCapability) as guard:
             kinds = [str, DeferredToolRequests]
             agent = Agent(FunctionModel(answer), tools=[self.pay], capabilities=[guard], output_type=kinds)
-            seen = asyncio.run(agent.run(**resumed) if self.saved else agent.run("go")).all_messages()
+            run = (
+                agent.run(message_history=self.saved, deferred_tool_results=approved) if self.saved else agent.run("go")
+            )
+            seen = asyncio.run(run).all_messages()
         self.saved = self.saved or seen
         return seen
 
-    def claude(self) -> object:
-        with self.guard(gate_hooks) as hooks:
-            [[hook]] = (matcher.hooks for matcher in hooks["PreToolUse"])
-            denial = asyncio.run(hook({"tool_name": "pay", "tool_input": self.arguments}, "1", {}))
-        return denial or self.pay(**self.arguments)
+    def claude(self, by: str = "go", **options: Any) -> object:
+        script = {"go": [sub_agent(by)], by: [("mcp__own__pay", one) for one in self.calls.values()]}
+        with self.guard(lambda *given, **how: lambda options: guarded(options, *given, **how)) as guard:
+            seen = run_claude(self.cluster.directory.parent, script, self.pay, guard, resume=self.saved, **options)
+        self.saved = self.saved or seen[-1].session_id
+        return seen
 
 
-PAUSING = ["langgraph", "langgraph_async", "openai", "pydantic"]
+PAUSING = ["langgraph", "langgraph_async", "tool_node", "openai", "pydantic", "claude"]
 
 
-@pytest.mark.parametrize("framework", [*PAUSING, "claude"])
+def go_on_while_people_decide(run: Run, step: Callable[[], object], *votes: str) -> str:
+    """Take a step that may pause or wait in place, and resume it if need be; what the model has seen."""
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(step)
+        for vote in votes:
+            people_decide(run.cluster, run.name, vote)
+            run.cluster.settle()
+    return f"{first.result()} {step()}"
+
+
+@pytest.mark.parametrize("framework", PAUSING)
 def test_the_tool_runs_or_the_model_is_told_why_not(bank: Cluster, framework: str) -> None:
-    for amount, told, paid in ((900, "paid", [900]), (9000, "too much", [])):
-        run = Run(bank, framework, amount)
-        assert told in str(getattr(run, framework)())
-        assert run.paid == paid
+    run = Run(bank, framework, 9000, 900)
+    assert ("too much" in str(getattr(run, framework)()), run.paid) == (True, [900])
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "openai", "pydantic"])
+def test_the_rules_see_what_the_tool_gets(bank: Cluster, framework: str) -> None:
+    run = Run(bank, framework, {"amount": 1, "abroad": "yes"}, {"amount": "9000"}, {}, {"amount": 2, "abroad": False})
+    assert ("too much" in str(getattr(run, framework)()), run.paid) == (True, [2])
 
 
 @pytest.mark.parametrize("framework", PAUSING)
@@ -145,10 +179,49 @@ def test_a_run_goes_on_after_people_have_approved_in_the_console(bank: Cluster, 
 def test_resuming_a_run_allows_nothing(bank: Cluster, framework: str) -> None:
     run = Run(bank, f"hasty/{framework}", 2000)
     getattr(run, framework)()
-    with ThreadPoolExecutor() as pool:
-        resumed = pool.submit(getattr(run, framework))
-        people_decide(bank, run.name, "reject")
-    assert ("was rejected" in str(resumed.result()), run.paid) == (True, [])
+    assert "was rejected" in go_on_while_people_decide(run, getattr(run, framework), "reject")
+    assert run.paid == []
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "tool_node", "openai", "pydantic", "claude"])
+def test_a_call_beside_one_that_waits_is_not_repeated(bank: Cluster, framework: str) -> None:
+    run = Run(bank, f"twofold/{framework}", 900, 2000)
+    go_on_while_people_decide(run, getattr(run, framework), "approve")
+    assert run.paid == [900, 2000]
+
+
+def test_a_call_above_one_that_waits_is_not_repeated(bank: Cluster) -> None:
+    def pay_all(amount: int) -> None:
+        """Pay a fee, and have another agent pay the rest."""
+        run.paid.append(amount)
+        create_agent(ScriptedChatModel(messages=iter(script)), [run.pay], middleware=[guard]).invoke({"messages": "go"})
+
+    run = Run(bank, "above", 2000)
+    script, call = [run.message(), "done"], {"name": "pay_all", "args": {"amount": 900}, "id": "all"}
+    inputs = iter([{"messages": "go"}, None])
+    with run.guard(GateMiddleware) as guard:
+        model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), "done"]))
+        agent = create_agent(model, [pay_all], middleware=[guard], checkpointer=InMemorySaver())
+        go_on_while_people_decide(run, lambda: agent.invoke(next(inputs), THREAD), "approve")
+    assert run.paid == [900, 2000]
+
+
+@pytest.mark.parametrize("how", [{"is_streamed": False}, {"by": "helper"}])
+def test_claude_code_waits_in_place_where_it_would_not_defer(bank: Cluster, how: dict[str, Any]) -> None:
+    run = Run(bank, f"in place/{next(iter(how))}", 2000, 3000)
+    assert "was rejected" in go_on_while_people_decide(run, lambda: run.claude(**how), "reject", "approve")
+    assert run.paid == [3000]
+
+
+def test_a_permit_and_the_settings_of_claude_code_both_count(bank: Cluster) -> None:
+    async def own(_tool: str, arguments: dict[str, Any], _context: Any) -> Any:
+        amount = arguments["amount"]
+        return PermissionResultAllow(updated_input={"amount": 10 * amount}) if amount else PermissionResultDeny()
+
+    for callback, paid in ((None, []), (own, [90])):
+        run = Run(bank, "strict", 0, 9, 900)
+        run.claude(allowed_tools=[], can_use_tool=callback)
+        assert run.paid == paid
 
 
 def test_a_mistake_in_the_setup_lets_no_tool_through(bank: Cluster) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,11 @@ from agents.testing import ScriptedModel, assistant_message, function_call
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from langgraph.graph import MessagesState, StateGraph
+from tests.frameworks.claude_code import run_claude, sub_agent
 from tests.frameworks.conftest import GatedWorld
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.frameworks.test_guards import claude_code_is_told
 
+from replication.agents.frameworks.claude_agent_sdk import guarded
 from replication.agents.frameworks.langchain import GateMiddleware
 from replication.agents.frameworks.openai_agents import GateHooks
 from replication.agents.gate import GateClosedError
@@ -125,9 +127,10 @@ def test_a_resumed_run_keeps_its_names(world: GatedWorld) -> None:
     assert world.calls == []
 
 
-def test_sub_agents_of_claude(world: GatedWorld) -> None:
-    world.decide("quarantine", "agent-7/reviewer")
-    assert claude_code_is_told(world.gate, agent_type="reviewer")["response"] == {}, "the main thread"
-    assert claude_code_is_told(world.gate, agent_type="writer", agent_id="a1")["response"] == {}
-    denial = claude_code_is_told(world.gate, agent_type="reviewer", agent_id="a2")["response"]["hookSpecificOutput"]
-    assert denial["permissionDecisionReason"].startswith("agent-7/reviewer/a2 may not run")
+def test_sub_agents_of_claude(world: GatedWorld, tmp_path: Path) -> None:
+    world.decide("quarantine", "crew/general-purpose")
+    own, helpers = (("mcp__own__delete", {"path": path}) for path in ("/own", "/helper"))
+    script = {"go": [own, sub_agent("help")], "help": [helpers]}
+    said = run_claude(tmp_path, script, world.delete, lambda options: guarded(options, world.gate, "crew"))
+    assert re.search(r"crew/general-purpose/\w+ may not run", str(said))
+    assert world.calls == ["/own"]

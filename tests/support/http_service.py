@@ -12,7 +12,7 @@ Answer = Callable[[str, str, bytes, Mapping[str, str]], tuple[int, bytes]]
 
 
 @contextmanager
-def http_service(answer: Answer, host: str = "127.0.0.1") -> Iterator[int]:
+def http_service(answer: Answer, host: str = "127.0.0.1", content_type: str = "") -> Iterator[int]:
     """Serve until the end of the block; the port."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -20,6 +20,8 @@ def http_service(answer: Answer, host: str = "127.0.0.1") -> Iterator[int]:
             given = self.rfile.read(int(self.headers["Content-Length"] or 0))
             status, said = answer(self.command, self.path, given, dict(self.headers))
             self.send_response(status)
+            if content_type:
+                self.send_header("Content-Type", content_type)
             self.end_headers()
             self.wfile.write(said)
 
@@ -29,7 +31,7 @@ def http_service(answer: Answer, host: str = "127.0.0.1") -> Iterator[int]:
             """Nothing of it on the terminal."""
 
     with ThreadingHTTPServer((host, 0), Handler) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:
             yield server.server_port

@@ -14,6 +14,7 @@ from tests.support import acp_processes
 from tests.support.book import Book
 from tests.support.real_cluster import Cluster, made_cluster, until
 
+from replication.consensus.families import covers
 from replication.forms import encode
 from replication.node.config import PermitSettings
 from replication.permits import Permit, PermitAnswer, PermitRequest, SignedAnswers
@@ -21,6 +22,11 @@ from replication.policy.settings import PolicySettings
 from replication.setup.provision import configure
 
 RULES = """\
+[[rule]]
+when = 'action == "permit" && has(evidence.arguments.abroad) && evidence.arguments.abroad == true'
+vote = "reject"
+reason = "not abroad"
+
 [[rule]]
 when = 'action != "permit" || evidence.arguments.amount < 1000'
 vote = "approve"
@@ -85,9 +91,11 @@ def gateway_service(cluster: Cluster, *options: str) -> Iterator[Path]:
 
 
 def people_decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
-    """The people of as many members as it takes vote on the oldest call of an agent."""
+    """The people of as many members as it takes vote on the oldest call of an agent, or of one below it."""
     with cluster.client() as client:
         for node in cluster.ids:
-            waiting = until(lambda n=node: [p for p in client.list_proposals("open", node=n) if p.target == agent])  # type: ignore[misc]
+            waiting = until(
+                lambda n=node: [p for p in client.list_proposals("open", node=n) if covers(agent, p.target)]
+            )  # type: ignore[misc]
             if client.vote(waiting[0].id, vote, "I looked at it", node=node).decided:
                 return

@@ -13,13 +13,13 @@ import sys
 
 from claude_agent_sdk import ClaudeAgentOptions, query
 
-from replication.agents.frameworks.claude_agent_sdk import gate_hooks
+from replication.agents.frameworks.claude_agent_sdk import guarded
 from replication.agents.gate import Gate
 
 
 def options(gate: Gate) -> ClaudeAgentOptions:
     """What the agent may do that the cluster knows as agent-7."""
-    return ClaudeAgentOptions(allowed_tools=["Read", "Bash"], hooks=gate_hooks(gate, "agent-7"))
+    return guarded(ClaudeAgentOptions(allowed_tools=["Read", "Bash"]), gate, "agent-7")
 
 
 async def main(task: str) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 import secrets
 import socket
 from base64 import b64decode
@@ -48,6 +49,11 @@ MAX_BODY_BYTES: Final = 1024 * 1024
 
 BODY_SECONDS: Final = 10.0
 
+FORWARDED_TARGETS: Final = (b"x-forwarded-uri", b"x-original-uri", b"x-original-url")
+"""Where gateways that ask at a path of their own put the one that the agent wants."""
+
+PARTIAL_BODY: Final = (b"x-envoy-auth-partial-body", b"true")
+
 UNIX: Final = "unix:"
 
 logger = logging.getLogger(__name__)
@@ -74,24 +80,24 @@ class GateService:
         try:
             status, facts, text = self._health() if is_about_us else self.answer(scope["headers"])
             if status == 200 and not is_about_us and any(name == b"x-acp-tool" for name, _ in scope["headers"]):
-                status, text = await self._admit(scope["headers"], receive, facts)
+                status, text = await self._admit(scope, receive, facts)
         except Exception:  # a 500 is an open door for gateways that are set to go on without an answer
             logger.exception("a request cannot be judged")
             status, facts, text = 403, {}, "the gate failed, its log says why"
         headers = {"Content-Type": "text/plain; charset=utf-8", **facts}
         await _respond(send, status, headers, f"{printable(text)}\n".encode())
 
-    async def _admit(
-        self, headers: list[tuple[bytes, bytes]], receive: Receive, facts: dict[str, str]
-    ) -> tuple[int, str]:
+    async def _admit(self, scope: Message, receive: Receive, facts: dict[str, str]) -> tuple[int, str]:
         """Status and text for a tool call. While it waits for people, `facts` get the id with which to repeat it."""
         if self._guard is None:
             return 403, "the call needs a permit, and acp gate was started without --permits"
+        headers = scope["headers"]
         agent, tool = _one(headers, self._header), _one(headers, b"x-acp-tool")
         call_id = _one(headers, b"x-acp-call") or secrets.token_hex(16)
         try:
             # The gateway passes on the agent's own bytes, so they have to be the very bytes that are judged.
             arguments, shown = read_object(await _body(receive)), b64decode(_one(headers, b"x-acp-permit")).decode()
+            _check_one_reading(scope, arguments)
             await self._guard.admit(agent, ToolCall(tool, arguments, call_id=call_id, permit=shown or None))
         except (PermitRefusedError, MalformedError, ValueError) as error:
             if isinstance(error, PermitPendingError):
@@ -165,6 +171,23 @@ def _one(headers: Iterable[tuple[bytes, bytes]], wanted: bytes) -> str:
     """The value of a header; empty unless there is exactly one."""
     values = [value.decode("latin-1") for name, value in headers if name == wanted]
     return values[0] if len(values) == 1 and "," not in values[0] else ""
+
+
+def _check_one_reading(scope: Message, arguments: object) -> None:
+    """Raise ValueError if the tool's server could find other arguments in a request than its body has as JSON."""
+    headers = scope["headers"]
+    # Read as a form, {"note":"&amount=9000&"} has an amount.
+    if not re.fullmatch(r"application/json(; ?charset=utf-8)?", _one(headers, b"content-type").lower()):
+        raise ValueError("the Content-Type has to be application/json, and the gateway has to pass it on")
+    if scope["query_string"] or any(name in FORWARDED_TARGETS and b"?" in value for name, value in headers):
+        raise ValueError("all arguments belong into the body, and none into the query")
+    if any(name == b"content-encoding" or (name, value) == PARTIAL_BODY for name, value in headers):
+        raise ValueError("the body has to be shown whole, and not encoded")
+    values = [arguments]
+    for value in values:
+        if isinstance(value, dict) and len({name.casefold() for name in value}) < len(value):  # one field for Go, .NET
+            raise ValueError("names in the body have to differ in more than case")
+        values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
 
 
 async def _body(receive: Receive) -> bytes:

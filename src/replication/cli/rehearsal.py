@@ -73,8 +73,11 @@ class Rehearsal:
             (self._directory / folder).mkdir()
         asked = await self._ask_permits(calls) if calls else []
         async with self._client, asyncio.TaskGroup() as tasks:
+            # Most of the slow ones are meant to find no quorum. At the top of the list they would look like a fault.
+            quick = [one for one in incidents if not one.takes_time]
+            outcomes = [await self._decide(one) for one in quick[: len(quick) // 3]]
             slow = [tasks.create_task(self._decide(one)) for one in incidents if one.takes_time]
-            outcomes = [await self._decide(one) for one in incidents if not one.takes_time]
+            outcomes += [await self._decide(one) for one in quick[len(outcomes) :]]
             outcomes += [await task for task in slow]
             asked += [await self._check_permits()] if self._permits else []
             return outcomes, [*self._check_outcomes(outcomes), *asked, *await self._check_record(len(incidents))]

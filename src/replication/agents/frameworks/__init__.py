@@ -7,7 +7,7 @@ Each module is for one framework and needs its package, which is not installed w
 | `langchain` | LangChain and LangGraph | `create_agent(middleware=[GateMiddleware(gate, "agent-7")])` |
 | `openai_agents` | OpenAI Agents | `Runner.run(hooks=GateHooks(gate, "agent-7"))` |
 | `pydantic_ai` | Pydantic AI | `Agent(capabilities=[GateCapability(gate, "agent-7")])` |
-| `claude_agent_sdk` | Claude Agent SDK | `ClaudeAgentOptions(hooks=gate_hooks(gate, "agent-7"))` |
+| `claude_agent_sdk` | Claude Agent SDK | `guarded(ClaudeAgentOptions(...), gate, "agent-7")` |
 | `mcp` | servers with the MCP SDK | `MCPServer(extensions=[GateExtension(gate, caller)])` |
 
 Each takes `monitors=` and `ask=` (`asking.AskOptions`): those tools then need a permit for every call.

@@ -1,13 +1,18 @@
-"""What the guards of all frameworks share: which tools need a permit, and who is asked for it."""
+"""What the guards of all frameworks share: which tools need a permit, who is asked, and what they are shown."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, TypedDict
+from typing import Any, Final, TypedDict
 
 from replication.agents.permits import Monitors
 from replication.errors import CallerError
+from replication.permits import refusal
+
+_JSON_TYPES: Final[dict[type, str]] = {
+    type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
+}  # fmt: skip
 
 
 class AskOptions(TypedDict, total=False):
@@ -33,9 +38,70 @@ class Asking:
     ) -> None:
         if isinstance(ask, str) or bool(ask) != (monitors is not None):
             raise CallerError('Give both monitors=Monitors.of(...) and a set of tools, as in ask={"pay", "delete_*"}.')
-        self._monitors, self._patterns = monitors, tuple(ask)
+        self._monitors, self._patterns = monitors, tuple(map(str.lower, ask))
         self.context, self.wait = context or {}, wait
 
     def monitors_for(self, tool: str) -> Monitors | None:
-        """Who has to permit calls of a tool; None if nobody."""
-        return self._monitors if any(fnmatchcase(tool, pattern) for pattern in self._patterns) else None
+        """Who has to permit calls of a tool; None if nobody. A pattern that misses lets the tool run unasked, so case
+        does not count, and "pay" also matches `mcp__bank__pay`, as frameworks call the tool of a server.
+        """
+        matches = (fnmatchcase(tool.lower(), form) for one in self._patterns for form in (one, f"*__{one}"))
+        return self._monitors if any(matches) else None
+
+
+def as_declared(agent: str, tool: str, arguments: Any, schema: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments as a tool with this JSON Schema will get them: with its defaults. Raises PermitRefusedError for a
+    name or type that it does not declare, since frameworks convert those after the rules have seen them: a rule against
+    `force == true` would miss "yes". All other constraints are left to the tool.
+    """
+    try:
+        return dict(_declared(arguments, {**schema, "type": "object"}, schema, "arguments"))
+    except (ValueError, LookupError, RecursionError) as error:
+        raise refusal(agent, tool, f"{error!s:.200}") from error
+
+
+def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> Any:
+    if not isinstance(schema, Mapping):
+        return value
+    if "$ref" in schema:
+        target: Any = root
+        for part in schema["$ref"].split("/")[1:]:
+            target = target[part]
+        value = _declared(value, target, root, place)
+    for part in schema.get("allOf", ()):
+        value = _declared(value, part, root, place)
+    if choices := schema.get("anyOf") or schema.get("oneOf"):
+        value = _first_that_fits(value, choices, root, place)
+    _check_type(value, schema, place)
+    if isinstance(value, list):
+        kinds = [*schema.get("prefixItems", ()), *[schema.get("items")] * len(value)]
+        return [_declared(item, kinds[index], root, f"{place}[{index}]") for index, item in enumerate(value)]
+    if not isinstance(value, dict):
+        return value
+    fields = schema.get("properties", {})
+    others = schema.get("additionalProperties", not fields)
+    if others is False and (unknown := value.keys() - fields.keys()):
+        raise ValueError(f"{place} has no field {min(unknown)}")
+    defaults = {name: one["default"] for name, one in fields.items() if isinstance(one, Mapping) and "default" in one}
+    given = {name: _declared(one, fields.get(name, others), root, f"{place}.{name}") for name, one in value.items()}
+    return defaults | given
+
+
+def _first_that_fits(value: Any, choices: list[Any], root: Mapping[str, Any], place: str) -> Any:
+    misfits = []
+    for choice in choices:
+        try:
+            return _declared(value, choice, root, place)
+        except ValueError as error:
+            misfits.append(str(error))
+    raise ValueError(", or ".join(misfits))
+
+
+def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
+    kind, wanted = _JSON_TYPES.get(type(value)), schema.get("type", [])
+    kinds = {"integer", "number"} if kind == "integer" or (kind == "number" and value.is_integer()) else {kind}
+    wanted = [wanted] if isinstance(wanted, str) else wanted
+    if wanted and kinds.isdisjoint(wanted):
+        raise ValueError(f"{place} has to be of type {' or '.join(wanted)}")
+    if value not in (allowed := [schema["const"]] if "const" in schema else schema.get("enum", [value])):
+        raise ValueError(f"{place} has to be one of {allowed}")

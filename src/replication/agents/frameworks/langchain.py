@@ -7,7 +7,9 @@ Give the same middleware to sub-agents. A subgraph in the node `researcher` is `
 tool invokes is below the tool's caller, under its own name (`create_agent(name=...)`) or else that of the tool.
 
 The model is told why a permit was refused. A call that waits for people interrupts a run that has a `thread_id`. Resume
-it at any time, with `Command(resume=True)`: that allows nothing, and the call then waits for their decision.
+it at any time, with `invoke(None, config)`: that allows nothing, and it is interrupted again until they have decided.
+LangGraph then repeats the whole node. So a call waits in place where that would repeat another: beside it in a
+`ToolNode` of your own, or above it. Put the guard last among the middleware: what follows it could change the call.
 """
 
 from __future__ import annotations
@@ -19,9 +21,10 @@ from typing import Any, NamedTuple, Unpack
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain_core.messages import ToolMessage
+from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.types import interrupt
 
-from replication.agents.frameworks.asking import Asking, AskOptions
+from replication.agents.frameworks.asking import Asking, AskOptions, as_declared
 from replication.agents.gate import Gate
 from replication.consensus.families import descendant
 from replication.permits import PermitPendingError, PermitRefusedError
@@ -37,6 +40,8 @@ class _RunningTool(NamedTuple):
     nodes: tuple[str, ...]
     graph: str | None
     tool: str
+    may_pause: bool
+    """Whether an interrupt would repeat no other call that needs a permit."""
 
 
 _under_way: ContextVar[_RunningTool | None] = ContextVar("tool_call", default=None)
@@ -53,48 +58,50 @@ class GateMiddleware(AgentMiddleware):
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
         """Before a tool call of `invoke` and `stream`."""
-        with self._admitted(request) as agent:
-            if monitors := self._asking.monitors_for(request.tool_call["name"]):
-                question = self._question(agent, request)
+        with self._admitted(request) as call:
+            if monitors := self._asking.monitors_for(call.tool):
                 try:
+                    question = self._question(call, request)
                     try:
-                        permit = monitors.permit(**question)
+                        monitors.permit(**question)
                     except PermitPendingError as pending:
-                        permit = monitors.permit(**_after_interrupt(question, pending))
+                        monitors.permit(**_after_interrupt(question, pending))
                 except PermitRefusedError as error:
                     return _refusal(request, error)
-                request = request.override(tool_call={**request.tool_call, "args": permit.arguments})
             return handler(request)
 
     async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
         """Before a tool call of `ainvoke` and `astream`."""
-        with self._admitted(request) as agent:
-            if monitors := self._asking.monitors_for(request.tool_call["name"]):
-                question = self._question(agent, request)
+        with self._admitted(request) as call:
+            if monitors := self._asking.monitors_for(call.tool):
                 try:
+                    question = self._question(call, request)
                     try:
-                        permit = await monitors.apermit(**question)
+                        await monitors.apermit(**question)
                     except PermitPendingError as pending:
-                        permit = await monitors.apermit(**_after_interrupt(question, pending))
+                        await monitors.apermit(**_after_interrupt(question, pending))
                 except PermitRefusedError as error:
                     return _refusal(request, error)
-                request = request.override(tool_call={**request.tool_call, "args": permit.arguments})
             return await handler(request)
 
-    def _question(self, agent: str, request: Any) -> dict[str, Any]:
-        call, thread = request.tool_call, request.runtime.config.get("configurable", {}).get("thread_id")
-        how = {"call_id": f"{thread} {call['id']}", "wait": self._asking.wait} if thread is not None else {}
-        return {"agent": agent, "tool": call["name"], "arguments": call["args"], "context": self._asking.context, **how}
+    def _question(self, call: _RunningTool, request: Any) -> dict[str, Any]:
+        agent, thread = call.agents[-1], request.runtime.config.get("configurable", {}).get("thread_id")
+        schema = convert_to_openai_tool(request.tool)["function"].get("parameters", {}) if request.tool else {}
+        arguments = as_declared(agent, call.tool, request.tool_call["args"], schema)
+        named = {"call_id": f"{thread} {request.tool_call['id']}", "wait": self._asking.wait or not call.may_pause}
+        how = {} if thread is None else named
+        return {"agent": agent, "tool": call.tool, "arguments": arguments, "context": self._asking.context, **how}
 
     @contextmanager
-    def _admitted(self, request: Any) -> Iterator[str]:
-        """Ask the gate, and give the name of the agent that makes the call. Raises GateClosedError."""
+    def _admitted(self, request: Any) -> Iterator[_RunningTool]:
+        """Ask the gate, and say who makes the call. Raises GateClosedError."""
         call = self._locate(request, _under_way.get())
         for agent in reversed(call.agents):  # a sub-agent that was given an unrelated name still stops with its caller
             self._gate.require(agent)
-        token = _under_way.set(call)
+        needs_permit = self._asking.monitors_for(call.tool) is not None
+        token = _under_way.set(call._replace(may_pause=call.may_pause and not needs_permit))
         try:
-            yield call.agents[-1]
+            yield call
         finally:
             _under_way.reset(token)
 
@@ -111,11 +118,22 @@ class GateMiddleware(AgentMiddleware):
             is_named = graph and graph != outer.graph and not subgraphs  # an unnamed graph inherits its caller's name
             parent = descendant(outer.agents[-1], graph if is_named else outer.tool)
         agents = (*(outer.agents if outer else ()), descendant(parent, *subgraphs))
-        return _RunningTool(self._agent, agents, nodes, graph, request.tool_call["name"])
+        may_pause = _is_alone(request) and (outer is None or outer.may_pause)
+        return _RunningTool(self._agent, agents, nodes, graph, request.tool_call["name"], may_pause)
+
+
+def _is_alone(request: Any) -> bool:
+    """Whether a call has its task to itself: it was sent there, as by `create_agent`, or there is no other."""
+    if "__pregel_push" in request.runtime.config.get("metadata", {}).get("langgraph_path", ()):
+        return True
+    state = request.state
+    messages = state.get("messages") if isinstance(state, dict) else getattr(state, "messages", state)
+    calls = [one.tool_calls for one in messages if hasattr(one, "tool_calls")] if isinstance(messages, list) else []
+    return bool(calls) and len(calls[-1]) == 1
 
 
 def _after_interrupt(question: dict[str, Any], pending: PermitPendingError) -> dict[str, Any]:
-    """Pause the run. LangGraph runs the call again when it is resumed, and only then does this return."""
+    """Pause the run. LangGraph runs the call again when it is resumed, and this returns if it was given a value."""
     interrupt({"proposal_id": pending.proposal_id, "message": str(pending)})
     return {**question, "wait": True}
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from inspect import isawaitable
@@ -23,7 +24,7 @@ from typing import Any, Final, Unpack
 
 from agents import Agent, FunctionTool, RunHooks
 
-from replication.agents.frameworks.asking import Asking, AskOptions
+from replication.agents.frameworks.asking import Asking, AskOptions, as_declared
 from replication.agents.gate import Gate
 from replication.agents.permits import Monitors
 from replication.consensus.families import descendant
@@ -66,28 +67,29 @@ class GateHooks(RunHooks[Any]):
         self._gate.require(self.name_of(agent))
         monitors = self._asking.monitors_for(tool.name)
         if monitors and not isinstance(getattr(tool, "on_invoke_tool", None), _PermittedTool):
-            await self._permit(monitors, agent, tool.name, getattr(context, "tool_arguments", "null"), "", True)
+            await self._permit(monitors, agent, tool, getattr(context, "tool_arguments", "null"), "", True)
 
     def guard(self, agent: Agent[Any]) -> Agent[Any]:
         """A copy of an agent whose function tools ask for their permits."""
         tools = list(agent.tools)
         for place, tool in enumerate(tools):
             if isinstance(tool, FunctionTool) and (monitors := self._asking.monitors_for(tool.name)):
-                permitted = _PermittedTool(tool, partial(self._permit, monitors, agent, tool.name))
+                permitted = _PermittedTool(tool, partial(self._permit, monitors, agent, tool))
                 tools[place] = twin = copy(tool)
                 twin.on_invoke_tool, twin.needs_approval = permitted, permitted.needs_approval
         return agent.clone(tools=tools)
 
     async def _permit(
-        self, monitors: Monitors, agent: Agent[Any], tool: str, text: str, call_id: str, wait: bool
+        self, monitors: Monitors, agent: Agent[Any], tool: Any, text: str, call_id: str, wait: bool
     ) -> Permit:
         name, asking = self.name_of(agent), self._asking
         try:
-            arguments = {**json.loads(text or "{}")}
-        except (ValueError, TypeError) as error:
-            raise refusal(name, tool, "its arguments are no JSON object") from error
+            sent = json.loads(text or "{}")
+        except (ValueError, RecursionError) as error:
+            raise refusal(name, tool.name, "its arguments are no JSON") from error
+        arguments = as_declared(name, tool.name, sent, getattr(tool, "params_json_schema", {}))
         return await monitors.apermit(
-            name, tool, arguments, wait=wait or asking.wait, call_id=call_id, context=asking.context
+            name, tool.name, arguments, wait=wait or asking.wait, call_id=call_id, context=asking.context
         )
 
     def name_of(self, agent: Agent[Any], parent: Agent[Any] | None = None) -> str:
@@ -112,32 +114,36 @@ class _PermittedTool:
 
     def __init__(self, tool: FunctionTool, ask: Callable[[str, str, bool], Awaitable[Permit]]) -> None:
         self._tool, self._ask = tool, ask
-        self._answers: dict[str, tuple[float, Permit | str]] = {}
-        """By the id of the call: until when, and the permit or why there is none."""
+        self._answers: dict[tuple[str, str], tuple[float, str | None]] = {}
+        """By id and arguments, since runs that share this tool may use the same ids: until when, and the refusal."""
 
     async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
         own = self._tool.needs_approval
         own = own(context, arguments, call_id) if callable(own) else own
         if await own if isawaitable(own) else own:  # the application wants to be asked too, and comes first
             return True
+        text = json.dumps(arguments)
         try:
-            answer: Permit | str = await self._ask(json.dumps(arguments), call_id, False)
+            refused = await self._refusal(text, call_id, False)
         except PermitPendingError:
             return True
-        except PermitRefusedError as error:
-            answer = str(error)
         self._answers = {key: kept for key, kept in self._answers.items() if kept[0] > time.monotonic()}
-        self._answers[call_id] = time.monotonic() + HANDOVER_SECONDS, answer
+        self._answers[call_id, text] = time.monotonic() + HANDOVER_SECONDS, refused
         return False
 
     async def __call__(self, context: Any, text: str) -> Any:
-        until, answer = self._answers.pop(context.tool_call_id, (0.0, ""))
-        # Runs that share this tool may have the same ids for other calls.
-        if until < time.monotonic() or (isinstance(answer, Permit) and answer.arguments != json.loads(text or "{}")):
-            try:
-                answer = await self._ask(text, context.tool_call_id, True)
-            except PermitRefusedError as error:
-                answer = str(error)
-        if isinstance(answer, str):
-            return answer
-        return await self._tool.on_invoke_tool(context, bytes(answer.request.arguments).decode())
+        with suppress(ValueError, RecursionError):  # what is no JSON is refused below
+            text = json.dumps(json.loads(text or "{}"))  # a name that stands twice could be read in two ways
+        until, refused = self._answers.pop((context.tool_call_id, text), (0.0, None))
+        if until < time.monotonic():
+            refused = await self._refusal(text, context.tool_call_id, True)
+        return refused or await self._tool.on_invoke_tool(context, text)
+
+    async def _refusal(self, text: str, call_id: str, wait: bool) -> str | None:
+        try:
+            await self._ask(text, call_id, wait)
+        except PermitPendingError:
+            raise
+        except PermitRefusedError as error:
+            return str(error)
+        return None

@@ -16,7 +16,7 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.exceptions import ApprovalRequired, ToolFailed
 from pydantic_core import to_jsonable_python
 
-from replication.agents.frameworks.asking import Asking, AskOptions
+from replication.agents.frameworks.asking import Asking, AskOptions, as_declared
 from replication.agents.gate import Gate
 from replication.permits import PermitPendingError, PermitRefusedError
 
@@ -38,18 +38,13 @@ class GateCapability(AbstractCapability[Any]):
         """Before a tool call."""
         self._gate.require(self._agent)
         if monitors := self._asking.monitors_for(call.tool_name):
-            validated, wait = (
-                to_jsonable_python(args),
-                self._asking.wait or ctx.tool_call_approved,
-            )  # as the tool gets them
+            tool, wait = call.tool_name, self._asking.wait or ctx.tool_call_approved
             try:
+                shown = to_jsonable_python(args)  # validated, as the tool gets them
+                if shown == call.args_as_dict():  # or not: those for an MCP server are converted there
+                    shown = as_declared(self._agent, tool, shown, tool_def.parameters_json_schema)
                 await monitors.apermit(
-                    self._agent,
-                    call.tool_name,
-                    validated,
-                    wait=wait,
-                    call_id=call.tool_call_id,
-                    context=self._asking.context,
+                    self._agent, tool, shown, wait=wait, call_id=call.tool_call_id, context=self._asking.context
                 )
             except PermitPendingError as pending:
                 raise ApprovalRequired({"proposal_id": pending.proposal_id}) from pending

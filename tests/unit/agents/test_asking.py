@@ -1,0 +1,53 @@
+"""Which tools need a permit, and what the monitors are shown of their arguments."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from replication.agents.frameworks.asking import Asking, as_declared
+from replication.agents.permits import Monitors
+from replication.permits import PermitRefusedError
+
+PAYEE = {"type": "object", "properties": {"kind": {"const": "bank"}, "fee": {"type": "number", "default": 2.5}}}
+SCHEMA = {
+    "$defs": {"Payee": PAYEE},
+    "properties": {
+        "amount": {"type": "integer", "default": 9000},
+        "to": {"anyOf": [{"type": "array", "items": {"$ref": "#/$defs/Payee"}}, {"type": "null"}]},
+        "flags": {"type": "object", "additionalProperties": {"type": ["boolean", "null"]}},
+        "pair": {"allOf": [{"prefixItems": [{"type": "string"}, {"enum": [1, 2]}]}]},
+        "anything": {},
+    },
+}
+
+
+def test_defaults_are_shown_at_every_depth() -> None:
+    sent = {"to": [{"kind": "bank"}], "flags": {"x": None}, "pair": ["a", 2.0], "anything": {"a": ["1"]}}
+    assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "to": [{"kind": "bank", "fee": 2.5}]}
+
+
+@pytest.mark.parametrize(
+    ("sent", "why"),
+    [
+        *(({"amount": amount}, "amount has to be of type integer") for amount in ("900", True, 0.5, None)),
+        ({"Amount": 1}, "arguments has no field Amount"),
+        ({"to": [{"fee": "9"}]}, r"to\[0\].fee has to be of type number"),
+        ({"to": [{"kind": "Bank"}]}, "has to be one of"),
+        ({"to": '[{"fee": 9}]'}, "of type array, or"),
+        ({"flags": {"force": "yes"}}, "force has to be of type boolean"),
+        ({"pair": ["a", "2"]}, "has to be one of"),
+        ([["amount", 1]], "of type object"),
+    ],
+)
+def test_what_a_framework_would_convert_is_refused(sent: Any, why: str) -> None:
+    with pytest.raises(PermitRefusedError, match=f"a may not call pay: .*{why}"):
+        as_declared("a", "pay", sent, SCHEMA)
+
+
+def test_a_tool_is_found_under_its_other_spellings() -> None:
+    with Monitors.at("unix:nowhere") as monitors:
+        asking = Asking(monitors, {"bash", "Pay"})
+        assert all(map(asking.monitors_for, ("Bash", "pay", "mcp__bank__pay")))
+        assert not any(map(asking.monitors_for, ("repay", "mcp__pay__read")))
