@@ -124,6 +124,7 @@ def test_people_decide_while_the_guard_restarts(cluster: Cluster, monitors: Moni
                 before.permit("patient", "pay", LARGE, call_id=call_id, wait=False)
         with refused("too many calls of this agent"):
             before.permit("patient", "pay", LARGE, wait=False)
+    assert "let patient call pay once" in cluster.acp("inbox").out
     people_decide(cluster, "patient")
     assert monitors.permit("patient", "pay", LARGE, call_id="a").certificate
     with refused("taken before"):
@@ -228,7 +229,9 @@ def test_a_gateway_lets_through_the_bytes_that_were_judged(monitors: Monitors, g
 def test_an_mcp_server_asks_or_takes(cluster: Cluster, monitors: Monitors) -> None:
     paid: list[int] = []
     how: Any = {"server": lambda: server, "monitors": monitors, "ask": {"p*"}, "context": {"site": "bank"}}
-    server = MCPServer("bank", extensions=[GateExtension(Gate.of(cluster.directory), lambda _: "agent-7", **how)])
+    server: MCPServer = MCPServer(
+        "bank", extensions=[GateExtension(Gate.of(cluster.directory), lambda _: "agent-7", **how)]
+    )
 
     @server.tool()
     def pay(amount: int = 9000, abroad: bool = False, to: list[str] | str = "") -> None:
@@ -245,7 +248,7 @@ def test_an_mcp_server_asks_or_takes(cluster: Cluster, monitors: Monitors) -> No
     good, packed = shown("bank"), {**SMALL, "to": '["eve"]'}
     calls = (SMALL, None), (HUGE, None), (HUGE, good), (SMALL, good), (SMALL, good)
     assert asyncio.run(errors(*calls)) == [False, True, True, False, True]
-    tricks = (
+    tricks: Any = (
         ({}, None),
         ({**SMALL, "abroad": "yes"}, None),
         (SMALL, shown("toy")),

@@ -36,14 +36,14 @@ def run_claude(
         events = (f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in _events(_message(calls)))
         return 200, ("".join(events) if is_streamed else json.dumps(_message(calls))).encode()
 
-    @tool(function.__name__, "Does it.", {"type": "object", "properties": {}})
     async def own(arguments: dict[str, Any]) -> dict[str, Any]:
         return {"content": [{"type": "text", "text": function(**arguments)}]}
 
     async def run(port: int) -> list[Any]:
         model = {"ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}", "ANTHROPIC_API_KEY": "none"}
         alone = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1", "CLAUDE_CONFIG_DIR": str(folder), "HOME": str(folder)}
-        tools = {"mcp_servers": {"own": create_sdk_mcp_server("own", tools=[own])}, "allowed_tools": ["mcp__own"]}
+        offered = tool(function.__name__, "Does it.", {"type": "object", "properties": {}})(own)
+        tools = {"mcp_servers": {"own": create_sdk_mcp_server("own", tools=[offered])}, "allowed_tools": ["mcp__own"]}
         given = ClaudeAgentOptions(env=model | alone, cwd=folder, setting_sources=[], **tools | options)
         return [one async for one in query(prompt=_nothing() if given.resume else "go", options=guard(given))]
 

@@ -23,7 +23,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command
-from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults
+from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, Tool
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from tests.frameworks.claude_code import run_claude, sub_agent
@@ -108,7 +108,11 @@ class Run:
         self.saved = self.saved or result.to_state().to_string()
         return result.to_input_list()
 
-    def pydantic(self) -> object:
+    def pydantic_unvalidated(self) -> object:
+        schema = Tool(self.pay).tool_def.parameters_json_schema
+        return self.pydantic(Tool.from_schema(self.pay, "pay", "Pay.", schema))
+
+    def pydantic(self, tool: Any = None) -> object:
         def answer(messages: list[Any], _: Any) -> Any:
             calls = [ToolCallPart("pay", one, id) for id, one in self.calls.items()]
             return ModelResponse(calls if len(messages) == 1 else [TextPart("done")])
@@ -116,7 +120,7 @@ class Run:
         approved = DeferredToolResults(approvals={max(self.calls): True})
         with self.guard(GateCapability) as guard:
             kinds = [str, DeferredToolRequests]
-            agent = Agent(FunctionModel(answer), tools=[self.pay], capabilities=[guard], output_type=kinds)
+            agent = Agent(FunctionModel(answer), tools=[tool or self.pay], capabilities=[guard], output_type=kinds)
             run = (
                 agent.run(message_history=self.saved, deferred_tool_results=approved) if self.saved else agent.run("go")
             )
@@ -151,7 +155,7 @@ def test_the_tool_runs_or_the_model_is_told_why_not(bank: Cluster, framework: st
     assert ("too much" in str(getattr(run, framework)()), run.paid) == (True, [900])
 
 
-@pytest.mark.parametrize("framework", ["langgraph", "openai", "pydantic"])
+@pytest.mark.parametrize("framework", ["langgraph", "openai", "pydantic", "pydantic_unvalidated"])
 def test_the_rules_see_what_the_tool_gets(bank: Cluster, framework: str) -> None:
     run = Run(bank, framework, {"amount": 1, "abroad": "yes"}, {"amount": "9000"}, {}, {"amount": 2, "abroad": False})
     assert ("too much" in str(getattr(run, framework)()), run.paid) == (True, [2])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from tests.support import acp_processes
 from tests.support.book import Book
 from tests.support.real_cluster import Cluster, made_cluster, until
 
+from replication.api import ProposalInfo
 from replication.consensus.families import covers
 from replication.forms import encode
 from replication.node.config import PermitSettings
@@ -92,10 +94,12 @@ def gateway_service(cluster: Cluster, *options: str) -> Iterator[Path]:
 
 def people_decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
     """The people of as many members as it takes vote on the oldest call of an agent, or of one below it."""
+
+    def calls(node: str) -> list[ProposalInfo]:
+        return [one for one in client.list_proposals("open", node=node) if covers(agent, one.target)]
+
     with cluster.client() as client:
         for node in cluster.ids:
-            waiting = until(
-                lambda n=node: [p for p in client.list_proposals("open", node=n) if covers(agent, p.target)]
-            )  # type: ignore[misc]
+            waiting = until(partial(calls, node))
             if client.vote(waiting[0].id, vote, "I looked at it", node=node).decided:
                 return

@@ -79,7 +79,8 @@ def _decisions(client: Client, genesis: Genesis, referred: list[PermitAnswer]) -
         if proposal.action == "permit" and asked and is_in_time:
             evidence, outcome = _outcome(client, proposal)
             # Answers name a request by its digest. The proposal has all of that request but its time.
-            call = {**evidence, "type": "permitrequest", "cluster": genesis.cluster, "agent": proposal.target}
+            call = {name: value for name, value in evidence.items() if value is not None}  # records omit defaults
+            call |= {"type": "permitrequest", "cluster": genesis.cluster, "agent": proposal.target}
             for request, asked_ms in asked:
                 with suppress(MalformedError):
                     if decode(canonical_json({**call, "asked_ms": asked_ms}), PermitRequest).digest == request:

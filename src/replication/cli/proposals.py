@@ -56,6 +56,7 @@ def inbox(
     first, there = waiting[0].id, typed(ctx)
     whose = there if me else f"{there} --node ID"
     shown = waiting if every else waiting[:SHOWN]
+    shown = [client.get_proposal(one.id) if one.action == "permit" else one for one in shown]  # lists name no tool
     known = client.epochs_for(*shown)
     said = ["", f"Look:  acp show {first}{there}", f"Vote:  acp vote {first} approve{whose}"]
     if len(shown) < len(waiting):
