@@ -46,7 +46,7 @@ MAX_CALLS: Final = 1024
 
 def guarded(options: ClaudeAgentOptions, gate: Gate, agent: str, **how: Unpack[AskOptions]) -> ClaudeAgentOptions:
     """A copy of `options` with which `agent` calls tools only while the gate is open for it."""
-    guard, hooks = _Guard(gate, agent, Asking(**how), options.can_use_tool), dict(options.hooks or {})
+    guard, hooks = _ToolChecks(gate, agent, Asking(**how), options.can_use_tool), dict(options.hooks or {})
     seconds = LONGEST_LIFE_MS / 1000 if how else None  # as long as people may take
     ours = HookMatcher(hooks=[guard.judge, guard.insist], timeout=seconds, on_failure="block")
     hooks["PreToolUse"] = [ours, *hooks.get("PreToolUse", ())]
@@ -64,7 +64,7 @@ def name_of(agent: str, call: Mapping[str, Any]) -> str:
     return descendant(agent, call.get("agent_type") or "subagent", call["agent_id"])
 
 
-class _Guard:
+class _ToolChecks:
     """Two hooks, which Claude Code calls side by side, and `can_use_tool` around the application's `own`."""
 
     def __init__(self, gate: Gate, agent: str, asking: Asking, own: Any) -> None:
