@@ -307,7 +307,7 @@ class Forger:
             case inspect.BoolType():
                 yield " turned", lambda: not value
             case inspect.LiteralType():
-                yield from ((f" {one}", lambda one=one: one) for one in info.values if one != value)  # type: ignore[misc]
+                yield from ((f" {one}", lambda one=one: one) for one in info.values if one != value)
             case inspect.EnumType():
                 yield from ((f" {other.name}", partial(info.cls, other)) for other in info.cls if other != value)
             case inspect.RawType():
