@@ -67,7 +67,8 @@ def unsigned() -> Lines:
         one = cpu_seconds(lambda: verify(key.public_key, signature, bytes(300)))
         costs.append((cpu_seconds(hear) / one + checked, len(shot), shot.case))
 
-    with patch.object(Forges, "price", price), patch.object(Replica, "takes_blocks_from", lambda *_: True):
+    asks_for_a_block = patch.multiple(Replica, takes_blocks_from=lambda *_: True, wanted="0" * 64)
+    with patch.object(Forges, "price", price), asks_for_a_block:
         examine("impostor forges anything")
     # Larger messages than offers are read only from the coordinator, or when a block was asked for.
     for who, most_bytes in (("anybody", 4096), ("anybody", MESSAGES[CommandOffer].most_bytes), ("coordinator", inf)):

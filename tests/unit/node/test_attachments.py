@@ -16,7 +16,7 @@ from replication.forms import encode
 from replication.ledger.retention import FIRST_PASS_MS
 from replication.ledger.rulebook import DAY_MS, Outcome
 from replication.ordering.limits import MAX_BLOCK_BYTES
-from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed
+from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
 from replication.records import (
     Disclosure,
     Prepare,
@@ -183,3 +183,14 @@ def test_a_request_on_record_is_recognised_under_another_salt() -> None:
     assert ask(1, EVIDENCE) == ("prop-0001", "")
     assert [ask(place, replace(EVIDENCE, salt="00" * 16)) for place in (1, 2)] == [("prop-0001", "DUPLICATE")] * 2
     assert ask(1, replace(EVIDENCE, evidence=Raw(b'{"a":1}'))) == ("prop-0001", "REQUEST_ID_REUSED")
+
+
+def test_batches_for_which_an_agenda_has_no_room_are_decided_all_the_same() -> None:
+    world = SmallWorld()
+    for place in (0, 1, 2, 3) * 3:
+        world.ask(world.host(place), "quarantine", "agent-7", b'{"a":"%b"}' % (b"x" * 60_000))
+    world.until(lambda: all(host.store.counts.executed == 12 for host in world.hosts.values()), 1_000)
+    large = replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
+    batches = [*(command_of(world, large, f"r{number}") for number in range(5)), command_of(world)]
+    shown = tuple(map(CommandOffer.of, (*batches[:4], batches[-1])))
+    assert read_message(encode(Agenda.of(1, batches))) == Agenda(1, shown)
