@@ -5,21 +5,30 @@ Its items are latches (who is stopped or restricted), decisions that are due, an
 name and type, and the root is that of RFC 6962 over the digests of the buckets. So one bucket proves what is decided
 about a name, and also that nothing is.
 
+Names can be chosen to fall into one bucket. So one with more than `MAX_BUCKET_ITEMS` is split into 16 by the next hex
+digit of the hash, and holds only their digests: no file outgrows its readers, and no decision is refused for room.
+
 This module has the form only. What puts an item on the list is a rule: `ledger.rulebook` and `verify.replay`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
+
+from msgspec import Meta
 
 from replication.forms import Digest, Form, Name, Number, Part, cached, decode, encode, name_of
 from replication.identity.merkle import leaf_hash, node_hash
 from replication.records import Inline, Place, PublicKey, SaltedDigest
 
 BUCKETS: Final = 256
+BRANCHES: Final = 16
+
+MAX_BUCKET_ITEMS: Final = 1024
+"""Ordinary names reach this in a list of a quarter of a million."""
 
 
 class _Listed(Form, frozen=True, tag="decision"):
@@ -89,6 +98,12 @@ def count_places(devices: Iterable[tuple[str, ...]]) -> int:
     return count
 
 
+class Split(Form, frozen=True, tag="split"):
+    """The text of a bucket that is split: the digests of its branches."""
+
+    branches: Annotated[tuple[Digest, ...], Meta(min_length=BRANCHES, max_length=BRANCHES)]
+
+
 Item = Latch | Due | Person
 Key = tuple[str, str]
 """Name and type of an item. The list has at most one item for each key."""
@@ -103,6 +118,11 @@ def key_of(item: Item) -> Key:
 def bucket_of(name: str) -> int:
     """The number of the bucket that holds the items with this name."""
     return sha256(name.encode()).digest()[0]
+
+
+def branch_of(name: str, depth: int) -> int:
+    """The branch that holds this name, of a split bucket with `depth` others above it."""
+    return int(sha256(name.encode()).hexdigest()[2 + depth], BRANCHES)
 
 
 def root_of(digests: tuple[str, ...]) -> str:
@@ -120,23 +140,78 @@ def _subtree(digests: tuple[str, ...]) -> bytes:
 
 
 class Bucket:
-    """The items of one bucket, each as its canonical JSON. Immutable."""
+    """The items whose names' hashes begin alike, each as its canonical JSON: in `lines`, or else in `branches`.
+    Immutable. Its form follows from its items alone, in whatever order they came and went.
+    """
 
-    def __init__(self, lines: Mapping[Key, bytes]) -> None:
-        self.lines = lines
+    def __init__(self, lines: Mapping[Key, bytes], branches: Sequence[Bucket] = ()) -> None:
+        self.lines, self.branches = lines, branches
+        self.count: int = len(lines) + sum(branch.count for branch in branches)
+
+    @classmethod
+    def of(cls, lines: Mapping[Key, bytes], depth: int = 0) -> Bucket:
+        """The bucket of these items, below `depth` others that are split."""
+        if len(lines) <= MAX_BUCKET_ITEMS:
+            return cls(lines)
+        shares: list[dict[Key, bytes]] = [{} for _ in range(BRANCHES)]
+        for key, line in lines.items():
+            shares[branch_of(key[0], depth)][key] = line
+        return cls({}, [cls.of(share, depth + 1) for share in shares])
 
     @property
     def text(self) -> bytes:
         """Its canonical JSON."""
+        if self.branches:
+            return encode(Split(tuple(branch.digest for branch in self.branches)))
         return b"[%b]" % b",".join([self.lines[key] for key in sorted(self.lines)])
 
     @cached
     def digest(self) -> str:
         return sha256(self.text).hexdigest()
 
+    def walk(self) -> Iterator[Bucket]:
+        """This bucket and all below it."""
+        yield self
+        for branch in self.branches:
+            yield from branch.walk()
+
+    def line(self, key: Key, depth: int = 0) -> bytes | None:
+        """The item with this key."""
+        return self.branches[branch_of(key[0], depth)].line(key, depth + 1) if self.branches else self.lines.get(key)
+
+    def with_line(self, key: Key, line: bytes | None, depth: int = 0) -> Bucket:
+        """This bucket with another item under a key, or with none."""
+        if not self.branches:
+            lines = {**self.lines, key: line or b""}
+            if line is None:
+                del lines[key]
+            return Bucket.of(lines, depth)
+        branches, number = list(self.branches), branch_of(key[0], depth)
+        branches[number] = branches[number].with_line(key, line, depth + 1)
+        split = Bucket({}, branches)
+        return split if split.count > MAX_BUCKET_ITEMS else Bucket(split._all_lines())
+
+    def changes_since(self, earlier: Bucket) -> Iterator[tuple[Key, bytes | None]]:
+        """See `Listing.changes_since`."""
+        if self.branches and earlier.branches:
+            yield from _changes(earlier.branches, self.branches)
+        else:
+            old, new = earlier._all_lines(), self._all_lines()
+            for key in sorted({key for key, _ in old.items() ^ new.items()}):
+                yield key, new.get(key)
+
+    def _all_lines(self) -> Mapping[Key, bytes]:
+        return {key: line for one in self.walk() for key, line in one.lines.items()} if self.branches else self.lines
+
+
+def _changes(earlier: Sequence[Bucket], later: Sequence[Bucket]) -> Iterator[tuple[Key, bytes | None]]:
+    for old, new in zip(earlier, later, strict=True):
+        if old is not new:
+            yield from new.changes_since(old)
+
 
 class Listing:
-    """The whole list. Immutable: a change copies one bucket and shares all others."""
+    """The whole list. Immutable: a change copies the buckets on the way to one item and shares all others."""
 
     def __init__(self, buckets: list[Bucket]) -> None:
         self.buckets = buckets
@@ -147,7 +222,7 @@ class Listing:
         lines: list[dict[Key, bytes]] = [{} for _ in range(BUCKETS)]
         for item in items:
             lines[bucket_of(item.name)][key_of(item)] = encode(item)
-        return cls(list(map(Bucket, lines)))
+        return cls(list(map(Bucket.of, lines)))
 
     @cached
     def digests(self) -> tuple[str, ...]:
@@ -157,32 +232,35 @@ class Listing:
     def root(self) -> str:
         return root_of(self.digests)
 
+    def walk(self) -> Iterator[Bucket]:
+        """All buckets, with the branches of those that are split."""
+        return (one for bucket in self.buckets for one in bucket.walk())
+
+    def line(self, key: Key) -> bytes | None:
+        """The canonical JSON of the item with this key."""
+        return self.buckets[bucket_of(key[0])].line(key)
+
     def get(self, kind: type[T], name: str) -> T | None:
         """The item of this kind and name."""
-        line = self.buckets[bucket_of(name)].lines.get((name, name_of(kind)))
+        line = self.line((name, name_of(kind)))
         return None if line is None else decode(line, kind)
 
     def with_item(self, item: Item) -> Listing:
         """This list with `item`, in place of one with the same key."""
-        number = bucket_of(item.name)
-        return self._with_bucket(number, {**self.buckets[number].lines, key_of(item): encode(item)})
+        return self._with_line(key_of(item), encode(item))
 
     def without(self, kind: type[Item], name: str) -> Listing:
         """This list without the item of this kind and name, if it has one."""
-        number = bucket_of(name)
-        lines = dict(self.buckets[number].lines)
-        return self._with_bucket(number, lines) if lines.pop((name, name_of(kind)), None) else self
+        key = name, name_of(kind)
+        return self if self.line(key) is None else self._with_line(key, None)
 
     def changes_since(self, earlier: Listing) -> Iterator[tuple[Key, bytes | None]]:
         """The items that differ from those of an earlier list: their canonical JSON, or None if they are gone."""
-        for old, new in zip(earlier.buckets, self.buckets, strict=True):
-            if old is not new:
-                for key in sorted({key for key, _ in old.lines.items() ^ new.lines.items()}):
-                    yield key, new.lines.get(key)
+        return _changes(earlier.buckets, self.buckets)
 
-    def _with_bucket(self, number: int, lines: Mapping[Key, bytes]) -> Listing:
-        buckets = self.buckets.copy()
-        buckets[number] = Bucket(lines)
+    def _with_line(self, key: Key, line: bytes | None) -> Listing:
+        buckets, number = self.buckets.copy(), bucket_of(key[0])
+        buckets[number] = buckets[number].with_line(key, line)
         return Listing(buckets)
 
 

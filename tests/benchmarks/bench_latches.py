@@ -57,7 +57,7 @@ def measure_node(latches: int) -> Book:
         votes = [SignedVote(proposal.digest, "approve") for proposal in proposals]
         book.block(book.batch(*proposals), *(book.ballot(voter, *votes) for voter in book.epoch.ids[:3]))
         book.committed.clear()
-    assert sum(len(bucket.lines) for bucket in book.store.state.listing.buckets) >= latches
+    assert sum(bucket.count for bucket in book.store.state.listing.buckets) >= latches
     report(latches)
     return book
 

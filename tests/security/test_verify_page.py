@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from tests.property.test_record import Stream
 from tests.support.bad_names import BAD_FAMILIES
 from tests.support.book import Book, real_key, rich_book
-from tests.support.lists import files_of, fresh_of, pin_of, quorum_of
+from tests.support.lists import files_of, fresh_of, names_beside, pin_of, quorum_of
 from tests.support.people import Phone, people_book
 from tests.support.values import changed_at, leaves, other_values
 
@@ -143,6 +143,9 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
     book.decide("quarantine", "crew/a")
     book.decide("restrict", "crew")
     book.decide("escalate", "other")
+    monkeypatch.setattr("replication.listing.MAX_BUCKET_ITEMS", 1)  # so that the bucket of crew/a is split twice
+    for name in names_beside("crew/a", 40):
+        book.decide("quarantine", name)
     before = files_of(book)
     book.change(Remove("m5"))
     good, pin, fresh = files_of(book), pin_of(book), fresh_of(book, book.store.head()[0]).record

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import count, islice
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from replication.agents import list_folder
 from replication.agents.list_folder import ListClock, ListFolder
 from replication.forms import encode
 from replication.ledger.list_files import ListFiles
-from replication.listing import Latch, Listing
+from replication.listing import Latch, Listing, Split, bucket_of
 from replication.records import Fresh, Header, QuorumCertificate, SaltedDigest, Signed
 from replication.verify import Succession
 from replication.verify.listing import HEAD_FILE, file_name, read_bucket, read_head
@@ -39,16 +40,23 @@ def files_of(book: Book, listing: Listing | None = None) -> dict[str, bytes]:
     else:
         header = replace(header, state=listing.root)
         head = replace(head, commit=certify(header, book.epoch, book.keys))
-    files = {file_name("bucket", bucket.digest): bucket.text for bucket in listing.buckets}
+    files = {file_name("bucket", bucket.digest): bucket.text for bucket in listing.walk()}
     names = [file_name("epochs", head.epochs)] + [
         file_name("restriction", item.restriction.digest)
-        for text in files.values()
-        for item in read_bucket(text)
+        for bucket in listing.walk()
+        if not isinstance(items := read_bucket(bucket.text), Split)
+        for item in items
         if isinstance(item, Latch) and isinstance(item.restriction, SaltedDigest)
     ]
     files |= {name: node.read(book.store, None, name) or b"" for name in names}
     files[file_name("digests", listing.root)] = encode(listing.digests)
     return {**files, HEAD_FILE: encode(replace(head, fresh=fresh_of(book, header)))}
+
+
+def names_beside(name: str, number: int) -> list[str]:
+    """Names that are chosen to fall into the bucket of this one."""
+    bucket, tried = bucket_of(name), (f"x{tried}" for tried in count())
+    return list(islice((other for other in tried if bucket_of(other) == bucket), number))
 
 
 def pin_of(book: Book) -> str:

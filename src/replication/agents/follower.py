@@ -21,7 +21,7 @@ from replication.agents.sources import FolderSource, ListSource
 from replication.errors import CallerError, ReplicationError
 from replication.forms import encode
 from replication.identity.genesis import Genesis
-from replication.listing import Due, Item, Latch
+from replication.listing import Due, Item, Latch, Split
 from replication.node.fairness import RateLimiter
 from replication.records import SaltedDigest
 from replication.verify import Succession
@@ -83,8 +83,8 @@ class Follower:
         self._pin = pin or self.known.pins[0]
         self._folder = None if folder is None else ListFolder(folder)
         self._files: dict[str, bytes] = {}
-        self._items: dict[str, list[Item]] = {}
-        """By bucket file: the items that a follower acts on, which are what is due and restrictions."""
+        self._items: dict[str, list[Item | Split]] = {}
+        """By bucket file: what a follower acts on, which is what is due, restrictions, and branches to be fetched."""
         self._unwritten: ListUnusableError | None = None
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
@@ -167,14 +167,20 @@ class Follower:
         is_current = report.epoch.number == self.known.latest.number
         return is_current and (self.report is None or report.rank >= self.report.rank)
 
-    async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item]]:
+    async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item | Split]]:
         """Bring all files under a root into `progress.files`; returns what `_items` has to be for it."""
         index = file_name("digests", root)
         await self._fetch(progress, [index])
-        buckets = {file_name("bucket", digest) for digest in read_digests(progress.files[index])}
-        progress.files = {name: raw for name, raw in progress.files.items() if name == index or name in buckets}
-        await self._fetch(progress, buckets)
-        items = {name: self._items[name] if name in self._items else _notable(progress.files[name]) for name in buckets}
+        digests, items = list(read_digests(progress.files[index])), dict[str, list[Item | Split]]()
+        earlier, progress.files = progress.files, {index: progress.files[index]}
+        while names := {file_name("bucket", digest) for digest in digests} - items.keys():
+            progress.files |= {name: earlier[name] for name in names if name in earlier}
+            await self._fetch(progress, names)
+            for name in names:
+                items[name] = self._items[name] if name in self._items else _notable(progress.files[name])
+            digests = [
+                digest for name in names for item in items[name] if isinstance(item, Split) for digest in item.branches
+            ]
         restrictions = {
             file_name("restriction", item.restriction.digest)
             for bucket in items.values()
@@ -201,7 +207,9 @@ class Follower:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    def _keep(self, head: ListHead, report: ListReport, files: dict[str, bytes], items: dict[str, list[Item]]) -> None:
+    def _keep(
+        self, head: ListHead, report: ListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
+    ) -> None:
         if self.report is not None and self.report.root == report.root:
             files |= {name: raw for name, raw in self._files.items() if name.startswith("restriction")}
             if report.rank == self.report.rank and len(files) == len(self._files) and self._unwritten is None:
@@ -253,7 +261,8 @@ class Follower:
         return "" if problem is None else problem.cause
 
 
-def _notable(bucket: bytes) -> list[Item]:
-    return [
-        item for item in read_bucket(bucket) if isinstance(item, Due) or (isinstance(item, Latch) and item.restriction)
-    ]
+def _notable(bucket: bytes) -> list[Item | Split]:
+    read = read_bucket(bucket)
+    if isinstance(read, Split):
+        return [read]
+    return [item for item in read if isinstance(item, Due) or (isinstance(item, Latch) and item.restriction)]

@@ -28,7 +28,7 @@ from replication.errors import CallerError, ReplicationError
 from replication.forms import decode
 from replication.identity.epochs import Epoch
 from replication.identity.genesis import Genesis, load_genesis
-from replication.listing import Latch, bucket_of
+from replication.listing import Latch, Split, branch_of, bucket_of
 from replication.records import Disclosure, SaltedDigest
 from replication.verify import Succession
 from replication.verify.listing import (
@@ -87,7 +87,7 @@ class _Contents:
 
     root: str
     digests: tuple[str, ...]
-    buckets: dict[str, dict[str, Latch]]
+    buckets: dict[str, dict[str, Latch] | Split]
     answers: dict[str, GateAnswer] = field(default_factory=dict)
 
 
@@ -174,11 +174,18 @@ class Gate:
         return contents
 
     def _latch(self, contents: _Contents, name: str) -> Latch | None:
-        digest = contents.digests[bucket_of(name)]
+        digest, depth = contents.digests[bucket_of(name)], 0
+        while isinstance(bucket := self._bucket(contents, digest), Split):
+            digest, depth = bucket.branches[branch_of(name, depth)], depth + 1
+        return bucket.get(name)
+
+    def _bucket(self, contents: _Contents, digest: str) -> dict[str, Latch] | Split:
         if digest not in contents.buckets:
-            items = read_bucket(self._folder.read(file_name("bucket", digest)))
-            contents.buckets[digest] = {item.target: item for item in items if isinstance(item, Latch)}
-        return contents.buckets[digest].get(name)
+            read = read_bucket(self._folder.read(file_name("bucket", digest)))
+            contents.buckets[digest] = (
+                read if isinstance(read, Split) else {item.target: item for item in read if isinstance(item, Latch)}
+            )
+        return contents.buckets[digest]
 
     def _judge(self, contents: _Contents, name: str) -> GateAnswer:
         latches = tuple(filter(None, (self._latch(contents, each) for each in lineage(name))))

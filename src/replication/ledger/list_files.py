@@ -15,8 +15,8 @@ from replication.records import Fresh, QuorumCertificate
 from replication.verify.listing import HEAD_FILE, IMMUTABLE_FILE, ListHead, file_name
 from replication.verify.succession import Epochs
 
-MAX_FILES: Final = 2048
-"""Files of the newest head and of those before it: a follower fetches a list while the next ones are decided."""
+EARLIER_FILES: Final = 1792
+"""Files that are kept beside the newest buckets: a follower fetches a list while the next ones are decided."""
 
 
 def list_version(state: State, fresh: QuorumCertificate[Fresh] | None) -> tuple[str, int, int]:
@@ -54,9 +54,10 @@ class ListFiles:
         head = ListHead(sha256(self._epochs[1]).hexdigest(), store.head()[1], fresh)
         self._offer(file_name("epochs", head.epochs), self._epochs[1])
         self._offer(file_name("digests", listing.root), listing.digests)
-        for bucket in listing.buckets:
+        buckets = list(listing.walk())
+        for bucket in buckets:
             self._offer(file_name("bucket", bucket.digest), bucket)
-        while len(self._files) > MAX_FILES:
+        while len(self._files) > len(buckets) + EARLIER_FILES:
             self._files.popitem(last=False)
         return encode(head)
 

@@ -3,7 +3,7 @@
     head.json                 the newest commit certificate and FRESH, and the digest of the epochs' links
     epochs-SHA256.json        those links (`Succession`)
     digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
-    bucket-SHA256.json        the items of one bucket
+    bucket-SHA256.json        the items of one bucket, or the digests of the buckets into which it is split
     restriction-SHA256.json   the evidence of a restrict that holds
 
 Each file is checked against the one that names it, and the head against the genesis file, so whoever carries them is
@@ -19,7 +19,7 @@ from typing import Final
 
 from replication.forms import Digest, Form
 from replication.identity.epochs import Epoch
-from replication.listing import BUCKETS, EMPTY, Item, root_of
+from replication.listing import BUCKETS, EMPTY, MAX_BUCKET_ITEMS, Item, Split, root_of
 from replication.records import Commit, Fresh, Header, QuorumCertificate
 
 from .errors import read, require
@@ -33,7 +33,7 @@ _MAX_BYTES: Final = {
     HEAD_FILE: 32 * 1024,  # two certificates of the largest cluster
     "digests": 67 * BUCKETS + 1,
     "restriction": 65 * 1024,  # the largest evidence, with its salt
-    "bucket": 16 * 1024 * 1024,  # 200 times what a list of 100,000 latches has
+    "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is a person with all devices and places
     "epochs": 16 * 1024 * 1024,  # thousands of changes of members
 }
 
@@ -91,9 +91,9 @@ def read_digests(raw: bytes) -> tuple[str, ...]:
     return digests
 
 
-def read_bucket(raw: bytes) -> tuple[Item, ...]:
+def read_bucket(raw: bytes) -> tuple[Item, ...] | Split:
     """Parse a bucket. Raises VerificationError."""
-    return read(raw, tuple[Item, ...], "a bucket: ")
+    return read(raw, Split, "a bucket: ") if raw.startswith(b"{") else read(raw, tuple[Item, ...], "a bucket: ")
 
 
 def verify_head(head: ListHead, known: Succession) -> ListReport:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from tests.support.book import START_MS, Book
-from tests.support.lists import files_of, pin_of
+from tests.support.lists import files_of, names_beside, pin_of
 from tests.support.waiting import eventually
 
 from replication.agents import follower, list_folder, sources
@@ -27,6 +27,8 @@ from replication.cli.latches import ListMetrics
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.forms import encode
 from replication.identity.epochs import Remove
+from replication.ledger.list_files import ListFiles
+from replication.verify import listing
 from replication.verify.listing import HEAD_FILE, read_head
 
 MAX_AGE_SECONDS = 60
@@ -117,6 +119,22 @@ def test_only_what_has_changed_is_fetched(host: Host) -> None:
     assert host.pull(host.publish("quarantine agent-7")) == ""
     assert host.mirror.asked == ["200 head.json", "200 epochs", "200 digests", "200 bucket"]
     assert (host.state(), host.state("agent-2")) == ("quarantined", "restricted")
+
+
+def test_names_that_are_chosen_for_one_bucket_close_no_gate_and_keep_none_open(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.listing.MAX_BUCKET_ITEMS", 2)
+    monkeypatch.setitem(listing._MAX_BYTES, "bucket", 2000)
+    names = names_beside("agent-7", 30)
+    assert host.pull(host.publish(*(f"terminate {name}" for name in names))) == ""
+    assert (host.state(), {host.state(name) for name in names}) == ("free", {"terminated"})
+    assert len([*host.follower.due()]) == len(names)
+    files, node = host.publish("quarantine agent-7"), ListFiles()
+    node.read(host.book.store, None, HEAD_FILE)
+    files |= {name: node.read(host.book.store, None, name) or b"" for name in files if name != HEAD_FILE}
+    assert (host.pull(files), host.state()) == ("", "quarantined")
+    assert host.mirror.asked.count("200 bucket") <= 4
 
 
 def test_a_frozen_mirror(host: Host) -> None:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import json
+import random
 from hashlib import sha256
 from itertools import product
 
 import pytest
 from msgspec.structs import replace
 from tests.support.book import Book, Forgery
+from tests.support.lists import names_beside
 
+from replication.forms import encode
 from replication.identity.merkle import merkle_root
 from replication.ledger import store
 from replication.ledger.audit import audit
-from replication.listing import EMPTY, Due, Latch, Listing, Person
+from replication.ledger.people import MAX_DEVICES, MAX_PLACES
+from replication.limits import MAX_INTEGER
+from replication.listing import EMPTY, MAX_BUCKET_ITEMS, Due, Latch, ListedDevice, Listing, Person
 from replication.verify import VerificationError, verify_export
+from replication.verify.listing import max_bytes
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -103,3 +109,27 @@ def test_a_start_restores_the_list_or_finds_it_damaged(damage: str, monkeypatch:
         store.Store.attach(connection, book.genesis)
     with pytest.raises(store.StoreDamagedError, match="its list"):
         list(audit(book.store))  # as a node finds it while it runs
+
+
+def test_the_fullest_bucket_fits_what_followers_read() -> None:
+    device = ListedDevice(bytes(32), "x" * 64, ("https://" + "x" * 120,) * MAX_PLACES)
+    person = Person("x" * 64, (device,) * MAX_DEVICES, MAX_INTEGER, MAX_INTEGER)
+    assert MAX_BUCKET_ITEMS * (len(encode(person)) + 1) + 1 <= max_bytes("bucket")
+    crowded = Listing.of(replace(person, name=name) for name in names_beside("p1", MAX_BUCKET_ITEMS + 1))
+    assert max(len(bucket.lines) for bucket in crowded.walk()) < MAX_BUCKET_ITEMS / 8
+
+
+def test_buckets_split_and_join_alike_whatever_the_order_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.listing.MAX_BUCKET_ITEMS", 3)
+    rng, names, listing, held = random.Random(1), names_beside("p1", 40), EMPTY, dict[str, Person]()
+    for name in (*rng.choices(names, k=200), *names):
+        earlier, person = listing, held.pop(name, None)
+        if person is None:
+            held[name] = Person(name, (), 0, 0)
+        listing = listing.without(Person, name) if person else listing.with_item(held[name])
+        assert listing.root == Listing.of(held.values()).root
+        assert listing.get(Person, name) == held.get(name)
+        assert [*listing.changes_since(earlier)] == [((name, "person"), None if person else encode(held[name]))]
+    for name in held:
+        listing = listing.without(Person, name)
+    assert listing.root == EMPTY.root
