@@ -84,6 +84,7 @@ class ConsensusProtocol(VotingSession):
         self._clock = clock
         self._proposals: dict[str, Proposal] = {}
         self._polls: dict[str, Poll] = {}  # of the open proposals only
+        self._locks: dict[tuple[str, str | None], str] = {}  # their ids by proposer and target, if the rules lock
         self._expiries: dict[str, float] = {}  # of those among them that expire
         self._next_expiry = math.inf  # none of them comes earlier
         self._chain = AuditChain()
@@ -137,8 +138,11 @@ class ConsensusProtocol(VotingSession):
                 f"There are {len(self._polls)} active proposals, and max_active_proposals allows no more: "
                 "tally one, or wait until one expires"
             )
-        if self._config.approval.lock_targets and target:
-            self._require_free(proposer_id, target)
+        if taken := self._locks.get((proposer_id, target)):
+            raise TargetLockedError(
+                f"{taken} of {shown(proposer_id)} on the target {shown(target)} is open, and the "
+                "rules allow a proposer one at a time: tally it first"
+            )
         proposal = Proposal(
             id=id_of(len(self._proposals) + 1),
             proposer_id=proposer_id,
@@ -162,6 +166,8 @@ class ConsensusProtocol(VotingSession):
         )
         self._proposals[proposal.id] = proposal
         self._polls[proposal.id] = Poll(self._electorate, self._rules, action, target, proposer_id)
+        if self._config.approval.lock_targets and target:
+            self._locks[proposer_id, target] = proposal.id
         if expires_at is not None:
             self._expiries[proposal.id] = expires_at
             self._next_expiry = min(self._next_expiry, expires_at)
@@ -329,19 +335,12 @@ class ConsensusProtocol(VotingSession):
         )
         self._agreement.record(poll.votes)
         del self._polls[proposal.id]
+        self._locks.pop((proposal.proposer_id, proposal.target), None)
         self._expiries.pop(proposal.id, None)
         proposal.status = status
         proposal.decided_at = now
         proposal.result = result
         return result
-
-    def _require_free(self, proposer_id: str, target: str) -> None:
-        for taken in map(self._proposals.__getitem__, self._polls):
-            if (taken.proposer_id, taken.target) == (proposer_id, target):
-                raise TargetLockedError(
-                    f"{taken.id} of {shown(proposer_id)} on the target {shown(target)} is open, and the "
-                    "rules allow a proposer one at a time: tally it first"
-                )
 
     def _require_proposal(self, proposal_id: str) -> Proposal:
         proposal = self._proposals.get(proposal_id) if isinstance(proposal_id, str) else None

@@ -189,7 +189,7 @@ def test_batches_for_which_an_agenda_has_no_room_are_decided_all_the_same() -> N
     world = SmallWorld()
     for place in (0, 1, 2, 3) * 3:
         world.ask(world.host(place), "quarantine", "agent-7", b'{"a":"%b"}' % (b"x" * 60_000))
-    world.until(lambda: all(host.store.counts.executed == 12 for host in world.hosts.values()), 1_000)
+    world.until(lambda: all(host.store.counts.decisions.total() == 12 for host in world.hosts.values()), 1_000)
     large = replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
     batches = [*(command_of(world, large, f"r{number}") for number in range(5)), command_of(world)]
     shown = tuple(map(CommandOffer.of, (*batches[:4], batches[-1])))
