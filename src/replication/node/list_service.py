@@ -10,24 +10,31 @@ import asyncio
 import re
 import socket
 import time
+from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from replication.ledger.list_files import ListFiles
 from replication.node.driver import Driver, NodeStoppingError
 from replication.node.fairness import CALLER, Account, RateLimiter
+from replication.node.listening import Answer, Listener, OneRequest, Visit
 from replication.verify.listing import HEAD_FILE
-
-if TYPE_CHECKING:
-    from replication.node.http_server import Message, Receive, Send
 
 MAX_WAIT_SECONDS: Final = 30
 
 REQUESTS_PER_SECOND: Final = 100
 REQUESTS_BURST: Final = 1000
-"""For each address. A new follower fetches some 260 files; beyond its share, an address waits."""
+"""For each address. A new follower fetches some 260 files; beyond its share, an address is hung up on."""
+
+REQUESTS_PER_SECOND_IN_ALL: Final = 500
+"""For all addresses together, and as many at once: a quarter of the node's time. Further ones wait to be accepted."""
+
+BYTES_A_REQUEST: Final = 64 * 1024
+REFUSAL: Final = 0.1
+"""An answer counts as one more request for so many bytes, and hanging up as this part of one."""
 
 
 class ListService:
@@ -36,7 +43,8 @@ class ListService:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._files = ListFiles()
-        self._pacer = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST, 5.0)
+        self._each = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST)
+        self._all = RateLimiter(REQUESTS_PER_SECOND_IN_ALL, REQUESTS_PER_SECOND_IN_ALL, MAX_WAIT_SECONDS)
 
     async def file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
         """A file, if there is one of this name. A head with the SHA-256 `unless`, or one that no quorum has signed yet,
@@ -55,35 +63,30 @@ class ListService:
 
     async def serve(self, place: socket.socket, connections: int) -> None:
         """Serve HTTP until cancelled."""
-        from replication.node.http_server import serve_http, visit_of  # most nodes never load a web server
-
-        account = Account("followers")  # all of them together have the turns of one client at reading
-
-        async def application(scope: Message, _receive: Receive, send: Send) -> None:
-            address = (scope["client"] or ("gone",))[0]
-            CALLER.set(account)
-            visit_of(scope).used_by(address)
-            await asyncio.sleep(self._pacer.reserve(address, time.monotonic()))
-            status, etag, body = await self._answer(scope["method"], scope["path"], dict(scope["headers"]))
-            headers = [(b"Cache-Control", b"no-cache"), (b"ETag", b'"%b"' % etag.encode())]
-            if status != HTTPStatus.NOT_MODIFIED:
-                headers += [(b"Content-Type", b"application/json"), (b"Content-Length", b"%d" % len(body))]
-            await send({"type": "http.response.start", "status": status, "headers": headers})
-            await send({"type": "http.response.body", "body": body})
-
+        CALLER.set(Account("followers"))  # all of them together have the turns of one client at reading
         with place:
-            await serve_http(application, place, connections=connections)
+            listener = Listener(lambda visit: OneRequest(partial(self._answer, visit)), connections, None, self._admits)
+            await listener.serve(place)
 
-    async def _answer(self, method: str, path: str, headers: dict[bytes, bytes]) -> tuple[int, str, bytes]:
+    async def _admits(self, address: str) -> bool:
+        is_served = self._each.try_acquire(address, time.monotonic())
+        await asyncio.sleep(self._all.reserve("", time.monotonic(), 1 if is_served else REFUSAL))
+        return is_served
+
+    async def _answer(self, visit: Visit, method: str, path: str, headers: Mapping[str, str]) -> Answer:
         if method not in ("GET", "HEAD"):
-            return HTTPStatus.NOT_IMPLEMENTED, "", b""
-        unless = headers.get(b"if-none-match", b"").decode("latin-1").strip('"')
-        wait = re.search(rb"\bwait=([0-9]{1,9})", headers.get(b"prefer", b""))
+            return HTTPStatus.NOT_IMPLEMENTED, {}, b""
+        with suppress(OSError):  # it may be gone
+            visit.used_by(visit.connection.getpeername()[0])
+        unless = headers.get("if-none-match", "").strip('"')
+        wait = re.search(r"\bwait=([0-9]{1,9})", headers.get("prefer", ""))
         try:
-            raw = await self.file(path.removeprefix("/"), unless, int(wait[1]) if wait else 0)
+            raw = await self.file(path.partition("?")[0].removeprefix("/"), unless, int(wait[1]) if wait else 0)
         except NodeStoppingError:
-            return HTTPStatus.SERVICE_UNAVAILABLE, "", b""
+            return HTTPStatus.SERVICE_UNAVAILABLE, {}, b""
+        about = {"Cache-Control": "no-cache", "Content-Type": "application/json"}
         if raw is None:
-            return HTTPStatus.NOT_FOUND, "", b'{"error":"there is only /head.json, and what it names"}\n'
+            return HTTPStatus.NOT_FOUND, about, b'{"error":"there is only /head.json, and what it names"}\n'
+        self._all.reserve("", time.monotonic(), len(raw) / BYTES_A_REQUEST)
         etag = sha256(raw).hexdigest()
-        return (HTTPStatus.NOT_MODIFIED, etag, b"") if etag == unless else (HTTPStatus.OK, etag, raw)
+        return HTTPStatus.NOT_MODIFIED if etag == unless else HTTPStatus.OK, {**about, "ETag": f'"{etag}"'}, raw

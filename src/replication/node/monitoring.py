@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from dataclasses import dataclass
 from http import HTTPStatus
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlsplit
 
 from prometheus_client import PlatformCollector, ProcessCollector, generate_latest
@@ -38,7 +38,7 @@ from replication.consensus import VoteValue
 from replication.identity import keys
 from replication.identity.tls import expiry
 from replication.node.counters import CallMeter, Totals
-from replication.node.listening import Visit
+from replication.node.listening import Answer, OneRequest, Visit
 from replication.node.peers import SendQueue
 
 # Metrics are computed at scrape time from state that the node keeps anyway, so they cost ordering nothing and do not
@@ -183,8 +183,6 @@ def _work(counters: Totals) -> Iterator[Metric]:
 MAX_CONNECTIONS: Final = 16
 """At once; a monitoring system needs one or two."""
 
-MAX_REQUEST_BYTES: Final = 8 * 1024
-
 MAKE_SECONDS: Final = 1.0
 """How long the metrics text is cached. Rendering it costs as much as several votes."""
 
@@ -230,16 +228,16 @@ class Monitoring:
 
     def protocol(self, _visit: Visit) -> asyncio.Protocol:
         """The protocol factory for a `Listener`."""
-        return _OneRequest(self.answer)
+        return OneRequest(self.answer)
 
-    async def answer(self, path: str, headers: Mapping[str, str]) -> tuple[HTTPStatus, str, bytes]:
-        """Status, content type and body."""
+    async def answer(self, _method: str, path: str, headers: Mapping[str, str]) -> Answer:
+        """The answer to a request."""
         status, said = HTTPStatus.OK, dict[str, object]()
         match path:
             case "/metrics":
                 why = self._why_not(headers)
                 if not why:
-                    return status, CONTENT_TYPE_LATEST, await self._metrics()
+                    return status, {"Content-Type": CONTENT_TYPE_LATEST}, await self._metrics()
                 status, said = HTTPStatus.FORBIDDEN, {"error": why}
             case "/livez":
                 said = {"live": True}
@@ -249,7 +247,7 @@ class Monitoring:
                 status = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
             case _:
                 status, said = HTTPStatus.NOT_FOUND, {"error": "there is only /metrics, /livez, /readyz"}
-        return status, "application/json", json.dumps(said).encode() + b"\n"
+        return status, {"Content-Type": "application/json"}, json.dumps(said).encode() + b"\n"
 
     def _why_not(self, headers: Mapping[str, str]) -> str:
         """Why a request is refused, or "". Blocks cross-origin requests and DNS rebinding."""
@@ -274,31 +272,3 @@ class Monitoring:
                 self._text = generate_latest(SimpleNamespace(collect=lambda: found))
                 self._made = time.monotonic()
             return self._text
-
-
-class _OneRequest(asyncio.Protocol):
-    """Minimal HTTP with one request per connection; half the CPU time of a full server."""
-
-    def __init__(self, answer: Callable[[str, Mapping[str, str]], Awaitable[tuple[HTTPStatus, str, bytes]]]) -> None:
-        self._answer = answer
-        self._said = b""
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport: Any = transport
-
-    def data_received(self, data: bytes) -> None:
-        self._said += data
-        head, end, _ = self._said.partition(b"\r\n\r\n")
-        if end:
-            self._transport.pause_reading()
-            self._task = asyncio.ensure_future(self._respond(head.decode("latin-1").split("\r\n")))
-        elif len(self._said) > MAX_REQUEST_BYTES:
-            self._transport.abort()
-
-    async def _respond(self, lines: list[str]) -> None:
-        headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
-        path = next(iter(lines[0].split()[1:]), "")
-        status, kind, body = await self._answer(path, headers)
-        head = f"HTTP/1.1 {status.value} {status.phrase}\r\nContent-Type: {kind}\r\nConnection: close"
-        self._transport.write(f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
-        self._transport.close()
