@@ -147,10 +147,7 @@ def test_what_the_record_knows_better_is_not_said_again() -> None:
     voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
     voter._known[proposal.digest] = _Position("m1", proposal.created_ms, is_open=True)
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
-    ballot = voter.ballot()
-    assert ballot is not None
-    voter.committed(book.block(ballot.body))
-    assert voter.ballot() is None
+    assert (voter.ballot(), voter.is_due) == (None, False)
 
 
 @pytest.mark.usefixtures("fast_signatures")
@@ -169,3 +166,56 @@ def test_an_early_vote_goes_again_only_when_its_proposal_is_open() -> None:
     assert voter.ballot() is None
     voter.committed(book.block(held_back))
     assert voter.ballot() is not None
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_nobody_uses_up_a_voters_share_by_replaying_its_ballot() -> None:
+    """A proposer shows many proposals, and then has them ordered one by one, each with the ballot on all of them."""
+    book = Book()
+    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    proposals = [book.proposal(target=f"agent-{number}") for number in range(250)]
+    voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
+    for proposal in proposals:
+        voter.chosen(proposal.digest, VoteValue.APPROVE, "fine", book.now_ms)
+    early = voter.ballot()
+    assert early is not None
+    for proposal in proposals[:20]:
+        voter.committed(book.block(book.batch(proposal), early.body))
+        if (again := voter.ballot()) is not None:
+            voter.committed(book.block(again.body))
+    state = book.application.state
+    assert [[*item.votes] for item in state.open.values()] == [["m2"]] * 20
+    assert state.grown_ms.get("m2", 0) < state.grown_ms["m1"]
+
+
+@pytest.mark.usefixtures("fast_signatures")
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_vote_that_an_earlier_ballot_brings_keeps_no_other_off_the_record(*, is_sent: bool) -> None:
+    book = Book()
+    voter, proposals = Voter("m2", book.keys["m2"], book.application, has_policy=True), [book.proposal() for _ in "ab"]
+    voter.committed(book.block(book.batch(*proposals)))
+    voter.chosen(proposals[0].digest, VoteValue.APPROVE, "fine", book.now_ms)
+    earlier = voter.ballot()
+    assert earlier is not None
+    voter.take_back(earlier.digest)
+    voter.chosen(proposals[1].digest, VoteValue.APPROVE, "fine", book.now_ms)
+    if is_sent:
+        voter.ballot()
+    voter.committed(book.block(earlier.body))
+    rest = voter.ballot()
+    assert rest is not None
+    assert rest.about == (proposals[1].digest,)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_nor_does_a_changed_vote_that_comes_too_late() -> None:
+    book = Book(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    voter, proposals = Voter("m2", book.keys["m2"], book.application, has_policy=False), [book.proposal() for _ in "ab"]
+    voter.committed(book.block(book.batch(*proposals), *book.votes(proposals[0], approve="m2")))
+    for proposal in proposals:
+        voter.cast(proposal.digest, VoteValue.REJECT, "by hand", book.now_ms)
+    assert voter.ballot() is not None
+    voter.committed(book.block(*book.votes(proposals[0], approve="m1 m3 m4")))
+    rest = voter.ballot()
+    assert rest is not None
+    assert rest.about == (proposals[1].digest,)
