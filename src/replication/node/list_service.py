@@ -30,7 +30,7 @@ REQUESTS_BURST: Final = 1000
 """For each address. A new follower fetches some 260 files; beyond its share, an address is hung up on."""
 
 REQUESTS_PER_SECOND_IN_ALL: Final = 500
-"""For all addresses together, and as many at once: a quarter of the node's time. Further ones wait to be accepted."""
+"""For all addresses together, and as many at once: about a third of a core. Further ones wait to be accepted."""
 
 BYTES_A_REQUEST: Final = 64 * 1024
 REFUSAL: Final = 0.1
