@@ -220,6 +220,14 @@ def test_what_carries_decisions_out_cannot_read_the_key_of_a_voter() -> None:
         assert f"--home {unit['WorkingDirectory']}/%i" in unit["ExecStart"]
 
 
+def test_the_handbook_makes_the_users_and_folders_that_units_need() -> None:
+    handbook = (DEPLOY / "README.md").read_text(encoding="utf-8")
+    made = " ".join(re.findall(r"^ *(?:for user in|useradd|install) (.*)", handbook, re.M)).replace(";", "").split()
+    for unit in DEPLOY.glob("systemd/*.service"):
+        text = unit.read_text(encoding="utf-8")
+        assert {*re.findall(r"^User=(.*)", text, re.M), *re.findall(r"/etc/acp|/var/backups/acp", text)} <= {*made}
+
+
 def test_who_speaks_with_the_internet_cannot_read_the_key_of_a_voter() -> None:
     text = (DEPLOY / "systemd" / "acp-notify@.service").read_text(encoding="utf-8")
     assert "InaccessiblePaths=-/var/lib/acp/%i/data -/var/lib/acp/%i/keys\n" in text

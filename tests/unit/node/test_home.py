@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import fcntl
 import os
+import re
 import shutil
 import stat
 import subprocess
@@ -122,6 +123,22 @@ def test_check_changes_nothing(home: NodeHome) -> None:
 def test_check_works_while_a_node_runs(home: NodeHome) -> None:
     with open_home(home.path):
         assert check_home(home.path).config.id == "node-1"
+
+
+@pytest.mark.parametrize("unit", ["acp-notify@.service", "acp-publish@.service"])
+def test_services_beside_a_node_need_nothing_that_their_units_hide(
+    unit: str, home: NodeHome, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = (Path(__file__).parents[3] / "deploy" / "systemd" / unit).read_text(encoding="utf-8")
+    hidden, real = {home.path / name for name in re.findall(r"-/var/lib/acp/%i/(\w+)", text)}, Path.stat
+
+    def look(path: Path, **how: bool) -> os.stat_result:
+        assert hidden.isdisjoint(path.parents), "systemd would refuse this"
+        return real(path, **how)
+
+    monkeypatch.setattr(Path, "stat", look)
+    assert Connection(home=home.path).handle().single().member_id == "node-1"
+    assert hidden
 
 
 def test_no_directory(tmp_path: Path) -> None:
