@@ -13,6 +13,7 @@ This module has the form only. What puts an item on the list is a rule: `ledger.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
@@ -87,11 +88,12 @@ def count_places(devices: Iterable[tuple[str, ...]]) -> int:
     """How many places an attacker needs at least, to sign with devices of different people that have these `places`.
 
     Counts devices that have no place in common. Greedy, so it may count too few where devices have several places, but
-    never too many. (The exact number is a minimum hitting set, which is NP-hard.)
+    never too many. (The exact number is a minimum hitting set, which is NP-hard.) Ports of one host are one place.
     """
     taken: set[str] = set()
     count = 0
-    for places in sorted(devices, key=lambda places: (len(places), places)):
+    hosts = (sorted({re.sub(r"^\w+://|:\d*$", "", place) for place in places}) for places in devices)
+    for places in sorted(hosts, key=lambda places: (len(places), places)):
         if taken.isdisjoint(places):
             taken.update(places)
             count += 1

@@ -100,6 +100,15 @@ def test_words_and_rules_of_a_proposal_outlive_epochs(book: Book) -> None:
     assert say(book, anna.approval(book.decide().digest)) == "REASON_REQUIRED"
 
 
+def test_a_held_back_vote_cannot_bring_old_rules_back(book: Book) -> None:
+    """Two members approve what looks like a trifle. The faulty one waits until the rules are stricter."""
+    trifle = book.proposal("membership", "", evidence=Amend(Rules(approval=needing(2), max_active_proposals=7)))
+    book.block(book.batch(trifle), *book.votes(trifle, "m2 m3"))
+    book.change(Amend(Rules(approval=needing(3))))
+    book.block(*book.votes(trifle, "m1"))
+    assert (result(book, trifle.digest), book.epoch.rules) == ("approved", Rules(approval=needing(3)))
+
+
 @pytest.mark.parametrize("how", ["removed", "replaced", "dismissed"])
 def test_a_stolen_device_takes_its_word_with_it(book: Book, how: str) -> None:
     stolen, bob, digest = enrolled(book, "anna"), enrolled(book, "bob"), book.decide("terminate").digest
@@ -244,3 +253,9 @@ def test_one_console_does_not_become_two_places(book: Book) -> None:
     anna, bob = enrolled(book, "anna", label="file"), enrolled(book, "bob", label="file")
     assert follow(book, policy, anna, bob) == "approve"
     assert follow(book, policy, added(book, anna, place=ONE), added(book, bob, place=ONE)) == "silent"
+
+
+def test_two_consoles_on_one_host_are_one_place(book: Book) -> None:
+    anna, bob, carl = (enrolled(book, *one) for one in (("anna", ONE), ("bob", f"{ONE}:8443"), ("carl", f"{TWO}:8443")))
+    policy = PeoplePolicy("oncall", 2, 2)
+    assert (follow(book, policy, anna, bob), follow(book, policy, bob, carl)) == ("silent", "approve")
