@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
-from http.client import HTTPConnection, HTTPSConnection
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from http.cookiejar import CookieJar
 from pathlib import Path
 from urllib.parse import urlencode, urljoin, urlsplit
@@ -164,7 +164,25 @@ def test_a_vote_is_cast_by_the_member_and_shown(visitor: Visitor, cluster: FakeC
     page = Page(visitor.ask(PAGE).text)
     assert "entry 1 of the record" in page.text
     assert "img" not in page.tags
-    assert visitor.ask(PAGE, vote).status == 409
+    assert visitor.ask(PAGE, vote).status == 303, "a browser sends it again when it has lost the answer"
+    assert visitor.ask(PAGE, {**vote, "vote": "reject"}).status == 409
+    assert len(cluster.state.proposals["prop-0001"].votes) == 1
+
+
+def test_a_readers_connection_is_not_cut_like_a_strangers(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = urlsplit(visitor.url)
+    with closing(HTTPConnection(parts.netloc)) as own, closing(HTTPConnection(parts.netloc)) as other:
+
+        def fetch(connection: HTTPConnection, cookie: str) -> bytes:
+            with suppress(OSError, HTTPException):
+                connection.request("GET", f"{parts.path}/static/console.css", headers={"Cookie": cookie})
+                return connection.getresponse().read()
+            return b""
+
+        assert fetch(own, visitor.cookie) == fetch(other, "") != b""
+        monkeypatch.setattr("replication.node.listening.REQUEST_SECONDS", 0)
+        until(lambda: not fetch(other, ""))
+        assert fetch(own, visitor.cookie)
 
 
 def test_a_node_that_is_down(cluster: FakeCluster) -> None:

@@ -47,6 +47,7 @@ def browser() -> Iterator[Browser | None]:
     if path is None:
         yield None
         return
+    expect.set_options(timeout=1000 * WAIT_SECONDS)
     with sync_playwright() as playwright:
         started = playwright.chromium.launch(executable_path=path)
         yield started
@@ -166,6 +167,7 @@ def test_two_people_decide(cluster: Cluster, consoles: dict[str, Served], open_p
     vote(cluster, propose(cluster, "restrict", "agent-20"), "node-1", "approve", "")  # the page changes meanwhile
     first.get_by_role("button", name="Terminate agent-42").click()
     expect(first.get_by_role("alertdialog")).to_contain_text("cannot be taken back")
+    expect(first.get_by_role("button", name="Go back")).to_be_focused()
     assert not first.get_by_text("of the record").is_visible()
     first.get_by_role("button", name="Yes, terminate agent-42").click()
     steps = first.get_by_role("status").get_by_role("listitem")
@@ -186,9 +188,11 @@ def test_two_people_decide(cluster: Cluster, consoles: dict[str, Served], open_p
     second.wait_for_url(f"**/{proposal_id}")
     press_until(second, "reason")
     second.keyboard.type("I asked. Nobody did.")
-    for button in ("approve", "confirm-approve"):
-        press_until(second, button)
-        second.keyboard.press("Enter")
+    press_until(second, "approve")
+    second.keyboard.press("Enter")
+    expect(second.get_by_role("button", name="Go back")).to_be_focused()
+    press_until(second, "confirm-approve")
+    second.keyboard.press("Enter")
     for page in (first, second):
         expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("approved")
         expect(page.get_by_role("main")).to_contain_text("I asked. Nobody did.")

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,7 @@ from acp_lab.simulation.people import needing
 from replication import api
 from replication.client import RemoteError
 from replication.client.notices import Notice, Occasion, Settings, Speaker
+from replication.consensus.approval import ApprovalRules
 from replication.console.people import ConsoleFolder
 from replication.forms import encode, signing_input
 from replication.identity.epochs import Amend
@@ -43,6 +44,7 @@ from replication.identity.rules import Rules
 from replication.policy.settings import PolicySettings
 from replication.records import Approval
 from replication.setup.addresses import pick_free_ports
+from replication.setup.provision import parse_policy
 
 pytestmark = pytest.mark.cluster
 
@@ -54,6 +56,7 @@ class Team:
     """A cluster, its console, and the browsers of its people."""
 
     cluster: Cluster
+    viewer: Path
     origin: str
     browser: Browser
     phones: dict[str, Page] = field(default_factory=dict)
@@ -61,13 +64,23 @@ class Team:
     def invite(self, name: str, label: str) -> tuple[Page, str]:
         """A new browser that has made a key, and the file with its request."""
         page = self.browser.new_context(viewport=PHONE, device_scale_factor=SCALE, ignore_https_errors=True).new_page()
-        with acp(self.cluster, f"people invite {name}") as lines:
+        with acp(self.viewer, f"people invite {name}") as lines:
             page.goto(json.loads(next(lines))["link"])
             page.get_by_label("What do you call").fill(label)
             page.get_by_role("button", name="Make a key").click()
             made = json.loads(next(lines))
         expect(page.locator("#fingerprint")).to_have_text(made["fingerprint"])
         return page, made["request"]
+
+    def enrol(self, name: str) -> Page:
+        """A new person, whose phone has signed in."""
+        page, request = self.invite(name, "phone")
+        page.get_by_role("link", name="this console").click()
+        expect(page.get_by_role("main")).to_contain_text("is not enrolled yet")
+        self.approve(self.cluster.acp("people", "enrol", request, "--json").json["id"])
+        until(partial(signs_in, page, self.origin))
+        self.phones[name] = page
+        return page
 
     def propose(self, action: str, target: str, evidence: Any = None) -> api.ProposalInfo:
         with self.cluster.client() as client:
@@ -95,10 +108,27 @@ class Team:
 
 
 @contextmanager
-def acp(cluster: Cluster, line: str) -> Iterator[Iterator[str]]:
-    command = [sys.executable, "-m", "replication.cli", *line.split(), "--dir", str(cluster.directory), "--json"]
+def acp(folder: Path, line: str) -> Iterator[Iterator[str]]:
+    command = [sys.executable, "-m", "replication.cli", *line.split(), "--dir", str(folder), "--json"]
     with running(subprocess.Popen(command, stdout=subprocess.PIPE, text=True)) as process, process.stdout:
         yield process.stdout
+
+
+@contextmanager
+def console(cluster: Cluster, host: str, browser: Browser) -> Iterator[Team]:
+    """A console whose folder has a viewer's certificate, and nothing else."""
+    viewer, port, tls = (
+        cluster.directory.with_name(host),
+        pick_free_ports(1)[0],
+        cluster.home("node-4") / "tls" / "node",
+    )
+    for name in ("genesis.json", "ca/ca.crt", "clients/viewer.crt", "clients/viewer.key"):
+        (viewer / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        shutil.copy(cluster.directory / name, viewer / name)
+    origin, keys = f"https://{host}:{port}", f"--tls-cert {tls}.crt --tls-key {tls}.key"
+    with acp(viewer, f"console --origin {origin} --listen 127.0.0.1:{port} {keys}") as lines:
+        next(lines)
+        yield Team(cluster, viewer, origin, browser)
 
 
 def signs_in(page: Page, origin: str) -> bool:
@@ -115,27 +145,17 @@ def press(page: Page, button: str) -> None:
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Team]:
-    folder, port = tmp_path_factory.mktemp("phones") / "cluster", pick_free_ports(1)[0]
-    origin, tls = f"https://localhost:{port}", folder / "node-4" / "tls" / "node"
-    serve = f"console --origin {origin} --listen 127.0.0.1:{port} --tls-cert {tls}.crt --tls-key {tls}.key"
+    folder = tmp_path_factory.mktemp("phones") / "cluster"
     policy = folder.with_name("policy.toml")
     policy.write_text('[[rule]]\nwhen = "action != \'membership\'"\nvote = "approve"\nreason = "score above 0.9"\n')
     expect.set_options(timeout=1000 * WAIT_SECONDS)
     with (
         made_cluster(folder, policy=PolicySettings("cel", str(policy)), rules=Rules(approval=needing(2))) as cluster,
-        acp(cluster, serve) as lines,
         sync_playwright() as playwright,
+        console(cluster, "localhost", playwright.chromium.launch(executable_path=shutil.which("chromium"))) as team,
     ):
-        next(lines)
-        team = Team(cluster, origin, playwright.chromium.launch(executable_path=shutil.which("chromium")))
         for name in ("anna", "bob"):
-            page, request = team.invite(name, "phone")
-            page.get_by_role("link", name="this console").click()
-            expect(page.get_by_role("main")).to_contain_text("is not enrolled yet")
-            team.approve(cluster.acp("people", "enrol", request, "--json").json["id"])
-            team.phones[name] = page
-            until(partial(signs_in, page, origin))
-            page.context.clear_cookies()
+            team.enrol(name).context.clear_cookies()
         yield team
 
 
@@ -156,6 +176,8 @@ def test_from_the_message_to_a_certificate_with_names_and_its_picture(team: Team
         began = time.monotonic()
         anna.get_by_role("link", name="terminate agent-8: your vote is needed").click()
     expect(anna.get_by_role("main")).to_contain_text("Needs 1 approval of group oncall from @anna (you) or @carl.")
+    expect(anna.get_by_text("For it so far: @bob")).to_be_in_viewport()
+    expect(anna.get_by_role("link", name="Go to your vote")).to_be_in_viewport()
     expect(anna.get_by_role("link", name="quarantine agent-8")).to_be_visible()
     picture(anna, "console-phone", is_whole=False)
     reason = 'Ich sah\'s: "größer" \\ \N{FIRE}\n\u2028\x7f</script>'  # the browser's JSON must be canonical too
@@ -215,7 +237,7 @@ def test_keys_and_invitations_cannot_be_borrowed(team: Team) -> None:
     visitor, cluster = Visitor(team.origin), team.cluster.genesis.cluster
     carl, link = (
         Phone(cluster, "carl", team.origin),
-        ConsoleFolder(team.cluster.directory / "console").invitations.invite("carl"),
+        ConsoleFolder(team.viewer / "console").invitations.invite("carl"),
     )
     forged = replace(carl.claim, signature=bytes(64))
     claims = (Phone(cluster, "anna", team.origin).claim, Phone(cluster, "carl").claim, forged, carl.claim, carl.claim)
@@ -235,6 +257,29 @@ def test_keys_and_invitations_cannot_be_borrowed(team: Team) -> None:
     assert sign_in({**challenge, "challenge": "0" * 64}).status == 403
     paths = ("/", "/history", "/live", "/devices", "/proposals/prop-0001", "/proposals/prop-0001/certificate")
     assert {visitor.ask(path).status for path in paths} == {403}
+    statement = {"signed": encode(carl.approval(team.propose("terminate", "agent-9").digest)).decode()}
+    assert visitor.ask("/statements", statement).status == 403, "anybody may have read it in a certificate"
+    visitor.cookie = sign_in(challenge).headers["set-cookie"].partition(";")[0]
+    assert visitor.ask("/statements", statement).status == 303
+
+
+def test_phones_alone_decide_at_two_consoles(team: Team, tmp_path: Path) -> None:
+    """As deploy/people.md sets it up: the nodes only follow, and no rule requires anybody."""
+    rules, policy = Rules(approval=ApprovalRules(groups=needing(2).groups)), parse_policy("people:oncall:2:2")
+    with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
+        cluster = thread.submit(stack.enter_context, made_cluster(tmp_path / "c", rules=rules, policy=policy)).result()
+        one, two = (stack.enter_context(console(cluster, host, team.browser)) for host in ("localhost", "127.0.0.1"))
+        anna, carl = one.enrol("anna"), two.enrol("carl")
+        proposal = one.propose("terminate", "agent-8")
+        press(one.open(anna, proposal), "Terminate agent-8")
+        one.settle()
+        lack = "it takes 1 more approval from @carl"
+        assert one.now(proposal.id).votes == ()
+        assert lack in cluster.acp("show", proposal.id).out
+        expect(two.open(carl, proposal).get_by_role("main")).to_contain_text(f"{lack} (you), so that keys of 2 places")
+        press(carl, "Terminate agent-8")
+        expect(anna.get_by_role("link", name="Download the certificate")).to_be_visible()
+        assert one.now(proposal.id).approved
 
 
 ATTACK = """async ([origin, record]) => {
@@ -253,6 +298,9 @@ class Liar(Service):
 
     def submit_statement(self, _ask: object, _context: object) -> api.StatementInfo:
         return api.StatementInfo(next(iter(self.state.proposals)), 1)
+
+    def get_status(self, ask: api.GetStatusRequest, context: Any) -> api.ClusterStatus:
+        return replace(super().get_status(ask, context), epoch=99, commit_quorum=99)
 
 
 @contextmanager
@@ -303,6 +351,9 @@ def test_a_taken_over_node_decides_nothing_that_people_did_not_say(team: Team) -
         sees_the_truth()  # while the liar sends forged epochs, for which it is not even asked
         liar.epochs = ()
         until(sees_the_truth, "the liar has been heard")
+        liar.calls.clear()
+        until(lambda: liar.calls.count(("GetStatus", "node-1")) > 1, "so has its tale of a lost quorum")
+        assert "CANNOT DECIDE" not in team.open(anna, grave).content()
         press(anna, "Do not terminate")
         until(lambda: [one.value for one in team.now(grave.id).approvals] == ["reject"])
 

@@ -52,7 +52,8 @@ OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write
 PolicyOption = Annotated[
     str,
     typer.Option(
-        help="How the voters decide: manual, cel:FILE, python:package.module:callable or people:GROUP:YES:NO.",
+        help="How the voters decide: manual, cel:FILE, python:package.module:callable or people:GROUP:YES:NO. "
+        "The last follows keys of f + 1 places: with phones alone, four nodes need two consoles.",
         metavar="POLICY",
     ),
 ]

@@ -93,7 +93,8 @@ def show(client: Client, proposal_id: ProposalArgument) -> Answer:
     """
     proposal = client.get_proposal(proposal_id)
     membership = client.members()
-    return Answer(proposal, *views.whole(proposal, membership, client.epochs_for(proposal)))
+    shown = views.whole(proposal, membership, client.epochs_for(proposal), client.followers(proposal))
+    return Answer(proposal, *shown)
 
 
 def propose(
@@ -176,6 +177,8 @@ def vote(
         proposal = own.say(proposal_id, value, reason, ask=not yes)
         proposal = _decided(client, proposal, membership) if wait else proposal
         said = views.news(f"{own.person.name} said {value} on {proposal.id}", proposal, membership)
+        with suppress(ReplicationError):  # the write has succeeded, whatever happens here
+            said += filter(None, [client.followers(proposal)])
         return Answer({"person": own.person.name, "proposal": proposal}, said=said)
     voter = client.handle.single().member_id
     # Read before the write: an error afterwards would suggest that the vote was not cast.

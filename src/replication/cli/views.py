@@ -40,8 +40,11 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
     }
 
 
-def whole(proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> list[RenderableType]:
-    """The full view of a proposal: facts, votes and receipts."""
+def whole(
+    proposal: ProposalInfo, membership: Membership, known: Succession | None = None, followers: str = ""
+) -> list[RenderableType]:
+    """The full view of a proposal: facts, what `followers` of people wait for, votes and receipts."""
+    lines = {**facts(proposal, membership, known), "people": followers}
     silent = [one.id for one in membership.members if proposal.vote_of(one.id) is None]
     votes = [
         (f"@{one.person} (own device)", one.value.value, ago(one.signed_ms), one.reason) for one in proposal.approvals
@@ -56,7 +59,7 @@ def whole(proposal: ProposalInfo, membership: Membership, known: Succession | No
         for one in proposal.receipts
     ]
     return [
-        pairs({name: value for name, value in facts(proposal, membership, known).items() if value}),
+        pairs({name: value for name, value in lines.items() if value}),
         table("Votes", ("voter", "vote", "when", "reason"), votes),
         table("Carried out", ("said by", "outcome", "when", "detail"), receipts),
     ]

@@ -48,6 +48,7 @@ from replication.client.errors import (
     UndecidedError,
     UsageError,
 )
+from replication.client.standing import followers
 from replication.client.transport import Transport
 from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
@@ -411,6 +412,12 @@ class AsyncClient:
             return None
         await self.epoch(**how)
         return self._known
+
+    async def followers(self, proposal: ProposalInfo, **how: Unpack[How]) -> str:
+        """Whose approvals the node that answers waits for, if it follows people; in words, and by its word alone."""
+        if proposal.decided or (status := await self.status(**how)).follows is None:
+            return ""
+        return followers(proposal, {status.node_id: status.follows}, await self.people(**how), status.f)
 
     def succession(self) -> Succession:
         """The epochs verified so far; later calls extend them. Raises `UsageError` without a genesis file."""

@@ -98,6 +98,7 @@ class Client:
     certificate = _blocking(AsyncClient.certificate)
     epoch = _blocking(AsyncClient.epoch)
     epochs_for = _blocking(AsyncClient.epochs_for)
+    followers = _blocking(AsyncClient.followers)
     ask = _blocking(AsyncClient.ask)
     list_file = _blocking(AsyncClient.list_file)
     follow_epochs = _blocking(AsyncClient.follow_epochs)

@@ -13,6 +13,7 @@ from itertools import combinations
 from typing import Final
 
 from replication.api import ClusterStatus, Membership, MemberState, PersonInfo, Summary
+from replication.client.standing import ONE_PLACE
 from replication.client.survey import ClusterPicture, merge
 from replication.consensus.approval import PERSON
 from replication.identity.addresses import is_loopback
@@ -130,12 +131,13 @@ def _followers(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]
             continue
         group, needed = status.follows.group, max(status.follows.approve, status.follows.reject, cluster.f + 1)
         there = [person for person in found.people if group in person.groups]
+        how = f"at {cluster.f + 1} consoles on different hosts, or with key files: {ONE_PLACE}."
         if len(there) < needed:
             what = f"its policy waits for {needed} people of the group {group}, and {len(there)} are enrolled"
-            yield _warning(node, what, "Name them in the rules as @NAME, and enrol them: acp people enrol.")
+            yield _warning(node, what, f"Name them in the rules as @NAME, and enrol them (acp people enrol) {how}")
         elif count_places(min((one.places for one in who.devices), key=len, default=()) for who in there) <= cluster.f:
             what = f"its policy waits for keys of {cluster.f + 1} places, and the group {group} has fewer"
-            yield _warning(node, what, "Enrol some with a key file, or at a console on another host.")
+            yield _warning(node, what, f"Enrol its people {how}")
 
 
 def _required(found: Observations) -> Iterator[Finding]:

@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 
 from replication.api import Membership, ProposalInfo, plain
 from replication.client.matter import matter_of
-from replication.client.standing import carried_out, on_behalf, outlook, why
+from replication.client.standing import carried_out, is_overtaken, on_behalf, outlook, why
 from replication.printing import printable, printable_json
 from replication.verify import Succession
 
@@ -42,6 +42,9 @@ _OBEYED: Final = re.compile(
     rf"[{_AT}<]|(?<=[\]{_AT}<])\(|[{_COLON}](?=[{_SLASH}]{{2}})|(?<=\w)[{_DOT}](?=[^\W\d]|\d+[{_DOT}])"
 )
 """Characters that start a mention or link in some chat service, including dots in host names and IP addresses."""
+
+
+_Address = Annotated[str, Meta(pattern=r"\A(?:https?://[!-~]+)?\Z")]
 
 
 class Occasion(StrEnum):
@@ -73,14 +76,15 @@ class Occasion(StrEnum):
 
 
 class Settings(Struct, frozen=True):
-    """notify.toml: `urls` as apprise takes them, which are secrets; `console` is the address that links begin with.
+    """notify.toml: `urls` as apprise takes them, which are secrets; `console` is the address that links begin with,
+    or a list of them, since a phone's key works at its own console only.
 
     A proposal waits for people once policies had `policy_seconds` for it. Executors have `executor_seconds`.
     Deadlines are given in `timezone`, such as Europe/Berlin.
     """
 
     urls: Annotated[tuple[str, ...], Meta(min_length=1)]
-    console: Annotated[str, Meta(pattern=r"\A(?:https?://[!-~]+)?\Z")] = ""
+    console: _Address | tuple[_Address, ...] = ()
     events: tuple[Occasion, ...] = (Occasion.WAITS, Occasion.HALF_TIME, Occasion.DECIDED, Occasion.NOT_CARRIED_OUT)
     evidence: bool = False
     policy_seconds: Annotated[float, Meta(ge=0)] = 10
@@ -93,6 +97,11 @@ class Settings(Struct, frozen=True):
         except (KeyError, ValueError, OSError):
             raise ValueError(f"timezone must be a name such as Europe/Berlin, not {self.timezone!r:.80}") from None
 
+    @property
+    def consoles(self) -> list[str]:
+        """The addresses of `console`, without a slash at the end."""
+        return [one.rstrip("/") for one in ((self.console,) if isinstance(self.console, str) else self.console) if one]
+
     def local(self, at_ms: int) -> dt.datetime:
         """A time in `timezone`. UTC needs no zone database on the host."""
         return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC if self.timezone == "UTC" else ZoneInfo(self.timezone))
@@ -100,12 +109,15 @@ class Settings(Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for others, `known` for a change."""
+    """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for others, `known` for a change.
+    `followers` is what the node waits for, if it follows people.
+    """
 
     event: Occasion
     proposal: ProposalInfo | None = None
     problem: str = ""
     known: Succession | None = None
+    followers: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +167,7 @@ class Speaker:
         matter = matter_of(proposal, notice.known).headline
         matter = harmless(matter if len(matter) <= MAX_MATTER else f"{matter[:MAX_MATTER]}...")
         if proposal.decided:
-            late = ", but not carried out" if notice.event is Occasion.NOT_CARRIED_OUT else ""
+            late = ", but not carried out" if notice.event is Occasion.NOT_CARRIED_OUT or is_overtaken(proposal) else ""
             return f"{matter}: {proposal.decision.replace('_', ' ')}{late}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
@@ -172,7 +184,8 @@ class Speaker:
         if proposal.approvals:
             lines.append("signed: " + ", ".join(f"{one.person} {one.value}s" for one in proposal.approvals))
         if not proposal.decided:
-            lines.append(outlook(proposal, now_ms, membership).replace("@", ""))  # people, not mentions
+            needs = outlook(proposal, now_ms, membership), notice.followers
+            lines += [line.replace("@", "") for line in needs]  # people, not mentions
         elif proposal.approved:
             lines.append(f"carried out: {carried_out(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:
@@ -183,9 +196,7 @@ class Speaker:
             more = "..." if len(text) > MAX_EVIDENCE else ""
             shown.append(f"evidence: {_disarmed(printable_json(text[:MAX_EVIDENCE]))}{more}")
         shown.append(f"acp show {proposal.id}{self.options}")
-        if self.settings.console:
-            shown.append(f"{self.settings.console.rstrip('/')}/proposals/{proposal.id}")
-        return shown
+        return shown + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
 
 
 def harmless(text: str) -> str:

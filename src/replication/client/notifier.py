@@ -87,7 +87,8 @@ def services(settings: Settings) -> list[NoticeService]:
 
     for name in ("apprise", "urllib3"):  # they log addresses with their secrets
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
-    asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=settings.console)
+    home = next(iter(settings.consoles), "")
+    asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=home)
 
     async def send(url: str, incident: str = "acp-test", **message: Any) -> object:
         service = apprise.Apprise(url.replace(INCIDENT, incident), asset=asset)
@@ -236,5 +237,6 @@ class Notifier:
             with suppress(ReplicationError):
                 found = await self._client.get_proposal(notice.proposal.id)
                 if found.decided == notice.proposal.decided:  # otherwise the next poll reports the decision
-                    return Notice(notice.event, found, known=await self._client.epochs_for(found))
+                    known, behind = await self._client.epochs_for(found), await self._client.followers(found)
+                    return Notice(notice.event, found, known=known, followers=behind)
         return notice

@@ -6,24 +6,29 @@ done.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from replication.api import (
     ApprovalInfo,
     Decision,
     ExecutionOutcome,
+    FollowsInfo,
     Membership,
     MissingInfo,
+    PersonInfo,
     ProposalInfo,
     ProposalStatus,
     TallyInfo,
     VoteInfo,
 )
 from replication.consensus.approval import MEMBERSHIP
+from replication.listing import count_places
 
 SHOWN: Final = 50
 """Open proposals that people and models see at once, the most urgent first. There may be thousands."""
+
+ONE_PLACE: Final = "all phones of one console are one place"
 
 
 def waiting_for(member: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
@@ -66,6 +71,42 @@ def needs(missing: Sequence[MissingInfo]) -> str:
     if any(not item.is_possible for item in missing):
         return "It can no longer be approved."
     return f"Needs {_needed(missing)}." if missing else ""
+
+
+def followers(
+    proposal: ProposalInfo, follows: Mapping[str, FollowsInfo], people: Sequence[PersonInfo], max_faulty: int
+) -> str:
+    """Whose approvals the members that follow people still wait for; empty if none does. `follows` is each member's
+    own word, so each sentence names those whom it is about, and only groups that have enrolled people.
+    """
+    nodes: dict[FollowsInfo, list[str]] = {}
+    for node, policy in sorted(follows.items()):
+        if not proposal.decided and policy.applies_to(proposal.action) and proposal.vote_of(node) is None:
+            nodes.setdefault(policy, []).append(node)
+    said = []
+    for policy, names in nodes.items():
+        group = [person for person in people if policy.group in person.groups]
+        if group and (lack := _lack_of(proposal, policy.approve, group, max_faulty + 1)):
+            said.append(f"The group {policy.group} decides for {', '.join(names)}: {lack}.")
+    return " ".join(said)
+
+
+def _lack_of(proposal: ProposalInfo, needed: int, group: Sequence[PersonInfo], places: int) -> str:
+    """What it takes until `needed` people of a group have approved by keys of so many places; empty if they have."""
+    keys = {(word.person, word.key) for word in proposal.approvals if word.value == "approve"}
+    have = [one.places for who in group for one in who.devices if (who.name, one.key) in keys]
+    left = [who for who in group if word_of(proposal, f"@{who.name}") is None]
+    short = places - count_places(have)
+    count, why = max(needed - len(have), short), f" ({ONE_PLACE})" if short > 0 else ""
+    if count <= 0:
+        return ""
+    if count == short:  # each has to bring a place
+        left = [who for who in left if any(count_places([*have, one.places]) > places - short for one in who.devices)]
+    devices = [one.places for who in left for one in who.devices]
+    if len(left) < count or count_places([*have, *devices]) < places:
+        return f"too few people{' or places' if why else ''} are left for an approval{why}"
+    where = f", so that keys of {places} places agree{why}" if why else ""
+    return f"it takes {count_of(count, 'more approval')} from {_either([f'@{who.name}' for who in left])}{where}"
 
 
 def without_evidence(proposal: ProposalInfo) -> str:
@@ -111,6 +152,8 @@ def carried_out(proposal: ProposalInfo, membership: Membership | None = None) ->
     is_done = is_carried_out(proposal)
     if is_done is None:
         return ""
+    if is_overtaken(proposal):
+        return "no, another change came first; propose it again"
     if is_done:
         done = [item for item in proposal.receipts if item.outcome is ExecutionOutcome.SUCCEEDED]
         return f"yes, said by {said_by(done[-1].executor_id, membership)}" if done else "yes"
@@ -127,11 +170,16 @@ def carried_out(proposal: ProposalInfo, membership: Membership | None = None) ->
 
 def is_carried_out(proposal: ProposalInfo) -> bool | None:
     """Whether an approved proposal was carried out, as far as the record says; None for others, and for changes of
-    members, which the cluster makes itself.
+    members that the cluster has made itself.
     """
-    if not proposal.approved or proposal.action == MEMBERSHIP:
+    if not proposal.approved or (proposal.action == MEMBERSHIP and not is_overtaken(proposal)):
         return None
     return proposal.status is ProposalStatus.EXECUTED
+
+
+def is_overtaken(proposal: ProposalInfo) -> bool:
+    """Whether a change of members or rules was approved, but could not be made any more."""
+    return proposal.approved and proposal.action == MEMBERSHIP and proposal.status is not ProposalStatus.EXECUTED
 
 
 def said_by(name: str, membership: Membership | None) -> str:

@@ -21,7 +21,7 @@ from replication.api import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterPicture, merge
 from replication.client.errors import UnavailableError
 from replication.client.matter import Matter, matter_of
-from replication.client.standing import SHOWN
+from replication.client.standing import SHOWN, followers
 from replication.errors import ReplicationError
 from replication.identity.epochs import Epoch
 from replication.identity.rules import Rules
@@ -98,6 +98,12 @@ class Board:
 
     def matter(self, proposal: ProposalInfo) -> Matter:
         return matter_of(proposal, self.known)
+
+    def followers(self, proposal: ProposalInfo) -> str:
+        """What the members that follow people wait for."""
+        if self.known is None:
+            return ""
+        return followers(proposal, self.follows, self.people, self.known.latest.max_faulty)
 
     async def ask(self, request: api.Request[T]) -> T:
         """The answer that this console may believe."""
@@ -204,9 +210,9 @@ class Board:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self) -> None:
-        if not self.member:
+        if self.follows or not self.member:
             await self.read_people()  # like every agreed answer, this brings `known` up to date
-        elif self.known is not None:
+        if self.member and self.known is not None:
             await self.client.epoch()
         self.membership = await self.client.members() if self.known is None else _membership(self.known.latest)
         pages = [await self.ask(api.ListProposalsRequest("open"))]
@@ -231,6 +237,8 @@ class Board:
         while True:
             try:
                 answers = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
+                if not self.member and self.known is not None:
+                    answers = {node: one for node, one in answers.items() if _is_of(one, self.known.latest)}
                 before, self.picture = self.picture, merge(answers) if answers else None
                 policies = self.follows | {node: one.follows for node, one in answers.items()}
                 self.follows = {node: policy for node, policy in policies.items() if policy}
@@ -249,6 +257,12 @@ def _membership(epoch: Epoch) -> Membership:
     return Membership(
         epoch.number, 0, members, tuple(api.ExecutorInfo(one.id, one.public_key) for one in epoch.executors)
     )
+
+
+def _is_of(status: api.ClusterStatus, epoch: Epoch) -> bool:
+    """Whether a member describes the verified epoch. With one of its own it could tell people that voting is futile."""
+    said = status.n, status.commit_quorum, sorted(member.id for member in status.members)
+    return status.node_id in epoch and said == (epoch.n, epoch.quorum, sorted(epoch.ids))
 
 
 def _shown(picture: ClusterPicture | None) -> object:

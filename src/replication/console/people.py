@@ -135,9 +135,15 @@ class PeopleSite(Site):
         return self._signed_in(self._folder.sessions.open(proof.key.hex()), path)
 
     async def submit(self, request: Request) -> Response:
-        """Hand what a device has signed to all members. The signature is the authority, so no session is needed."""
-        statement = _signed(await fields_of(request), Statement)
+        """Hand what a device has signed to all members.
+
+        Only in its own session: certificates show signed approvals to anybody, who could use up this console's share
+        of the nodes by sending them again.
+        """
+        statement, reader = _signed(await fields_of(request), Statement), self.reader(request)
         self._require_enrolled(statement.key)
+        if reader is None or reader.key != statement.key:
+            raise HTTPException(403, "This device is not signed in, so nothing was sent. Open the page again.")
         if not statement.verifies():
             raise HTTPException(403, "The signature is not that of this device.")
         done = await self._board.ask(SubmitStatementRequest(encode(statement)))

@@ -12,10 +12,12 @@ from urllib.parse import parse_qs, urlsplit
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
+from starlette.middleware import Middleware
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from replication.api import GetProposalRequest, PersonInfo, ProposalInfo, VoteValue
 from replication.client import UsageError, standing
@@ -85,7 +87,20 @@ class Site(ABC):
             Mount("/static", StaticFiles(packages=looks)),
         ]
         handlers = dict.fromkeys((HTTPException, ReplicationError, _NotSignedInError), self.problem)
-        return Starlette(routes=[Mount(self._place, routes=routes)], exception_handlers=handlers)
+        mounted, middleware = [Mount(self._place, routes=routes)], [Middleware(self._attributing)]
+        return Starlette(routes=mounted, middleware=middleware, exception_handlers=handlers)
+
+    def _attributing(self, app: ASGIApp) -> ASGIApp:
+        """Attribute a connection to its reader whatever it asks for. A stranger's is cut after some seconds, even in
+        the middle of an answer, and a browser sends its next vote on the one that has fetched a style sheet.
+        """
+
+        async def attribute(scope: Scope, receive: Receive, send: Send) -> None:
+            if reader := self.reader(Request(scope)):
+                visit_of(scope).used_by(reader.name)
+            await app(scope, receive, send)
+
+        return attribute
 
     async def page(self, request: Request) -> Response:
         """The overview, or one proposal with its voting form."""
@@ -138,7 +153,6 @@ class Site(ABC):
         reader = self.reader(request)
         if reader is None:
             raise _NotSignedInError
-        visit_of(request.scope).used_by(reader.name)
         return reader
 
     def _signed_in(self, session: str, path: str) -> Response:
@@ -221,9 +235,12 @@ class MemberSite(Site):
         except (KeyError, ValueError):
             raise HTTPException(400, "That is no vote. Use the buttons.") from None
         proposal = await self._find(request.path_params["name"])
-        if cause := self._why_not(proposal, reader):
+        handed = self._board.handed(proposal.id)
+        first = proposal.vote_of(reader.voter) or (handed if handed and not handed.problem else None)
+        if not (cause := self._why_not(proposal, reader)):
+            await self._board.hand_in(proposal.id, value, form.get("reason", "").strip())
+        elif first is None or first.value != value:  # a browser that has lost the answer sends the form again
             raise HTTPException(409, cause)
-        await self._board.hand_in(proposal.id, value, form.get("reason", "").strip())
         return RedirectResponse(f"{self._place}/proposals/{proposal.id}", 303)
 
     async def door(self, request: Request) -> Response:

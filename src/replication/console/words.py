@@ -8,8 +8,7 @@ from dataclasses import dataclass
 
 from replication.api import Decision, FollowsInfo, Membership, PersonInfo, ProposalInfo
 from replication.client import ClusterPicture
-from replication.client.standing import carried_out, is_carried_out, needs, why, word_of, yet_to_vote
-from replication.consensus.approval import MEMBERSHIP
+from replication.client.standing import carried_out, is_overtaken, needs, why, word_of, yet_to_vote
 from replication.console.board import Handed
 from replication.identity.rules import Rules
 from replication.report.html import OUTCOMES, SAID
@@ -47,22 +46,25 @@ def fate(proposal: ProposalInfo) -> str:
     return "ends without an approval" if proposal.missing or proposal.ends_ms == proposal.expires_ms else "is approved"
 
 
-def deciders(proposal: ProposalInfo, voter: str, membership: Membership | None, rules: Rules) -> str:
-    """Whose votes can still change its `fate`, with `voter` marked as the reader."""
+def deciders(proposal: ProposalInfo, voter: str, membership: Membership | None, rules: Rules, behind: str = "") -> str:
+    """Whose votes can still change its `fate`, and who is `behind` those, with `voter` marked as the reader."""
     who = "Any member" if rules.allow_vote_change else f"Only {yet_to_vote(proposal, membership)}"
     said = needs(proposal.missing) or f"{who} can still change that."
-    return re.sub(rf" {re.escape(voter)}(?=[, ]|\.$)", r"\g<0> (you)", said) if voter else said
+    said = f"{said} {behind}".strip()
+    return re.sub(rf" {re.escape(voter)}(?=[, ]|\.(?: |$))", r"\g<0> (you)", said) if voter else said
+
+
+def side(proposal: ProposalInfo, value: str) -> list[str]:
+    """Who has voted this way so far, people first."""
+    people = [f"@{one.person}" for one in proposal.approvals if one.value == value]
+    return people + sorted(one.voter_id for one in proposal.votes if one.value == value)
 
 
 def is_heard(proposal: ProposalInfo, person: PersonInfo, rules: Rules, follows: Mapping[str, FollowsInfo]) -> bool:
     """Whether a rule or a member's policy counts this person's vote."""
     groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
-    groups |= {one.group for one in follows.values() if _applies(one, proposal)}
+    groups |= {one.group for one in follows.values() if one.applies_to(proposal.action)}
     return bool(groups & {*person.groups}) or any(f"@{person.name}" in one.voters for one in proposal.missing)
-
-
-def _applies(policy: FollowsInfo, proposal: ProposalInfo) -> bool:
-    return policy.changes or proposal.action != MEMBERSHIP
 
 
 def rows(
@@ -87,7 +89,7 @@ def rows(
             found.append(VoterRow(voter, "did not vote", "faint"))
         else:
             policy = follows.get(voter)
-            found.append(_silent(voter, picture, policy if policy and _applies(policy, proposal) else None))
+            found.append(_silent(voter, picture, policy if policy and policy.applies_to(proposal.action) else None))
     return found
 
 
@@ -117,8 +119,8 @@ def steps(proposal: ProposalInfo, member: str, handed: Handed | None, membership
     else:
         yield Step("decided", "done", " ".join((state(proposal).replace("_", " "), why(proposal.tally))).strip())
     if proposal.approved or not proposal.decided:
-        is_late = not is_carried_out(proposal)
-        so_far = ("failed" if proposal.receipts else "waiting") if is_late else "done"
+        has_failed = proposal.receipts or is_overtaken(proposal)
+        so_far = "done" if proposal.status == "executed" else "failed" if has_failed else "waiting"
         yield Step("carried out", so_far, carried_out(proposal, membership))
 
 

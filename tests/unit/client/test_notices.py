@@ -69,6 +69,18 @@ def test_the_words() -> None:
     ]
 
 
+def test_each_console_has_its_link() -> None:
+    links = said(replace(SETTINGS, console=("https://a.example", "https://b.example"))).split("\n")[-2:]
+    assert links == ["https://a.example/proposals/prop-0007", "https://b.example/proposals/prop-0007"]
+
+
+def test_a_change_that_was_not_made_is_not_told_as_done() -> None:
+    overtaken = Notice(Occasion.DECIDED, replace(APPROVED, action="membership"))
+    title, text = Speaker(SETTINGS).message([overtaken], None, BEGAN_MS)
+    assert title.endswith("approved, but not carried out")
+    assert "carried out: no, another change came first" in text
+
+
 def test_evidence_is_sent_only_if_wanted() -> None:
     assert "0.97" not in said()
     with_evidence = replace(SETTINGS, evidence=True)

@@ -58,6 +58,9 @@ class Record:
     async def epochs_for(self, _: ProposalInfo) -> None:
         return None
 
+    async def followers(self, _: ProposalInfo) -> str:
+        return ""
+
     async def get_proposal(self, name: str) -> ProposalInfo:
         return self.proposals[name]
 

@@ -7,13 +7,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from tests.support.book import Book
 from tests.unit.client.test_diagnosis import NODES, changed, evidence, only, status
+from tests.unit.client.test_notices import OPEN
 
-from replication.api import DeviceInfo, FollowsInfo, GetProposalRequest, PersonInfo
+from replication.api import ApprovalInfo, DeviceInfo, FollowsInfo, GetProposalRequest, PersonInfo, VoteValue
 from replication.client import AsyncClient
 from replication.client.diagnosis import diagnose
 from replication.client.errors import NotFoundError, UnavailableError
+from replication.client.standing import followers
 
 
 def agreed(*answers: object, seconds: float = 30) -> Any:
@@ -56,10 +59,34 @@ def test_the_doctor_finds_one_person_with_a_quorum(names: str, who: str) -> None
     assert [finding.what for finding in diagnose(evidence(answers))] == expected
 
 
-def test_the_doctor_finds_a_group_of_one_place() -> None:
-    def person(name: str, *places: str) -> PersonInfo:
-        return PersonInfo(name, (DeviceInfo(b"", "phone", places),), 1, ("oncall",))
+def person(name: str, *places: str) -> PersonInfo:
+    return PersonInfo(name, (DeviceInfo(b"", "phone", places),), 1, ("oncall",))
 
+
+@pytest.mark.parametrize(
+    ("needed", "words", "said"),
+    [
+        (2, "", "it takes 2 more approvals from @anna, @bob or @carl, so that keys of 2 places agree"),
+        (2, "+anna", "it takes 1 more approval from @carl, so that"),
+        (2, "+anna +bob", "it takes 1 more approval from @carl, so that"),
+        (2, "+anna -carl", "too few people or places are left"),
+        (2, "-carl", "too few people or places are left"),
+        (3, "+anna +carl", "it takes 1 more approval from @bob."),
+        (2, "+anna +carl", ""),
+    ],
+)
+def test_it_is_said_whom_followers_wait_for(needed: int, words: str, said: str) -> None:
+    people = [person("anna", "https://one"), person("bob", "https://one"), person("carl", "https://two")]
+    values = {"+": VoteValue.APPROVE, "-": VoteValue.REJECT}
+    approvals = tuple(ApprovalInfo(word[1:], values[word[0]], "", 0, b"", 1) for word in words.split())
+    follows = dict.fromkeys(("m1", "m2"), FollowsInfo("oncall", needed, 2)) | {"m3": FollowsInfo("a lie", 1, 1)}
+    found = followers(replace(OPEN, approvals=approvals), follows, people, 1)
+    assert found.startswith(f"The group oncall decides for m1, m2: {said}") if said else not found
+    assert "a lie" not in found
+    assert not followers(replace(OPEN, action="membership"), follows, people, 1)
+
+
+def test_the_doctor_finds_a_group_of_one_place() -> None:
     answers = changed("node-2", follows=FollowsInfo("oncall", 2, 2))
     people = [person("anna", "https://one"), person("bob", "https://one")]
     assert "keys of 2 places" in only(evidence(answers, people=people))[2]

@@ -116,7 +116,8 @@ def test_no_quorum_says_why(cause: str, quorum_met: bool, words: str) -> None:
         (approved(receipt("fence-1", "succeeded"), executed=True), WITH, "yes, said by fence-1"),
         (approved(receipt("node-1", "succeeded"), executed=True), WITHOUT, "yes, said by node-1, not by an executor"),
         (approved(executed=True), None, "yes"),
-        (replace(approved(), action="membership"), WITH, ""),
+        (replace(approved(executed=True), action="membership"), WITH, ""),
+        (replace(approved(), action="membership"), WITH, "no, another change came first; propose it again"),
         (proposal(), WITH, ""),
     ],
 )

@@ -49,6 +49,11 @@ function listen() {
   line.onerror = () => { document.getElementById("lost").hidden = false; };
 }
 
+// A question opens with the harmless answer in focus. Not by `autofocus`, which also competes when a page is loaded.
+document.addEventListener("toggle", (event) => {
+  if (event.newState === "open") event.target.querySelector("[popovertargetaction=hide]")?.focus();
+}, true);
+
 const door = document.getElementById("door");
 if (door) {
   door.submit();
