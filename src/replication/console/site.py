@@ -28,6 +28,7 @@ from replication.console.entrance import SESSION_SECONDS, Entrance, form_key
 from replication.errors import ReplicationError
 from replication.forms import encode
 from replication.node.http_server import visit_of
+from replication.node.listening import STRANGERS
 from replication.records import Approval
 from replication.report.html import templates
 
@@ -91,13 +92,13 @@ class Site(ABC):
         return Starlette(routes=mounted, middleware=middleware, exception_handlers=handlers)
 
     def _attributing(self, app: ASGIApp) -> ASGIApp:
-        """Attribute a connection to its reader whatever it asks for. A stranger's is cut after some seconds, even in
-        the middle of an answer, and a browser sends its next vote on the one that has fetched a style sheet.
+        """Attribute a connection to its reader at every request. A stranger's is cut some seconds after its last, even
+        in the middle of an answer, and a browser sends its next vote on the one that has fetched a style sheet.
         """
 
         async def attribute(scope: Scope, receive: Receive, send: Send) -> None:
-            if reader := self.reader(Request(scope)):
-                visit_of(scope).used_by(reader.name)
+            reader = self.reader(Request(scope))
+            visit_of(scope).used_by(reader.name if reader else STRANGERS)
             await app(scope, receive, send)
 
         return attribute
