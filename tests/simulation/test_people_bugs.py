@@ -24,7 +24,7 @@ BUGS = [
     (RULES, "ledger/rulebook.py", "known.approvals.get(name)", "None"),
     (RULES, "ledger/rulebook.py", "if epoch <= last)", "if False)"),
     (RULES, "ledger/rulebook.py", "state.grown_ms.get(PERSON + name, 0)", "0"),
-    (RULES, "ledger/rulebook.py", "rules not in (None, state.epoch.rules)", "False"),
+    (RULES, "ledger/rulebook.py", "state.rules_of(epoch) != state.epoch.rules", "False"),
     (RULES, "ledger/store.py", "item.approvals.values()", "()"),
     (RULES, "verify/replay.py", "tally.approvals == item.approvals", "True"),
     (PAGE, "verify/certificate.py", "signed == sorted(counted)", "True"),
