@@ -144,7 +144,8 @@ class CelPolicy:
     A rule that cannot be evaluated does not match and is reported. If the rule was one that would have
     withheld approval, no later rule may approve either: the evidence that broke a guard must not profit from
     it. A key that the evidence does not have is no such error: rules for other kinds of evidence fail on it
-    as a matter of course.
+    as a matter of course. Of two errors in ``A || B`` the engine reports the last, so a key that B lacks hides that A
+    broke.
     """
 
     kind: Final = "cel"
