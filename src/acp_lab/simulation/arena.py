@@ -37,7 +37,7 @@ from replication.ledger.commands import split_evidence
 from replication.ledger.rulebook import Outcome
 from replication.node.core import Core, UnforeseenError
 from replication.node.fairness import Inbox
-from replication.ordering.messages import MESSAGES, Message
+from replication.ordering.messages import MESSAGES, Message, Proposed
 from replication.ordering.replica import BlockRefusedError
 from replication.records import SignedProposal
 
@@ -151,7 +151,7 @@ class TimedNode(Host):
     def _hear(self, core: Core, sender: str, raw: bytes, now_ms: int) -> None:
         """As `node.driver` does it, with work for time."""
         work, authors, is_wasted = self.world.work, list[str](), False
-        began_us, signatures = work.us, verifications.count
+        began_us, signatures, prepared = work.us, verifications.count, core.replica.sign_state.prepare
         work.bytes += len(raw)
         try:
             with work.counted(if_=isinstance(raw, Shot)):
@@ -160,6 +160,9 @@ class TimedNode(Host):
             is_wasted = True
             self.world.refused(self, sender, raw, error)
         spent_us = work.us - began_us
+        is_block = isinstance(raw, Shot) and isinstance(raw.message, Proposed)
+        if is_block and set(authors) - self.world.guilty and core.replica.sign_state.prepare == prepared:
+            self.engine.violate("cost", f"{self.endpoint} charges {authors} for a block that it has not taken")
         if authors:
             self._heard.charge_authors(authors, spent_us / 1000)
         else:

@@ -52,6 +52,7 @@ from replication.ordering.blame import contradict
 from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
 from replication.ordering.messages import (
     MESSAGES,
+    UNSIGNED_BYTES,
     Agenda,
     CommandOffer,
     Message,
@@ -60,6 +61,7 @@ from replication.ordering.messages import (
     SpokenBy,
     TimeoutCertificate,
     TimeoutMessage,
+    is_vouched_for,
     read_message,
     word_of,
 )
@@ -158,9 +160,12 @@ class Attacker(Host):
 
     def made(self, case: Case, as_it_is: Any = None) -> Any:
         """What is said in a case now."""
+        room = room_of(self.kinds[case.kind])
+        return self._filled_to(room if self.member in self.world.members else min(room, OUTSIDER_BYTES), case, as_it_is)
+
+    def _filled_to(self, room: int, case: Case, as_it_is: Any) -> Any:
         kind = self.kinds[case.kind]
         said = self.forger.make(kind) if as_it_is is None else as_it_is
-        room = room_of(kind) if self.member in self.world.members else min(room_of(kind), OUTSIDER_BYTES)
         self.forger.room = max(0, room - len(encode(said)) - 64)
         change = self.forger.changes(kind, said).get(case.change)
         return said if change is None else change()
@@ -195,6 +200,8 @@ class Sends(Absent):
 
     times = 2
     has_line = True
+    offers: ClassVar = False
+    """Whether it wraps commands in offers."""
     kinds = kinds(Message)
     seats: ClassVar = {"member": 1, "former member": FORMER, "newcomer": NEWCOMER, "stranger": STRANGER}
 
@@ -226,6 +233,17 @@ class Sends(Absent):
             self.say_next()
             self.engine.after(self._pause_us, self._go_on)
 
+    def made(self, case: Case, as_it_is: Any = None) -> Any:
+        """What is so large that nobody reads it is, every second time, only as large as is read without a signature."""
+        said = super().made(case, as_it_is)
+        if (self._said - 1) // len(self.cases) % 2 == 0:
+            return said
+        with suppress(PeerError):
+            message = self.forger.offer(said) if case.kind in Offers.kinds and self.offers else said
+            if is_vouched_for(encode(message), self.world.checkers.epoch, None):
+                return said
+        return self._filled_to(min(UNSIGNED_BYTES - 1024, room_of(self.kinds[case.kind])), case, as_it_is)
+
     def say_next(self) -> None:
         """Say the next thing, if the line has room for it."""
         if self._has_room:
@@ -253,6 +271,7 @@ class Sends(Absent):
 class Offers(Sends):
     """Has it ordered. The second time it says that the coordinator keeps it back."""
 
+    offers = True
     kinds = kinds(Body)
 
     def say(self, case: Case, said: Any) -> None:
@@ -279,6 +298,7 @@ class Forges(Sends):
     """
 
     has_line = False
+    offers = True
     kinds = Sends.kinds | Offers.kinds
     seats: ClassVar = {"impostor": 0}
     is_one_row = True
@@ -510,6 +530,29 @@ class Contradicts(Sends):
             yield f"{self.member} has contradicted itself before everybody, and is not on record for it"
 
 
+class Escapes(Contradicts):
+    """Asks for a new epoch, and contradicts itself only once: while the block that ends the old one is under way."""
+
+    kinds: ClassVar = {"signed prepare": Contradicts.kinds["signed prepare"]}
+
+    @classmethod
+    def changes(cls, forger: Forger, kind: Any) -> list[str]:
+        return ["block another"]
+
+    def begin(self, cases: Sequence[Case], times: int) -> None:
+        Attacker.begin(self, cases, 1)
+        for host in self.receivers():
+            self.world.send(self, host.member, self.forger.offer(self.forger.make(Signed[Rejoin])))
+
+    def say_next(self) -> None:
+        """Only `receive` knows when."""
+
+    def receive(self, sender: str, message: Any) -> None:
+        super().receive(sender, message)
+        if isinstance(read_message(message), Proposed) and b'"type":"rejoin"' in message:
+            super().say_next()
+
+
 def _word(message: Any) -> Any:
     """What of a message could contradict something."""
     if isinstance(message, SignedBallot):
@@ -625,7 +668,22 @@ VICTIM: Final = "m3"
 
 WAYS: Final[dict[str, type[Attacker]]] = {
     way.__name__.lower(): way
-    for way in (Sends, Offers, Hides, Forges, Orders, Pads, Shows, Serves, Loses, Contradicts, Asks, Answers, Requests)
+    for way in (
+        Sends,
+        Offers,
+        Hides,
+        Forges,
+        Orders,
+        Pads,
+        Shows,
+        Serves,
+        Loses,
+        Contradicts,
+        Escapes,
+        Asks,
+        Answers,
+        Requests,
+    )
 }
 
 
