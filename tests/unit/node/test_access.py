@@ -106,6 +106,8 @@ class Node(Gated):
         """Make a call; the name of its status, and the reason of the error."""
         method = next((item for item in methods() if path_of(item) == path), None)
         arity = (method.client_streaming, method.server_streaming) if method else (False, False)
+        # No needless write: if the answer overtakes one, grpc.aio puts INTERNAL in the place of its status.
+        stream = iter([body] if body else [])
         try:
             if arity == (False, False):
                 await channel.unary_unary(path)(body, timeout=timeout)
@@ -113,9 +115,9 @@ class Node(Gated):
                 async for _ in channel.unary_stream(path)(body, timeout=timeout):
                     pass
             elif arity == (True, False):
-                await channel.stream_unary(path)(iter([body]), timeout=timeout)
+                await channel.stream_unary(path)(stream, timeout=timeout)
             else:
-                async for _ in channel.stream_stream(path)(iter([body]), timeout=timeout):
+                async for _ in channel.stream_stream(path)(stream, timeout=timeout):
                     pass
         except grpc.aio.AioRpcError as error:
             return error.code().name, reason_of(error)
