@@ -589,7 +589,7 @@ class TallyInfo(_message.Message):
     """An exact fraction, such as 2/3."""
     is_critical: _builtins.bool
     cause: _builtins.str
-    """settled, window, closed or expired."""
+    """settled, window, closed, expired or superseded."""
     entry: _builtins.int
     asked_by: _builtins.str
     """On whose order the proposer says that it closed the vote."""

@@ -186,6 +186,6 @@ class Count:
         }
         wrong = [name for name, value in truth.items() if getattr(tally, name) != value]
         require(not wrong, f"the tally of {what} says otherwise than its votes: {', '.join(wrong)}")
-        is_void = tally.cause == "expired" or (tally.cause == "closed" and not self.is_settled)
+        is_void = tally.cause in ("expired", "superseded") or (tally.cause == "closed" and not self.is_settled)
         decision = "no_quorum" if is_void else self.decision
         require(tally.decision == decision, f"the votes on {what} do not decide {tally.decision!r:.20}")

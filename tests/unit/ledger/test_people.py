@@ -106,7 +106,22 @@ def test_a_held_back_vote_cannot_bring_old_rules_back(book: Book) -> None:
     book.block(book.batch(trifle), *book.votes(trifle, "m2 m3"))
     book.change(Amend(Rules(approval=needing(3))))
     book.block(*book.votes(trifle, "m1"))
-    assert (result(book, trifle.digest), book.epoch.rules) == ("approved", Rules(approval=needing(3)))
+    assert (result(book, trifle.digest), book.epoch.rules) == ("no_quorum", Rules(approval=needing(3)))
+
+
+@pytest.mark.parametrize("in_one_block", [False, True])
+def test_a_held_back_vote_cannot_bring_a_dismissed_person_back(book: Book, in_one_block: bool) -> None:
+    enrolled(book, "anna")
+    again, other = (
+        book.proposal("membership", name, evidence=Phone(book.genesis.cluster, name, ONE, "new").enrolment)
+        for name in ("anna", "bob")
+    )
+    dismissal = book.proposal("membership", "anna", evidence=Dismiss("anna"))
+    book.block(book.batch(again, other, dismissal), *book.votes(again, "m2 m3"))
+    book.block(*book.votes(dismissal, "m2 m3 m4"), *book.votes(again, "m1" * in_one_block))
+    book.block(*book.votes(again, "m1"))
+    assert [result(book, one.digest) for one in (again, other)] == ["no_quorum", "open"]
+    assert not book.store.state.people
 
 
 @pytest.mark.parametrize("how", ["removed", "replaced", "dismissed"])

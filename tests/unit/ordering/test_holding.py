@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, get_args
 
@@ -18,7 +18,7 @@ from replication.forms import encode
 from replication.identity import epochs
 from replication.identity.rules import Rules
 from replication.ledger.commands import read_command
-from replication.ledger.rulebook import DAY_MS
+from replication.ledger.rulebook import DAY_MS, MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS
 from replication.ordering.application import Body
 from replication.ordering.messages import CommandOffer, Message
 from replication.records import NO_EVIDENCE, SignedBallot, SignedBatch, SignedProposal, SignedVote
@@ -31,10 +31,14 @@ def ballot(world: SmallWorld, voter: str, *votes: SignedVote) -> CommandOffer:
     return CommandOffer(Raw(encode(SignedBallot.by(voter, world.keys[voter], world.genesis.cluster, epoch, votes))))
 
 
-def batch(world: SmallWorld, request_id: str) -> CommandOffer:
-    created_ms = world.host(0).local_ms()
-    proposal = SignedProposal("m3", request_id, "quarantine", "agent-9", NO_EVIDENCE, 0, 0, created_ms)
-    return CommandOffer(Raw(encode(SignedBatch.by("m3", world.keys["m3"], world.genesis.cluster, 0, (proposal,)))))
+def batch(world: SmallWorld, request_id: str, ahead_ms: Sequence[int] = (0,)) -> CommandOffer:
+    """Of m3, with a proposal for each of these times after the clock of m0."""
+    now_ms = world.host(0).local_ms()
+    proposals = tuple(
+        SignedProposal("m3", f"{request_id}{after}", "quarantine", "agent-9", NO_EVIDENCE, 0, 0, now_ms + after)
+        for after in ahead_ms
+    )
+    return CommandOffer(Raw(encode(SignedBatch.by("m3", world.keys["m3"], world.genesis.cluster, 0, proposals))))
 
 
 def show(world: SmallWorld, sender: str, offer: CommandOffer, *places: int) -> None:
@@ -152,6 +156,36 @@ def test_what_was_filed_is_ordered_when_time_alone_has_made_it_ready() -> None:
     world.pass_ms(1_000)
     show(world, "m3", late, 1, 2)
     assert not is_suspected(world, 2_500)
+
+
+@pytest.mark.parametrize(
+    ("coordinator_ms", "follower_ms", "ahead_ms"),
+    [
+        (0, 3_000, [MAX_PROPOSAL_AHEAD_MS + 2_900]),
+        (3_000, 0, [-MAX_PROPOSAL_AGE_MS - 100]),
+        (2_400, 0, [-MAX_PROPOSAL_AGE_MS - 100, MAX_PROPOSAL_AHEAD_MS + 2_500]),
+    ],
+    ids=["too new", "too old", "one of each"],
+)
+def test_nobody_is_held_to_what_only_some_clocks_would_take(
+    coordinator_ms: int, follower_ms: int, ahead_ms: list[int]
+) -> None:
+    world = SmallWorld(clock_offsets_ms=(coordinator_ms, follower_ms, coordinator_ms, 0))
+    world.host(3).vanish()
+    show(world, "m3", batch(world, "r", ahead_ms), 1)
+    assert not is_suspected(world, 6_000)
+
+
+def test_a_wide_clock_bound_shields_no_censor() -> None:
+    world = SmallWorld()
+    wide = Rules(clock_bound_ms=600_000, max_list_age_ms=2_400_000)
+    world.ask(world.host(0), "membership", "members", encode(epochs.Amend(wide)))
+    world.until(lambda: all(core.replica.epoch.number for core in world.cores))
+    assert world.core(1).replica.coordinator == "m0"
+    world.pass_ms(90_000)
+    Censor(world)
+    world.propose(1)
+    world.until(lambda: not world.waiting, 4_000)
 
 
 def test_a_coordinator_proposes_nothing_that_the_others_refuse_however_it_came_into_its_pool() -> None:
