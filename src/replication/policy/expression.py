@@ -7,6 +7,8 @@ others `process` enforces a time limit.
 from __future__ import annotations
 
 import re
+from functools import cached_property
+from itertools import accumulate
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from replication.limits import shortened
@@ -38,6 +40,11 @@ is any macro that loops, since each is expanded into `+` or `@not_strictly_false
 
 _SELECTION: Final = re.compile(r"evidence(?:\.(\w+)\b(?!\s*[(/]))?", re.ASCII)
 """Each mention of the evidence, with its key if one is selected: neither a call follows, nor a comment before one."""
+
+_LOOP: Final = rf"\. (?:{'|'.join(_MACROS)}) \("
+_HIDING: Final = re.compile(rf"[|&]|{_LOOP}")
+_FIRST_LOOP: Final = re.compile(rf"(?:! |size \( )*(evidence(?: \. \w+)*) {_LOOP}")
+"""On tokens with blanks between them: what may meet several errors, and the list of a loop that is evaluated first."""
 
 _UNDEFINED: Final = re.compile(r"Undefined variable or function: '(\w+)'")
 _TOKEN: Final = re.compile(
@@ -95,6 +102,45 @@ class Expression:
             return self._program.execute(context)
         except BaseException as error:
             _translate(error)
+
+    def is_broken(self, context: cel.Context) -> bool:
+        """Whether anything but a missing key may keep this from being true or false. Of several errors in ``A || B`` or
+        in a loop the engine reports one, so a `LookupError` of `evaluate` can hide a value of the wrong type.
+        """
+        try:
+            return not isinstance(self.evaluate(context), bool)
+        except ExpressionError:
+            return True
+        except LookupError:
+            return self._parts is None or any(part.is_broken(context) for part in self._parts)
+
+    @cached_property
+    def _parts(self) -> list[Expression] | None:
+        """Conditions of which one is broken if this hides an error; None if there are none to tell."""
+        tokens = [match for match in _TOKEN.finditer(self.source) if match.lastgroup is not None]
+        if spans := _operands([token.group() for token in tokens]):
+            return [Expression(self.source[tokens[first].start() : tokens[last].end()]) for first, last in spans]
+        text = " ".join(_tokens(self.source))
+        if _HIDING.search(text) is None:
+            return []
+        # The passes of a loop cannot be evaluated apart. It hides nothing if its list is missing; if the list is there,
+        # this part is no truth value, and so counts as broken.
+        loop = _FIRST_LOOP.match(text)
+        return None if loop is None else [Expression(f"[{loop[1]}]")]
+
+
+def _operands(tokens: list[str]) -> list[tuple[int, int]]:
+    """The first and last token of each operand, if these are ``A || B``, ``A && B``, ``(A)`` or ``!(A)``."""
+    depths = accumulate((token in "([{") - (token in ")]}") for token in tokens)
+    outer = {place: tokens[place] for place, depth in enumerate(depths) if not depth}
+    if "?" in outer.values():  # binds least, and evaluates only one of its branches
+        return []
+    for sign in "|&":  # each operator is two tokens
+        if places := [place for place, token in outer.items() if token == sign][::2]:
+            firsts, ends = (0, *(place + 2 for place in places)), (*places, len(tokens))
+            return [(first, end - 1) for first, end in zip(firsts, ends, strict=True)]
+    is_group = list(outer.values()) in ([")"], ["!", ")"])
+    return [(len(outer), len(tokens) - 2)] if is_group else []
 
 
 def _translate(error: BaseException) -> NoReturn:

@@ -144,8 +144,7 @@ class CelPolicy:
     A rule that cannot be evaluated does not match and is reported. If the rule was one that would have
     withheld approval, no later rule may approve either: the evidence that broke a guard must not profit from
     it. A key that the evidence does not have is no such error: rules for other kinds of evidence fail on it
-    as a matter of course. Of two errors in ``A || B`` the engine reports the last, so a key that B lacks hides that A
-    broke.
+    as a matter of course. Inside a loop it is one, since it may hide others (`Expression.is_broken`).
     """
 
     kind: Final = "cel"
@@ -176,30 +175,27 @@ class CelPolicy:
         except Exception as error:
             return undecided(f"evidence is not fit for rules: {short_text(error)}")
         diagnostics: list[Diagnostic] = []
-        broken_guard: int | None = None
+        failed_guards: list[tuple[int, Expression]] = []
+        rule, chosen = None, self._default
         for number, (when, choice) in enumerate(self._rules, 1):
             matches, problem = _evaluate(number, when, context)
             if matches:
-                return _settle(choice, number, broken_guard, diagnostics)
+                rule, chosen = number, choice
+                break
             if problem is not None:
                 diagnostics.append(problem)
-                if not problem.missing and not _approves(choice) and broken_guard is None:
-                    broken_guard = number
-        return _settle(self._default, None, broken_guard, diagnostics)
+                if not _approves(choice):
+                    failed_guards.append((number, when))
+        for number, when in failed_guards:
+            if _approves(chosen) and when.is_broken(context):
+                message = f"approval withheld, because rule {number} before it could not be evaluated"
+                diagnostics.append(Diagnostic(rule, message))
+                chosen = None
+        return Judgement(chosen, rule, tuple(diagnostics))
 
 
 def _approves(choice: Choice | None) -> bool:
     return choice is not None and choice.value is VoteValue.APPROVE
-
-
-def _settle(
-    choice: Choice | None, rule: int | None, broken_guard: int | None, diagnostics: list[Diagnostic]
-) -> Judgement:
-    if _approves(choice) and broken_guard is not None:
-        message = f"approval withheld, because rule {broken_guard} before it could not be evaluated"
-        diagnostics.append(Diagnostic(rule, message))
-        choice = None
-    return Judgement(choice, rule, tuple(diagnostics))
 
 
 class PythonPolicy:

@@ -151,6 +151,46 @@ def test_after_a_broken_guard_nothing_approves(vote: str) -> None:
     assert subject.judge(incident({"risk": 1})).choice == Choice(APPROVE, "because")
 
 
+@pytest.mark.parametrize(
+    "when",
+    [
+        "{x} > 100 || {y} > 1",
+        "{y} > 1 || {x} > 100 || {y} > 2",
+        "action != '||' && ({x} > 100 // or ) &&\n || {y} > 1)",
+        "!({x} <= 100 && {y} <= 1)",
+        "(({y} > 1 || ({x} > 100)) || {y} > 2)",
+        "{x} > 100 || evidence.none.exists(p, p > 1)",
+        "size(evidence.none.filter(p, p > 1)) > 0 || {x} > 100 || !evidence.none.all(p, p > 1)",
+        "{y} > 1 || (type({x}) == string && {x}) || {y} > 2",
+    ],
+)
+def test_a_missing_key_hides_no_value_of_the_wrong_type(when: str) -> None:
+    subject = policy(rule(when.format(x="evidence.x", y="evidence.y"), "reject"), rule("true"))
+    assert subject.judge(incident({"x": "1000"})).choice is None
+    for harmless in ({"x": 5}, {}):
+        assert subject.judge(incident(harmless)).choice == Choice(APPROVE, "because")
+
+
+@pytest.mark.parametrize(
+    "when",
+    [
+        "evidence.l.exists(p, p.n > 100)",
+        "size(evidence.l.filter(p, p.n > 100)) > 0",
+        "[1, 2].exists(i, evidence.x > 100 || evidence.y > i)",
+        "action != '' ? evidence.x > 100 || evidence.y > 1 : false",
+        "(evidence.x > 100 || evidence.y > 1) == true",
+    ],
+)
+def test_nor_does_it_where_the_parts_cannot_be_evaluated_apart(when: str) -> None:
+    evidence = {"x": "1000", "l": [{}, {"n": "1000"}, {}]}
+    assert policy(rule(when, "reject"), rule("true")).judge(incident(evidence)).choice is None
+
+
+def test_what_a_guard_has_not_reached_is_not_broken() -> None:
+    when = "(type(evidence.x) == int && (evidence.x > 100 || evidence.y > 1)) || evidence.z"
+    assert policy(rule(when, "reject"), rule("true")).judge(incident({"x": "1000"})).choice is not None
+
+
 def test_broken_guard_withholds_an_approving_default() -> None:
     subject = policy(rule("evidence.x > 1", "reject"), head="default = { vote = 'approve', reason = 'fine' }\n")
     assert subject.judge(incident({"x": "?"})).choice is None
