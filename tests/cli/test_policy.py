@@ -52,6 +52,14 @@ def attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     return run
 
 
+@pytest.mark.parametrize(("tool", "vote"), [("read_file", "approve"), ("get_or_create", "none"), ("reader", "none")])
+def test_the_first_rules_pass_only_what_says_that_it_reads(attempt: Try, tmp_path: Path, tool: str, vote: str) -> None:
+    (calls := tmp_path / "calls").write_text(
+        json.dumps({"action": "permit", "target": "a", "evidence": {"tool": tool}})
+    )
+    assert attempt(calls, "--file", EXAMPLES / "first_rules.toml")[1]["incidents"][0]["vote"] == vote
+
+
 @pytest.fixture
 def rules(tmp_path: Path) -> Path:
     file = tmp_path / "rules.toml"

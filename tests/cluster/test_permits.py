@@ -27,6 +27,7 @@ from replication import api
 from replication.agents.frameworks.mcp import PERMIT_KEY, GateExtension
 from replication.agents.gate import Gate
 from replication.agents.permits import Monitors
+from replication.cli.main import ExitCode
 from replication.client import RemoteError, open_folder
 from replication.forms import decode, encode
 from replication.identity.keys import SigningKey
@@ -134,10 +135,15 @@ def test_people_decide_while_the_guard_restarts(cluster: Cluster, monitors: Moni
     with refused("was rejected, I looked at it"):
         monitors.permit("patient", "pay", LARGE, call_id="b")
     cluster.settle()
-    shown = cluster.acp("permits", "--agent", "patient", "--json").json["decisions"].values()
+    proofs = gateway.with_name("proofs.json")
+    shown = cluster.acp("permits", "--agent", "patient", "-o", str(proofs), "--json").json["decisions"].values()
     approved, rejected, waiting = (one.split(" ", 1)[1] for one in sorted(set(shown)))
     assert (approved, waiting) == ("approved by node-1 node-2 node-3", "waits")
     assert rejected.startswith("rejected by node-1 node-2")
+    offline = cluster.acp("verify", str(proofs), "--json").json["decisions"].values()
+    assert set(offline) == {one for one in shown if not one.endswith("waits")}
+    proofs.write_text(proofs.read_text().replace("rejected", "approved"))
+    assert cluster.acp("verify", str(proofs)).code == ExitCode.VERIFICATION
 
 
 def test_one_person_is_enough_where_two_members_have_said_yes(cluster: Cluster, monitors: Monitors) -> None:
@@ -286,7 +292,9 @@ def test_the_record_shows_it_although_a_member_has_thrown_its_log_away(
     until(lambda: statuses("permits", "--agent", "audited", "-o", proofs) == proven, "the answers are on record")
     assert statuses("verify", proofs) == proven
     assert statuses("permits", "--check", str(kept)) == {**proven, "node-3": "pending"}
-    assert "node-1 node-2" in cluster.acp("permits", "--agent", "audited", "--since", "2020-01-01").out
+    listed = cluster.acp("permits", "--agent", "audited", "--since", "2020-01-01")
+    assert "node-1 node-2" in listed.out
+    assert "node-3: shows no such answers" in listed.out + listed.err
     tried = cluster.acp("policy", str(kept), "--home", str(cluster.home("node-1")), "--json")
     assert [one["vote"] for one in tried.json["incidents"]] == ["approve"]
     cluster.verify()

@@ -26,7 +26,7 @@ from replication.cli.options import (
     load_trusted,
 )
 from replication.cli.output import Answer, is_seen, pairs, print_exactly, table, verdict
-from replication.cli.permits import audit_report
+from replication.cli.permits import audit_report, proven_decisions
 from replication.client import Client
 from replication.forms import MalformedError, as_written, decode, encode
 from replication.identity.genesis import Genesis
@@ -109,7 +109,9 @@ def verify(
         return Answer(facts, pairs(facts), verdict(words))
     whole = joined(chain([first], lines), MAX_CERTIFICATE_BYTES)
     if whole.rstrip().endswith(b'"type":"permitaudit"}'):
-        return audit_report(verify_audit(read(whole, PermitAudit), trusted, known))
+        audit = read(whole, PermitAudit)
+        answers = verify_audit(audit, trusted, known)
+        return audit_report(answers, (), proven_decisions(audit, answers, trusted, known))
     report = verify_certificate(whole, trusted, known)
     return Answer({"valid": True, "authorises": report.authorises, **to_builtins(report)}, *_proven(report))
 

@@ -5,29 +5,29 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
+from msgspec import structs
 
-from replication.api import Decision, ListAnswersRequest, ProposalInfo
+from replication.api import Decision, ListAnswersRequest
 from replication.cli.audit import write_lines
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, table
 from replication.client import Client
 from replication.client.permits import audit_permits
-from replication.consensus.canonical import canonical_json
 from replication.errors import CallerError, ReplicationError
-from replication.forms import MalformedError, decode, encode
+from replication.forms import encode
 from replication.identity.genesis import Genesis
 from replication.identity.rules import LONGEST_PERMIT_MS
-from replication.permits import Permit, PermitAnswer, PermitRequest
+from replication.permits import Permit, PermitAnswer
 from replication.report.html import moment
+from replication.verify import Succession, verify_certificate
 from replication.verify.errors import read
-from replication.verify.permits import AuditedAnswer, verify_audit
+from replication.verify.permits import AuditedAnswer, PermitAudit, requests_proposed, verify_audit
 
 
 def permits(
@@ -44,7 +44,7 @@ def permits(
 
     Every member is asked for its own answers. Those of the last minute are pending. Exit code 7 if a member shows no
     proof of an answer after ten minutes, or has recorded another one in its place. A call that went to people is shown
-    with their decision, which acp certificate proves to others.
+    with their decision; its certificate, which has the arguments of the call, is saved with the proofs.
     """
     handle = options.handle()
     if handle.genesis is None:
@@ -54,14 +54,21 @@ def permits(
         raise CallerError(f"{check} holds no permits. Write permit.text into it, one a line.")
     query = ListAnswersRequest(last, 0, _milliseconds(since), _milliseconds(until), agent, tool)
     audit, problems = asyncio.run(audit_permits(handle, handle.genesis, query, held, options.timeout))
-    answers, decisions = verify_audit(audit, handle.genesis), {}
+    answers, waiting = verify_audit(audit, handle.genesis), dict[str, str]()
+    shown = {one.member for one in answers}
+    for member in sorted({endpoint.member_id for endpoint in handle.endpoints} - shown) if shown and not held else ():
+        problems.setdefault(member, "shows no such answers: it was away, was not asked, or has lost its log")
     if referred := [one.answer for one in answers if one.answer.value == "people"]:
         try:
             with options.open() as client:
-                decisions = _decisions(client, handle.genesis, referred)
+                certificates, waiting = _fetch_decisions(client, handle.genesis, referred)
+            audit = structs.replace(audit, certificates=certificates)
         except ReplicationError as error:
             problems["what people have decided"] = str(error)
-    found = audit_report(answers, problems.items(), decisions)
+    decided = proven_decisions(audit, answers, handle.genesis)
+    for request, text in waiting.items():  # a call that has expired may wait again
+        decided[request] = f"{decided[request]}; {text}" if request in decided else text
+    found = audit_report(answers, problems.items(), decided)
     if output is not None:
         write_lines(output, [encode(audit).decode()])
     if problems.keys() >= {endpoint.member_id for endpoint in handle.endpoints} and not audit.excerpts:
@@ -69,35 +76,38 @@ def permits(
     return found
 
 
-def _decisions(client: Client, genesis: Genesis, referred: list[PermitAnswer]) -> dict[str, str]:
-    """What has come of calls that went to people, by the digest of the request."""
-    found, times = dict[str, str](), [answer.asked_ms for answer in referred]
+def _fetch_decisions(
+    client: Client, genesis: Genesis, referred: list[PermitAnswer]
+) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Of calls that went to people: the certificates of those decided, and what still waits, by request digest."""
+    certificates, waiting = list[str](), dict[str, str]()
+    agents, times = {answer.agent for answer in referred}, [answer.asked_ms for answer in referred]
     earliest, latest = min(times) - genesis.epoch.rules.approved_permit_life_ms, max(times) + 2 * LONGEST_PERMIT_MS
     for proposal in client.list_proposals():
-        asked = {(one.request, one.asked_ms) for one in referred if one.agent == proposal.target}
         is_in_time = proposal.created_ms <= latest and not 0 < proposal.decided_ms < earliest
-        if proposal.action == "permit" and asked and is_in_time:
-            evidence, outcome = _outcome(client, proposal)
-            # Answers name a request by its digest. The proposal has all of that request but its time.
-            call = {name: value for name, value in evidence.items() if value is not None}  # records omit defaults
-            call |= {"type": "permitrequest", "cluster": genesis.cluster, "agent": proposal.target}
-            for request, asked_ms in asked:
-                with suppress(MalformedError):
-                    if decode(canonical_json({**call, "asked_ms": asked_ms}), PermitRequest).digest == request:
-                        found[request] = f"{found[request]}; {outcome}" if request in found else outcome
-    return found
+        if proposal.action == "permit" and proposal.target in agents and is_in_time:
+            evidence = client.get_proposal(proposal.id).evidence
+            requests = requests_proposed(genesis.cluster, proposal.target, evidence, referred)
+            if proposal.decision is Decision.PENDING:
+                waiting |= dict.fromkeys(requests, f"{proposal.id} waits")
+            elif requests:
+                certificates.append(client.certificate(proposal.id).text)
+    return tuple(certificates), waiting
 
 
-def _outcome(client: Client, proposal: ProposalInfo) -> tuple[dict[str, Any], str]:
-    """Its evidence, and how it stands: by its verified certificate, if it is decided."""
-    report = None if proposal.decision is Decision.PENDING else client.certificate(proposal.id).report
-    if report is None:
-        return client.get_proposal(proposal.id).evidence or {}, f"{proposal.id} waits"
-    if (report.action, report.target) != (proposal.action, proposal.target):
-        return {}, ""
-    side = {"approved": "approve", "rejected": "reject"}.get(report.decision)
-    names = " ".join(name for said in (report.votes, report.approvals) for name in sorted(said) if said[name] == side)
-    return report.evidence or {}, f"{report.proposal_id} {report.decision.replace('_', ' ')}{names and f' by {names}'}"
+def proven_decisions(
+    audit: PermitAudit, answers: list[AuditedAnswer], genesis: Genesis, known: Succession | None = None
+) -> dict[str, str]:
+    """What the certificates of an audit prove about its calls, by request digest. Raises VerificationError."""
+    found, referred = defaultdict[str, list[str]](list), [one.answer for one in answers if one.answer.value == "people"]
+    for report in (verify_certificate(text, genesis, known) for text in audit.certificates):
+        if report.action != "permit":
+            continue
+        side = {"approved": "approve", "rejected": "reject"}.get(report.decision)
+        names = " ".join(who for said in (report.votes, report.approvals) for who in sorted(said) if said[who] == side)
+        for request in requests_proposed(genesis.cluster, report.target, report.evidence, referred):
+            found[request].append(f"{report.proposal_id} {report.decision.replace('_', ' ')}{names and f' by {names}'}")
+    return {request: "; ".join(outcomes) for request, outcomes in found.items()}
 
 
 def audit_report(

@@ -131,7 +131,7 @@ class Expression:
 
 def _operands(tokens: list[str]) -> list[tuple[int, int]]:
     """The first and last token of each operand, if these are ``A || B``, ``A && B``, ``(A)`` or ``!(A)``."""
-    depths = accumulate((token in "([{") - (token in ")]}") for token in tokens)
+    depths = accumulate((one in "([{") - (one in ")]}") for one in tokens)
     outer = {place: tokens[place] for place, depth in enumerate(depths) if not depth}
     if "?" in outer.values():  # binds least, and evaluates only one of its branches
         return []

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from replication.consensus.canonical import canonical_json
-from replication.forms import Form, Name, Number, Part, encode
+from replication.forms import Form, MalformedError, Name, Number, Part, decode, encode
 from replication.identity.epochs import Epoch
 from replication.identity.genesis import Genesis
 from replication.identity.merkle import root_from_path
-from replication.permits import MAX_UNRECORDED_MS, MerklePath, Permit, PermitAnswer
+from replication.permits import MAX_UNRECORDED_MS, MerklePath, Permit, PermitAnswer, PermitRequest
 from replication.records import AnswerRoot, Commit, Entry, QuorumCertificate, Signed
 
 from .certificate import DecisionCertificate, verify_certificate
@@ -79,12 +80,15 @@ class LogExcerpt(Form, frozen=True, tag="logexcerpt"):
 
 
 class PermitAudit(Form, frozen=True, tag="permitaudit"):
-    """The file that `acp permits` saves: what members have shown at `time_ms`, and permits to hold against it."""
+    """The file that `acp permits` saves: what members have shown at `time_ms`, permits to hold against it, and the
+    certificates of what people have decided about those calls.
+    """
 
     time_ms: Number
     epochs: tuple[EpochProof, ...]
     excerpts: tuple[LogExcerpt, ...]
     permits: tuple[Permit, ...]
+    certificates: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -144,6 +148,23 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: Succession | None 
         return [audited(excerpt.member, answer, answer if excerpt.root else None) for excerpt, answer in shown]
     signed = [item for permit in audit.permits for item in _signed_answers(permit, succession)]
     return [audited(member, answer, recorded.get((member, answer.number))) for member, answer in signed]
+
+
+def requests_proposed(
+    cluster: str, agent: str, evidence: Mapping[str, Any] | None, answers: Iterable[PermitAnswer]
+) -> set[str]:
+    """Digests of those requests among the answered ones that a `permit` proposal with this evidence is about.
+
+    Answers name a request by its digest. The proposal has all of that request but its time, which the answer has.
+    """
+    call = {name: value for name, value in (evidence or {}).items() if value is not None}  # records omit defaults
+    call |= {"type": "permitrequest", "cluster": cluster, "agent": agent}
+    found = set()
+    for request, asked_ms in {(one.request, one.asked_ms) for one in answers if one.agent == agent}:
+        with suppress(MalformedError):
+            if decode(canonical_json({**call, "asked_ms": asked_ms}), PermitRequest).digest == request:
+                found.add(request)
+    return found
 
 
 def _signed_answers(permit: Permit, succession: Succession) -> list[tuple[str, PermitAnswer]]:
