@@ -32,6 +32,7 @@ from replication.client import RemoteError, open_folder
 from replication.forms import decode, encode
 from replication.identity.keys import SigningKey
 from replication.identity.roles import Role
+from replication.identity.rules import Rules
 from replication.node.home import NodeHome
 from replication.permits import (
     Permit,
@@ -157,6 +158,24 @@ def test_one_person_is_enough_where_two_members_have_said_yes(cluster: Cluster, 
         until(lambda: approvals() == 2, "both have voted as they answered")
         client.vote(waiting.value.proposal_id, "approve", node="node-1")
     assert monitors.permit("trusted", "pay", LARGE, **how).certificate
+
+
+def test_a_member_that_withdraws_a_call_late_does_not_refuse_it(tmp_path: Path) -> None:
+    """The answers with which it went to people have expired by then."""
+
+    def waiting() -> str:
+        with pytest.raises(PermitPendingError) as pending:
+            asker.permit("agent-7", "pay", LARGE, call_id="a", wait=False)
+        return pending.value.proposal_id
+
+    rules = Rules(permit_life_ms=6_000)
+    with bank_cluster(tmp_path, rules=rules) as own, Monitors.of(own.directory) as asker, own.client() as client:
+        first = until(waiting, "the call waits")
+        own.settle()
+        proposal = client.get_proposal(first)
+        until(lambda: time.time() * 1000 > proposal.created_ms + rules.permit_life_ms, "its answers have expired")
+        client.close(first, node=proposal.proposer_id)
+        until(lambda: waiting() not in ("", first), "it waits again")
 
 
 def test_a_guard_asks_for_its_own_agents(cluster: Cluster, tmp_path: Path) -> None:

@@ -43,6 +43,8 @@ BUGS = [
     (RECORDING, "verify/permits.py", "root.hex() == record.root", "True"),
     (RECORDING, "ledger/answers.py", "max(1000 * now_ms, ", "max("),
     (RECORDING, "ledger/rulebook.py", "record.first < end or ", ""),
+    (RECORDING, "ledger/rulebook.py", "if proposal.asked_by and state", "if False and state"),
+    (CLUSTER + "withdraws", "client/permits.py", "if is_expired and", "if False and"),
     (RECORDING, "identity/rules.py", "RELEASE.value, MEMBERSHIP, PERMIT", "RELEASE.value, MEMBERSHIP"),
     (CLUSTER + "900", "agents/permits.py", "require(judged ==", "require(True or judged =="),
     (CLUSTER + "lies", "permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),

@@ -67,10 +67,11 @@ def permit_for(book: Book, request: PermitRequest, values: str = "yes yes yes") 
 
 
 @contextmanager
-def bank_cluster(folder: Path, record_seconds: int = 1) -> Iterator[Cluster]:
+def bank_cluster(folder: Path, record_seconds: int = 1, **more: Any) -> Iterator[Cluster]:
     """Four members with `RULES`, and their gate."""
     (folder / "rules.toml").write_text(RULES)
-    with made_cluster(folder / "c", start=False, policy=PolicySettings("cel", str(folder / "rules.toml"))) as cluster:
+    policy = PolicySettings("cel", str(folder / "rules.toml"))
+    with made_cluster(folder / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
             configure(cluster.home(node), permits=PermitSettings(record_seconds=record_seconds))
         cluster.start()

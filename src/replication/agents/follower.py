@@ -28,7 +28,6 @@ from replication.verify import Succession
 from replication.verify.errors import require
 from replication.verify.listing import (
     HEAD_FILE,
-    ListHead,
     ListReport,
     check_file,
     file_name,
@@ -82,6 +81,7 @@ class Follower:
         """Set whenever a source has given another list that verifies."""
         self._pin = pin or self.known.pins[0]
         self._folder = None if folder is None else ListFolder(folder)
+        self._head = b""
         self._files: dict[str, bytes] = {}
         self._items: dict[str, list[Item | Split]] = {}
         """By bucket file: what a follower acts on, which is what is due, restrictions, and branches to be fetched."""
@@ -151,10 +151,21 @@ class Follower:
             self.clock.witness(report)
             items = await self._fetch_list(progress, report.root)
             if self._is_newest(report):  # another source may have been quicker
-                self._keep(head, report, {name: text, **progress.files}, items)
+                self._keep(encode(head), report, {name: text, **progress.files}, items)
+        else:
+            await self._complete(progress)
         progress.head, progress.report, progress.files = raw, report, {}
         self.changed.set()
         return report
+
+    async def _complete(self, progress: Progress) -> None:
+        """Ask a source that lags for the restrictions that the newest list lacks: its own source may withhold them."""
+        await self._fetch(progress, _restrictions(self._items) - self._files.keys(), optional=True)
+        found = (_restrictions(self._items) - self._files.keys()) & progress.files.keys()  # it may be another by now
+        if found and self.report is not None:
+            self._keep(
+                self._head, self.report, self._files | {name: progress.files[name] for name in found}, self._items
+            )
 
     def _read_epochs(self, raw: bytes) -> Succession:
         links = Succession.read(raw, self.known.genesis)
@@ -181,13 +192,7 @@ class Follower:
             digests = [
                 digest for name in names for item in items[name] if isinstance(item, Split) for digest in item.branches
             ]
-        restrictions = {
-            file_name("restriction", item.restriction.digest)
-            for bucket in items.values()
-            for item in bucket
-            if isinstance(item, Latch) and isinstance(item.restriction, SaltedDigest)
-        }
-        await self._fetch(progress, restrictions, optional=True)  # one that is missing closes only its own agents
+        await self._fetch(progress, _restrictions(items), optional=True)  # one that is missing closes only its agents
         return items
 
     async def _fetch(self, progress: Progress, names: Iterable[str], *, optional: bool = False) -> None:
@@ -208,16 +213,16 @@ class Follower:
             raise errors.exceptions[0] from None
 
     def _keep(
-        self, head: ListHead, report: ListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
+        self, head: bytes, report: ListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
     ) -> None:
         if self.report is not None and self.report.root == report.root:
             files |= {name: raw for name, raw in self._files.items() if name.startswith("restriction")}
             if report.rank == self.report.rank and len(files) == len(self._files) and self._unwritten is None:
                 return
-        self.report, self._files, self._items, self._unwritten = report, files, items, None
+        self.report, self._head, self._files, self._items, self._unwritten = report, head, files, items, None
         try:
             if self._folder is not None:
-                self._folder.write(encode(head), files, self.clock)
+                self._folder.write(head, files, self.clock)
         except ListUnusableError as error:
             self._unwritten = error
             raise
@@ -259,6 +264,14 @@ class Follower:
         elif problem is None and before != "" and self.report is not None:
             _log.info("the list from %s is fresh: %.0f s old", names, self.clock.age_seconds(self.report))
         return "" if problem is None else problem.cause
+
+
+def _restrictions(items: dict[str, list[Item | Split]]) -> set[str]:
+    """The names of the files that say what these restrict."""
+    latches = (item for bucket in items.values() for item in bucket if isinstance(item, Latch))
+    return {
+        file_name("restriction", one.restriction.digest) for one in latches if isinstance(one.restriction, SaltedDigest)
+    }
 
 
 def _notable(bucket: bytes) -> list[Item | Split]:

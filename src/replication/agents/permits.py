@@ -156,27 +156,31 @@ class PermitGuard:
     async def _ask(self, request: PermitRequest) -> Permit:
         members = self._gate.members()
         if self._referred and (call := request.call) in self._referred:
-            return await self._refer(call, self._referred.pop(call), members)
+            if (approved := await self._refer(call, self._referred.pop(call), members)) is not None:
+                return approved
+            request = structs.replace(request, asked_ms=_now_ms())
         life_ms = members.rules.permit_life_ms
         count = await self._client.ask(request, members, life_ms / 1500)  # a third of its life is left to use it
         permit = count.permit()
         if count.outcome == "people":
-            return await self._refer(request.call, permit, members)
+            if (approved := await self._refer(request.call, permit, members)) is None:
+                raise PermitPendingError(f"the call of {request.tool} waits for people: soon", "")
+            return approved
         require(_now_ms() <= request.asked_ms + life_ms, "the permit has expired")  # this process may have stood still
         self._gate.require(request.agent)
         return permit
 
-    async def _refer(self, call: str, permit: Permit, members: Epoch) -> Permit:
+    async def _refer(self, call: str, permit: Permit, members: Epoch) -> Permit | None:
         try:
-            permit = await self._client.refer(permit, members)
+            approved = await self._client.refer(permit, members)
         except PermitPendingError:
             self._referred[call] = permit
             if len(self._referred) > MAX_REFERRED:
                 del self._referred[next(iter(self._referred))]
             raise
-        if permit.request.taker is None:
-            await asyncio.to_thread(self._taker.take, permit, is_own=True)
-        return permit
+        if approved is not None and approved.request.taker is None:
+            await asyncio.to_thread(self._taker.take, approved, is_own=True)
+        return approved
 
     async def _take(self, agent: str, call: ToolCall) -> Permit:
         permit = decode((call.permit or "").encode(), Permit)

@@ -180,8 +180,9 @@ class PermitClient:
             self._streams[new] = _MemberStream(self._transport.channel(endpoint), endpoint, answered, failed)
         self._members = members
 
-    async def refer(self, permit: Permit, members: Epoch) -> Permit:
-        """Bring a call before people, or look what they have decided; the permit with their approval.
+    async def refer(self, permit: Permit, members: Epoch) -> Permit | None:
+        """Bring a call before people, or look what they have decided; the permit with their approval. None if it is not
+        before them, and its answers are too old to bring it there: the member that proposed it may have withdrawn it.
 
         Members are asked in turn. An approval proves itself; anything else takes the word of f + 1, since one could
         pretend to have proposed the call, or show the end of a proposal that it gave no time. Raises
@@ -207,6 +208,12 @@ class PermitClient:
             if max(len(ended), *map(pending.count, pending), 0) > members.max_faulty:
                 break
         if len(pending) <= members.max_faulty < len(ended | errors):
+            life_ms = members.rules.permit_life_ms  # by the members' clocks, which may be ahead
+            is_expired = time.time() * 1000 > request.asked_ms + life_ms - min(
+                members.rules.clock_bound_ms, life_ms / 2
+            )
+            if is_expired and len(ended) <= members.max_faulty:
+                return None
             raise refusal(request.agent, request.tool, reasons_of(ended | errors))
         proposal_id = max(pending, key=pending.count, default="")
         raise PermitPendingError(f"the call of {request.tool} waits for people: {proposal_id or 'soon'}", proposal_id)

@@ -66,9 +66,6 @@ READING_SHARE: Final = 0.25
 INLINE_SECONDS: Final = 0.01
 """When one message has taken so long, the rest of its requests go to the policy's process."""
 
-MAX_WAITING_OF_GUARD: Final = 16
-"""Calls of one guard that one member has proposed to people, and that are not decided."""
-
 RETRY_SECONDS: Final = 5.0
 
 
@@ -239,11 +236,18 @@ class PermitService:
         request = read_request(permit.request.line)
         _require_own(request, caller.identity)
         proposal, disclosure = self._proposal_for(request)
-        async with self._referring[request.guard]:  # or many at once would all find room in the guard's share
-            outcome = await self._driver.read(lambda _: self._admit(permit, proposal))
-            outcome = outcome or await self._driver.ask(
-                lambda ticket, _: self._core.propose(ticket, proposal, disclosure)
-            )
+
+        async def order() -> Outcome:
+            known = await self._driver.read(lambda _: self._admit(permit, proposal))
+            return known or await self._driver.ask(lambda ticket, _: self._core.propose(ticket, proposal, disclosure))
+
+        # One at a time, also if the guard hangs up: a proposal that is under way cannot be taken back, and many of
+        # them would fill this member's share of the pool.
+        turn = self._referring[request.guard]
+        await turn.acquire()
+        ordering = asyncio.create_task(order())
+        ordering.add_done_callback(lambda _: turn.release())
+        outcome = await asyncio.shield(ordering)
         if not outcome.accepted:
             raise RefusedError(outcome.reason, outcome.message)
         return await self._driver.read(lambda store: _referral(store, proposal.request_id, outcome.proposal_id))
@@ -254,7 +258,7 @@ class PermitService:
         disclosure = Disclosure(Raw(encode(request.evidence)), digest_of(("salt", call))[:32])
         proposal = SignedProposal(
             proposer=self._core.member,
-            request_id=_id_prefix(request.guard) + digest_of(("id", call))[:40],
+            request_id=digest_of(("id", call))[:60],
             action=PERMIT,
             target=request.agent,
             evidence=disclosure.salted,
@@ -276,10 +280,6 @@ class PermitService:
             raise bad_field("permit", f"does not send the call to people: {error}") from error
         if self._has_expired(permit.request):
             raise bad_field("permit", "has expired; ask the members again")
-        own = (item.proposal for item in state.open.values() if item.proposal.proposer == self._core.member)
-        prefix = _id_prefix(guard)
-        if sum(one.action == PERMIT and one.request_id.startswith(prefix) for one in own) >= MAX_WAITING_OF_GUARD:
-            raise RefusedError("TOO_MANY_PROPOSALS", f"too many calls of {guard} wait for people")
         used_ms = grown_ms(state, proposal) - max(state.time_ms, state.grown_ms.get(self._core.member, 0))
         if not self._growth.try_acquire(guard, time.monotonic(), used_ms / 1000):
             raise RefusedError("RECORD_GROWS_TOO_FAST", f"{guard} has sent people as much as it may within a day")
@@ -360,11 +360,6 @@ def _requests_in(message: bytes) -> list[PermitRequest]:
 def _require_own(request: PermitRequest, guard: Identity) -> None:
     if request.guard != guard.name:
         raise RefusedError("ROLE_NOT_ALLOWED", f"the certificate of {guard.name} cannot ask as {request.guard}")
-
-
-def _id_prefix(guard: str) -> str:
-    """How the request ids of a guard's proposals begin: so its share is counted from the record."""
-    return digest_of(guard)[:20] + "-"
 
 
 def _referral(store: Store, request_id: str, proposal_id: str) -> api.Referral:

@@ -11,6 +11,8 @@ from replication.agents.permits import Monitors
 from replication.permits import PermitRefusedError
 
 PAYEE = {"type": "object", "properties": {"kind": {"const": "bank"}, "fee": {"type": "number", "default": 2.5}}}
+LOOK, WIPE = ({"properties": {"path": {}, "dry": {"default": dry}}} for dry in (True, False))
+COPY = {"properties": {"path": {}, "to": {}, "deep": {"default": True}}, "required": ["to"]}
 SCHEMA = {
     "$defs": {"Payee": PAYEE},
     "properties": {
@@ -19,6 +21,10 @@ SCHEMA = {
         "flags": {"type": "object", "additionalProperties": {"type": ["boolean", "null"]}},
         "pair": {"allOf": [{"prefixItems": [{"type": "string"}, {"enum": [1, 2]}]}]},
         "anything": {},
+        "named": {"patternProperties": {"^[a-z]+$": {"type": "boolean"}}},
+        "force": {"enum": [True, False, "ask"]},
+        "step": {"anyOf": [{"anyOf": [LOOK, WIPE, COPY]}, {"type": "object"}]},
+        "plain": {"anyOf": [LOOK, COPY]},
     },
 }
 
@@ -26,6 +32,11 @@ SCHEMA = {
 def test_defaults_are_shown_at_every_depth() -> None:
     sent = {"to": [{"kind": "bank"}], "flags": {"x": None}, "pair": ["a", 2.0], "anything": {"a": ["1"]}}
     assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "to": [{"kind": "bank", "fee": 2.5}]}
+
+
+def test_a_union_is_taken_where_its_meaning_is_clear() -> None:
+    sent = {"step": {"path": "/etc", "dry": False}, "plain": {"path": "a"}, "anything": {"sNaN": 1, "1": 2, "2": 3}}
+    assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "plain": {"path": "a", "dry": True}}
 
 
 @pytest.mark.parametrize(
@@ -38,6 +49,10 @@ def test_defaults_are_shown_at_every_depth() -> None:
         ({"to": '[{"fee": 9}]'}, "of type array, or"),
         ({"flags": {"force": "yes"}}, "force has to be of type boolean"),
         ({"pair": ["a", "2"]}, "has to be one of"),
+        ({"named": {"force": "yes"}}, "force has to be of type boolean"),
+        ({"force": 1}, "has to be one of"),
+        ({"step": {"path": "/etc"}}, "fits several types"),
+        *(({"anything": {"1": 5, same: 9000}}, "the same number") for same in ("1.0", "01", " 1", "+1")),
         ([["amount", 1]], "of type object"),
     ],
 )

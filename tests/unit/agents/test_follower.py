@@ -10,6 +10,7 @@ import random
 import stat
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -25,11 +26,12 @@ from replication.agents.list_folder import ListFolder
 from replication.agents.sources import WebSource
 from replication.cli.latches import ListMetrics
 from replication.errors import CallerError, OperatorError, ReplicationError
-from replication.forms import encode
-from replication.identity.epochs import Remove
+from replication.forms import decode, encode
+from replication.identity.epochs import Hire, Remove
 from replication.ledger.list_files import ListFiles
 from replication.verify import listing
 from replication.verify.listing import HEAD_FILE, read_head
+from replication.verify.succession import Epochs
 
 MAX_AGE_SECONDS = 60
 CLOSED = "unverifiable"
@@ -200,6 +202,28 @@ def test_a_withheld_restriction_closes_its_agent_until_another_mirror_gives_it(h
     assert (host.state(), host.state("agent-8")) == (CLOSED, "free")
     host.pull(files)
     assert host.state() == "restricted"
+
+
+def test_a_mirror_that_lags_can_give_it_too(host: Host) -> None:
+    older, newer = host.publish("restrict agent-7"), host.publish("quarantine agent-8")
+    host.pull({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
+    host.pull(older)
+    assert (host.state(), host.state("agent-8")) == ("restricted", "quarantined")
+
+
+def test_a_mirror_cannot_leave_out_a_change_that_was_taken_back(host: Host) -> None:
+    """A host that had learned the short history would refuse the whole one for ever."""
+    for change in Hire(host.book.executor("x1")), Remove("x1"), Hire(host.book.executor("x2")):
+        host.book.change(change)
+    files = host.publish("quarantine agent-7")
+    head = read_head(files[HEAD_FILE])
+    whole = decode(files[listing.file_name("epochs", head.epochs)].rstrip(), Epochs)
+    short = encode(replace(whole, links=whole.links[2:])) + b"\n"
+    head = replace(head, epochs=sha256(short).hexdigest())
+    assert "is missing" in host.pull(
+        {**files, HEAD_FILE: encode(head), listing.file_name("epochs", head.epochs): short}
+    )
+    assert (host.pull(files), host.state()) == ("", "quarantined")
 
 
 def test_nodes_give_no_evidence_but_that_of_restrictions_that_hold(host: Host) -> None:

@@ -161,6 +161,19 @@ def test_waiting_calls_are_few_and_keep_no_quarantine_out() -> None:
         call(book, "m1", "*")
 
 
+def test_one_guard_leaves_places_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if all of its calls are under way at once, since it has not waited for any."""
+    book = Book()
+    calls = [book.proposal("permit", f"evil/{number}", asked_by="evil") for number in range(64)]
+    assert len(book.block(book.batch(*calls)).entries) == 16
+    assert [call(book, "m1", asked_by="good"), call(book, "m2", "evil", asked_by="evil")] == ["", ""]
+    verify_export(book.export(), book.genesis)
+    monkeypatch.setattr(rulebook, "MAX_PERMITS_OF_GUARD", 17)
+    call(book, "m1", "evil", asked_by="evil")
+    with pytest.raises(VerificationError, match="16 calls of this guard"):
+        verify_export(book.export(), book.genesis)
+
+
 @pytest.mark.parametrize("proposers", ["m1 m1 m1", "m1 m2 m3 m4"])
 def test_the_verifier_counts_waiting_calls_too(proposers: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rulebook, "MAX_WAITING_CALLS", 9)

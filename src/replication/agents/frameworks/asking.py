@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
+from contextlib import suppress
+from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final, TypedDict
 
@@ -13,6 +16,10 @@ from replication.permits import refusal
 _JSON_TYPES: Final[dict[type, str]] = {
     type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
 }  # fmt: skip
+
+
+class _AmbiguousError(ValueError):
+    """A value fits, but it is not clear as what. No other branch of a union makes up for that."""
 
 
 class AskOptions(TypedDict, total=False):
@@ -56,7 +63,7 @@ def as_declared(agent: str, tool: str, arguments: Any, schema: Mapping[str, Any]
     """
     try:
         return dict(_declared(arguments, {**schema, "type": "object"}, schema, "arguments"))
-    except (ValueError, LookupError, RecursionError) as error:
+    except (ValueError, TypeError, LookupError, RecursionError) as error:
         raise refusal(agent, tool, f"{error!s:.200}") from error
 
 
@@ -71,7 +78,7 @@ def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> A
     for part in schema.get("allOf", ()):
         value = _declared(value, part, root, place)
     if choices := schema.get("anyOf") or schema.get("oneOf"):
-        value = _first_that_fits(value, choices, root, place)
+        value = _one_of(value, choices, root, place)
     _check_type(value, schema, place)
     if isinstance(value, list):
         kinds = [*schema.get("prefixItems", ()), *[schema.get("items")] * len(value)]
@@ -80,6 +87,14 @@ def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> A
         return value
     fields = schema.get("properties", {})
     others = schema.get("additionalProperties", not fields)
+    if patterned := schema.get("patternProperties"):
+        others = {"anyOf": list(patterned.values())}
+    # A tool may take keys as numbers, which no schema shows. Then the last of "1" and "1.0" counts.
+    numbers = [number for number in map(_as_number, value) if number is not None]
+    if len(set(numbers)) < len(numbers):
+        raise _AmbiguousError(f"{place} has two keys that are the same number")
+    if missing := set(schema.get("required", ()) if place != "arguments" else ()) - value.keys():
+        raise ValueError(f"{place} lacks the field {min(missing)}")  # this tells the branches of a union apart
     if others is False and (unknown := value.keys() - fields.keys()):
         raise ValueError(f"{place} has no field {min(unknown)}")
     defaults = {name: one["default"] for name, one in fields.items() if isinstance(one, Mapping) and "default" in one}
@@ -87,14 +102,27 @@ def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> A
     return defaults | given
 
 
-def _first_that_fits(value: Any, choices: list[Any], root: Mapping[str, Any], place: str) -> Any:
-    misfits = []
+def _as_number(key: Any) -> Decimal | None:
+    with suppress(ArithmeticError, TypeError):
+        return number if (number := Decimal(key)).is_finite() else None
+    return None
+
+
+def _one_of(value: Any, choices: list[Any], root: Mapping[str, Any], place: str) -> Any:
+    """The tool chooses a branch by constraints that are not checked here, so all that fit have to mean the same."""
+    fits, misfits = [], []
     for choice in choices:
         try:
-            return _declared(value, choice, root, place)
+            fits.append(_declared(value, choice, root, place))
+        except _AmbiguousError:
+            raise
         except ValueError as error:
             misfits.append(str(error))
-    raise ValueError(", or ".join(misfits))
+    if not fits:
+        raise ValueError(", or ".join(misfits))
+    if any(json.dumps(one, sort_keys=True) != json.dumps(fits[0], sort_keys=True) for one in fits[1:]):
+        raise _AmbiguousError(f"{place} fits several types with different defaults: give all of its fields")
+    return fits[0]
 
 
 def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
@@ -103,5 +131,6 @@ def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
     wanted = [wanted] if isinstance(wanted, str) else wanted
     if wanted and kinds.isdisjoint(wanted):
         raise ValueError(f"{place} has to be of type {' or '.join(wanted)}")
-    if value not in (allowed := [schema["const"]] if "const" in schema else schema.get("enum", [value])):
+    allowed = [schema["const"]] if "const" in schema else schema.get("enum", [value])
+    if not any(one == value and isinstance(one, bool) == isinstance(value, bool) for one in allowed):  # 1 == True
         raise ValueError(f"{place} has to be one of {allowed}")
