@@ -10,7 +10,7 @@ CLIENT = "unit/client/test_people.py"
 
 BUGS = [
     (RULES, "consensus/rules.py", "self.people.get(name, outstanding)", "self.people.get(name)"),
-    (RULES, "identity/rules.py", "            if action != MEMBERSHIP:", "            if True:"),
+    (RULES, "identity/rules.py", " * (action != MEMBERSHIP)", ""),
     (RULES, "ledger/people.py", "record.cluster != cluster or ", ""),
     (RULES, "ledger/people.py", "record.device.record.person != record.person", "False"),
     (RULES, "ledger/people.py", "return flaw_of_statement(record.device, cluster)", "pass"),

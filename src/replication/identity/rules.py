@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
@@ -163,32 +163,46 @@ class Rules:
                 )
         if not self.approval.proposer_counts and n <= max(voting.quorum_required(n), commit_quorum(n)):
             raise ValueError(f"approval.proposer_counts is false, and without the proposer {n} members are no quorum")
-        for action in sorted(KNOWN_ACTIONS.union(self.approval.actions)):  # all others have the groups of these
-            self._require_groups(action, members)
+        self._require_groups(frozenset(members))
 
-    def _require_groups(self, action: str, members: Collection[str]) -> None:
-        indispensable: set[str] = set()
-        for rule in self.approval.group_rules(action):
-            there = rule.voters.intersection(members)
-            if action != MEMBERSHIP:
-                there |= {name for name in rule.people if is_id(name.removeprefix(PERSON))}
-            elif rule.people and rule.approvals > len(there):
+    def _require_groups(self, members: frozenset[str]) -> None:
+        """Any member can have proposed rules judged, so this looks at each name and each requirement only once."""
+        approval = self.approval
+        present = {group: members & voters for group, voters in approval.groups.items()}
+        people = {
+            group: sum(name.startswith(PERSON) and is_id(name.removeprefix(PERSON)) for name in voters)
+            for group, voters in approval.groups.items()
+        }
+
+        def indispensable(action: str, requires: Mapping[str, int]) -> set[str]:
+            found: set[str] = set()
+            for group, approvals in requires.items():
+                there = len(present[group]) + people[group] * (action != MEMBERSHIP)
+                if action == MEMBERSHIP and people[group] and approvals > there:
+                    raise ValueError(
+                        f"{MEMBERSHIP} would need people of the group {group}. It is how people are enrolled, so lost "
+                        "phones would lock the cluster for good. Require them by action, such as "
+                        f"approval.actions.terminate.requires.{group}"
+                    )
+                if approvals > there:
+                    raise ValueError(
+                        f"{action} needs {approvals} of the group {group} to approve, and {there} of the "
+                        f"group are members, or people (written {PERSON}name): change the rules first"
+                    )
+                if approvals == there:
+                    found |= present[group]
+            return found
+
+        actions = sorted(KNOWN_ACTIONS.union(approval.actions) - {MEMBERSHIP})  # all others have the groups of these
+        always = indispensable(actions[0], approval.requires)
+        for requires in approval.requires, approval.of(MEMBERSHIP).requires:
+            indispensable(MEMBERSHIP, requires)
+        for action in actions:
+            if always | indispensable(action, approval.of(action).requires) >= members and not approval.proposer_counts:
                 raise ValueError(
-                    f"{MEMBERSHIP} would need people of the group {rule.group}. It is how people are enrolled, so lost "
-                    "phones would lock the cluster for good. Require them by action, such as "
-                    f"approval.actions.terminate.requires.{rule.group}"
+                    f"{action} needs every member to approve, and approval.proposer_counts is false: whoever proposes "
+                    "it would be missing"
                 )
-            if rule.approvals > len(there):
-                raise ValueError(
-                    f"{action} needs {rule.approvals} of the group {rule.group} to approve, and {len(there)} of the "
-                    f"group are members, or people (written {PERSON}name): change the rules first"
-                )
-            indispensable |= there if rule.approvals == len(there) else set()
-        if not self.approval.proposer_counts and action != MEMBERSHIP and indispensable.issuperset(members):
-            raise ValueError(
-                f"{action} needs every member to approve, and approval.proposer_counts is false: whoever proposes it "
-                "would be missing"
-            )
 
 
 def _require_range(field: str, value: object, lowest: int, highest: int) -> None:

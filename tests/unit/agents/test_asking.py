@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+from functools import reduce
+from itertools import count
 from typing import Any
 
 import pytest
 
+from replication.agents.frameworks import asking
 from replication.agents.frameworks.asking import Asking, as_declared
 from replication.agents.permits import Monitors
 from replication.permits import PermitRefusedError
@@ -35,8 +39,26 @@ def test_defaults_are_shown_at_every_depth() -> None:
 
 
 def test_a_union_is_taken_where_its_meaning_is_clear() -> None:
-    sent = {"step": {"path": "/etc", "dry": False}, "plain": {"path": "a"}, "anything": {"sNaN": 1, "1": 2, "2": 3}}
+    sent = {
+        "step": {"path": "/etc", "dry": False},
+        "plain": {"path": "a"},
+        "anything": {"sNaN": 1, "3.1": 2, "3.10": 3},
+    }
     assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "plain": {"path": "a", "dry": True}}
+
+
+@pytest.mark.parametrize("leaf", [{"op": "and", "args": []}, {"op": "xor"}])
+def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def terms() -> dict[str, Any]:
+        return {"items": {"oneOf": [{"$ref": f"#/$defs/{op}"} for op in ops]}}
+
+    ops, steps = ("and", "or", "not"), count()
+    kinds = {op: {"properties": {"args": terms(), "op": {"const": op}}} for op in ops}
+    value = reduce(lambda inner, _: {"args": [inner], "op": "and"}, range(7), leaf)
+    monkeypatch.setattr(asking, "_check_type", lambda *it, real=asking._check_type: (next(steps), real(*it)))
+    with pytest.raises(PermitRefusedError, match="may not call") if leaf["op"] == "xor" else nullcontext():
+        assert as_declared("a", "find", value, {**kinds["and"], "$defs": kinds}) == value
+    assert next(steps) < 8 * 40
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import json
 from collections.abc import Iterator
 from fractions import Fraction
@@ -114,6 +115,20 @@ def settings_of(draw: st.DrawFn) -> tuple[list[str], Rules]:
         actions={draw(st.sampled_from(["wipe", "membership", "terminate"])): ActionRules(requires=requires())},
     )
     return members, Rules(draw(st.sampled_from([Fraction(1, 2), Fraction(3, 4), Fraction(1)])), approval=approval)
+
+
+def test_judging_proposed_rules_costs_in_proportion_to_their_length() -> None:
+    """Any member can have all others do it. Counted in calls of functions."""
+
+    def calls(actions: int) -> int:
+        groups = {f"g{number}": frozenset(["m1", *(f"@p{one}" for one in range(200))]) for number in range(31)}
+        own = {f"a{number}": ActionRules(requires={"g0": 2}) for number in range(actions)}
+        rules = Rules(approval=ApprovalRules(groups=groups, requires=dict.fromkeys(groups, 1), actions=own))
+        with cProfile.Profile() as profile:
+            rules.require_satisfiable(["m1", "m2", "m3", "m4"])
+        return sum(one.callcount for one in profile.getstats())
+
+    assert calls(256) < 1.2 * calls(1)
 
 
 @given(settings_of())

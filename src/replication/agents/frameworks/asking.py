@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final, TypedDict
@@ -20,6 +21,17 @@ _JSON_TYPES: Final[dict[type, str]] = {
 
 class _AmbiguousError(ValueError):
     """A value fits, but it is not clear as what. No other branch of a union makes up for that."""
+
+
+@dataclass
+class _Root:
+    """A tool's whole schema, while the arguments of one call are held against it."""
+
+    schema: Mapping[str, Any]
+    unions: dict[tuple[int, int, str], tuple[Any, Any, list[Any], list[str]]] = field(default_factory=dict)
+    """What fits and what not, by the identity of value and branches, which are kept alive here, and the place. Without
+    it a recursive union would take time exponential in the depth of a value that the agent chooses.
+    """
 
 
 class AskOptions(TypedDict, total=False):
@@ -62,16 +74,16 @@ def as_declared(agent: str, tool: str, arguments: Any, schema: Mapping[str, Any]
     `force == true` would miss "yes". All other constraints are left to the tool.
     """
     try:
-        return dict(_declared(arguments, {**schema, "type": "object"}, schema, "arguments"))
+        return dict(_declared(arguments, {**schema, "type": "object"}, _Root(schema), "arguments"))
     except (ValueError, TypeError, LookupError, RecursionError) as error:
         raise refusal(agent, tool, f"{error!s:.200}") from error
 
 
-def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> Any:
+def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
     if not isinstance(schema, Mapping):
         return value
     if "$ref" in schema:
-        target: Any = root
+        target: Any = root.schema
         for part in schema["$ref"].split("/")[1:]:
             target = target[part]
         value = _declared(value, target, root, place)
@@ -88,9 +100,9 @@ def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> A
     fields = schema.get("properties", {})
     others = schema.get("additionalProperties", not fields)
     if patterned := schema.get("patternProperties"):
-        others = {"anyOf": list(patterned.values())}
-    # A tool may take keys as numbers, which no schema shows. Then the last of "1" and "1.0" counts.
-    numbers = [number for number in map(_as_number, value) if number is not None]
+        others = {"anyOf": list(patterned.values())} if len(patterned) > 1 else next(iter(patterned.values()))
+    # A tool may take keys as integers, which no schema shows. Then the last of "1" and "1.0" counts.
+    numbers = [number for number in map(_as_integer, value) if number is not None]
     if len(set(numbers)) < len(numbers):
         raise _AmbiguousError(f"{place} has two keys that are the same number")
     if missing := set(schema.get("required", ()) if place != "arguments" else ()) - value.keys():
@@ -102,22 +114,24 @@ def _declared(value: Any, schema: Any, root: Mapping[str, Any], place: str) -> A
     return defaults | given
 
 
-def _as_number(key: Any) -> Decimal | None:
+def _as_integer(key: Any) -> Decimal | None:
     with suppress(ArithmeticError, TypeError):
-        return number if (number := Decimal(key)).is_finite() else None
+        return number if (number := Decimal(key)).is_finite() and number == number.to_integral_value() else None
     return None
 
 
-def _one_of(value: Any, choices: list[Any], root: Mapping[str, Any], place: str) -> Any:
+def _one_of(value: Any, choices: list[Any], root: _Root, place: str) -> Any:
     """The tool chooses a branch by constraints that are not checked here, so all that fit have to mean the same."""
-    fits, misfits = [], []
-    for choice in choices:
+    key = id(value), id(choices), place
+    is_new = key not in root.unions
+    _, _, fits, misfits = root.unions.setdefault(key, (value, choices, [], []))
+    for choice in choices if is_new else ():
         try:
             fits.append(_declared(value, choice, root, place))
         except _AmbiguousError:
             raise
         except ValueError as error:
-            misfits.append(str(error))
+            misfits.append(f"{error!s:.200}")
     if not fits:
         raise ValueError(", or ".join(misfits))
     if any(json.dumps(one, sort_keys=True) != json.dumps(fits[0], sort_keys=True) for one in fits[1:]):
