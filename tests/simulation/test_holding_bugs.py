@@ -1,4 +1,4 @@
-"""Each guard against a proposal that is dated for one member's clock is removed once, and the tests must notice."""
+"""Each guard that excuses a coordinator is removed once, and the tests must notice."""
 
 from __future__ import annotations
 
@@ -22,3 +22,10 @@ BUGS = [
 @pytest.mark.parametrize(("file", "old", "new"), BUGS, ids=range(len(BUGS)))
 def test_a_removed_guard_is_noticed(file: str, old: str, new: str) -> None:
     test_permit_bugs.test_a_removed_guard_is_noticed("unit/ordering/test_holding.py -k clock", file, old, new)
+
+
+@pytest.mark.slow
+def test_filing_is_missed_by_itself() -> None:
+    """In a whole cluster the guard above covers for it."""
+    old = "if entry is None or entry.is_filed:"
+    test_permit_bugs.test_a_removed_guard_is_noticed("unit/ordering/test_pool.py", "ordering/pool.py", old, "if True:")
