@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -193,6 +194,16 @@ def test_no_metrics_unless_they_are_asked_for(tmp_path: Path) -> None:
 def test_free_ports_are_different() -> None:
     assert min(pick_free_ports(20, range(20_000, 31_000))) >= 31_000
     assert len(set(pick_free_ports(20))) == 20
+
+
+def test_a_chosen_port_waits_for_its_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between the choice and the start nobody listens there, yet no other choice, of any process, falls on it."""
+    (port,) = pick_free_ports(1)
+    monkeypatch.setattr("replication.setup.addresses.PORT_RANGE", range(port, port + 1))
+    with pytest.raises(OperatorError, match="Fewer than 1 ports are free"):
+        pick_free_ports(1)
+    for host in ("127.0.0.1", ""):
+        socket.create_server((host, port)).close()
 
 
 def test_init_says_what_it_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import socket
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from itertools import count, islice
 from typing import Final
 
@@ -65,10 +66,14 @@ def _next(host: str, first: int, taken: set[str]) -> str:
 
 
 def pick_free_ports(number: int, besides: Collection[int] = ()) -> list[int]:
-    """`number` ports of this machine that nobody listens on now, none of them in `besides`."""
+    """`number` ports of this machine that nobody listens on now, none of them in `besides`.
+
+    Each is reserved for its server: for a minute (on Linux) no call of this function, in any process, picks it again.
+    Raises `OperatorError` if too few are free.
+    """
     order = [port for port in PORT_RANGE if port not in besides]
     secrets.SystemRandom().shuffle(order)
-    found = list(islice(filter(_is_free, order), number))
+    found = list(islice(filter(_reserve, order), number))
     if len(found) < number:
         raise OperatorError(f"Fewer than {number} ports are free on this machine. Choose them with --base-port.")
     return found
@@ -79,10 +84,20 @@ def wildcard(host: str) -> str:
     return "[::]" if ":" in host else "0.0.0.0"  # noqa: S104
 
 
-def _is_free(port: int) -> bool:
+def _reserve(port: int) -> bool:
+    """Whether `port` was free. If so, a connection to it is left in the state TIME_WAIT.
+
+    That state refuses a plain `bind`, as the one here, and lets a server in, since servers set SO_REUSEADDR.
+    """
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         try:
             probe.bind((LOOPBACK, port))
         except OSError:
             return False
+        with suppress(OSError):  # where a firewall forbids the connection, the port is free all the same
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux wants it of the old socket too
+            probe.settimeout(1)
+            probe.listen()
+            with socket.create_connection((LOOPBACK, port), timeout=1):
+                probe.accept()[0].close()  # TIME_WAIT falls to the end that closes first
         return True
