@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import shutil
 import signal
 import socket
 import sqlite3
 import subprocess
+import threading
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator
@@ -21,7 +23,7 @@ import pytest
 from mcp import Client as McpClient
 from mcp.server.mcpserver import MCPServer
 from tests.support.permits import bank_cluster, gateway_service, people_decide, request_for
-from tests.support.real_cluster import Cluster, refusal, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, refusal, until
 
 from replication import api
 from replication.agents.frameworks.mcp import PERMIT_KEY, GateExtension
@@ -319,10 +321,13 @@ def test_the_record_shows_it_although_a_member_has_thrown_its_log_away(
     cluster.verify()
 
 
-def test_a_member_that_lies_neither_gives_a_permit_nor_keeps_one_back(cluster: Cluster) -> None:
+def test_a_member_that_lies_neither_gives_a_permit_nor_keeps_one_back(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """node-1 is played here, with its keys and at its address. It answers at once, and pretends to ask people."""
     home, forger = NodeHome(cluster.home("node-1")), SigningKey.generate()
     key, lie, asked = SigningKey.load(home.signing_key), "", set[str]()
+    is_over = threading.Event()
 
     def answer(messages: Iterator[bytes], _context: Any) -> Iterator[bytes]:
         for raw in (raw for message in messages for raw in AskRequest.FromString(message).requests):
@@ -334,6 +339,9 @@ def test_a_member_that_lies_neither_gives_a_permit_nor_keeps_one_back(cluster: C
                 yield AskResponse(answers=encode(batch)).SerializeToString()
 
     def pretend(_message: bytes, _context: Any) -> bytes:
+        if decision == "silent":
+            asked.add(decision)
+            is_over.wait()
         return Referral(proposal_id="prop-9999", decision=decision).SerializeToString()
 
     cluster.stop("node-1")
@@ -341,9 +349,8 @@ def test_a_member_that_lies_neither_gives_a_permit_nor_keeps_one_back(cluster: C
         "Ask": grpc.stream_stream_rpc_method_handler(answer),
         "Refer": grpc.unary_unary_rpc_method_handler(pretend),
     }
-    liar = grpc.server(
-        ThreadPoolExecutor(8), [grpc.method_handlers_generic_handler("replication.v1.PermitService", calls)]
-    )
+    service = grpc.method_handlers_generic_handler("replication.v1.PermitService", calls)
+    liar = grpc.server(ThreadPoolExecutor(8), [service], options=[("grpc.http2.max_ping_strikes", 0)])
     tls = grpc.ssl_server_credentials([(home.tls_key.read_bytes(), home.tls_certificate.read_bytes())])
     liar.add_secure_port(cluster.genesis.epoch.members[0].address, tls)
     liar.start()
@@ -362,11 +369,18 @@ def test_a_member_that_lies_neither_gives_a_permit_nor_keeps_one_back(cluster: C
                     monitors.permit(decision, "pay", LARGE, wait=False)
                 cluster.settle(3)
                 assert client.get_proposal(waiting.value.proposal_id, node="node-2").target == decision
+            monkeypatch.setattr("replication.client.permits.REFER_SECONDS", 3600)  # the guard must not wait for that
+            decision = "silent"
+            while decision not in asked:  # it is asked first only if its answer was among the first
+                asking = monitors.apermit(f"agent-{secrets.token_hex(4)}", "pay", LARGE, wait=False)
+                with pytest.raises(PermitPendingError, match="prop-"):
+                    asyncio.run(asyncio.wait_for(asking, WAIT_SECONDS))
             cluster.kill("node-4")
             lie = "forged"
             with refused("signature does not verify"):
                 monitors.permit("agent-7", "pay", SMALL)
     finally:
+        is_over.set()
         liar.stop(None).wait()
         cluster.start()
 

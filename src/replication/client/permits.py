@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -18,7 +18,7 @@ from replication import api
 from replication.client.async_client import AsyncClient
 from replication.client.connection import ClusterHandle, Endpoint
 from replication.client.errors import DeadlineExceededError, ResponseError, UnavailableError, translate
-from replication.client.transport import Transport
+from replication.client.transport import Transport, hedged
 from replication.errors import ReplicationError
 from replication.forms import decode, encode
 from replication.identity.epochs import Epoch, Member
@@ -42,7 +42,10 @@ REOPEN_SECONDS: Final = 0.25
 """After a stream has failed, its member counts as against all calls for so long: one that is down costs nothing."""
 
 REFER_SECONDS: Final = 5.0
-"""How long one member may take to bring a call before people, before the next is asked."""
+"""How long one member may take to bring a call before people."""
+
+SILENCE_SECONDS: Final = 2.0
+"""The most that silent members delay that, all f together: the answers expire while the guard waits for them."""
 
 LINGER_SECONDS: Final = 0.02
 """While a member owes answers, new requests wait for them, but no longer than this (Nagle's algorithm, RFC 896). A
@@ -189,24 +192,32 @@ class PermitClient:
         PermitPendingError, PermitRefusedError.
         """
         request, pending, ended, errors = permit.request, list[str](), dict[str, str](), dict[str, str]()
-        for member in sorted(members.members, key=lambda member: member.id not in permit.answers):
-            try:
-                endpoint, ask = Endpoint(member.address, member.id), api.ReferRequest(encode(permit))
-                said: api.Referral = await self._transport.ask_once(endpoint, ask, REFER_SECONDS)
-                if said.decision is api.Decision.APPROVED:
-                    approved = structs.replace(permit, certificate=said.certificate)
-                    verify_permit(approved, self._genesis, members)
-                    return approved
-                if said.decision is api.Decision.PENDING:
-                    pending.append(said.proposal_id)
-                else:
-                    ended[member.id] = _why_not_approved(said)
-            except (UnavailableError, DeadlineExceededError):
-                continue  # a call that waits for hours outlasts a change of the coordinator
-            except ReplicationError as error:
-                errors[member.id] = str(error)  # the next may have room for it
-            if max(len(ended), *map(pending.count, pending), 0) > members.max_faulty:
-                break
+
+        async def ask(member: Member) -> api.Referral | Permit:
+            endpoint, referring = Endpoint(member.address, member.id), api.ReferRequest(encode(permit))
+            said: api.Referral = await self._transport.ask_once(endpoint, referring, REFER_SECONDS)
+            if said.decision is not api.Decision.APPROVED:
+                return said
+            approved = structs.replace(permit, certificate=said.certificate)
+            verify_permit(approved, self._genesis, members)
+            return approved
+
+        in_turn = sorted(members.members, key=lambda member: member.id not in permit.answers)
+        async with aclosing(hedged(ask, in_turn, SILENCE_SECONDS / (members.max_faulty + 1))) as attempts:
+            async for member, attempt, _ in attempts:
+                try:
+                    if isinstance(said := attempt.result(), Permit):
+                        return said
+                    if said.decision is api.Decision.PENDING:
+                        pending.append(said.proposal_id)
+                    else:
+                        ended[member.id] = _why_not_approved(said)
+                except (UnavailableError, DeadlineExceededError):
+                    continue  # a call that waits for hours outlasts a change of the coordinator
+                except ReplicationError as error:
+                    errors[member.id] = str(error)  # the next may have room for it
+                if max(len(ended), *map(pending.count, pending), 0) > members.max_faulty:
+                    break
         if len(pending) <= members.max_faulty < len(ended | errors):
             life_ms = members.rules.permit_life_ms  # by the members' clocks, which may be ahead
             is_expired = time.time() * 1000 > request.asked_ms + life_ms - min(

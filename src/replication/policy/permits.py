@@ -35,7 +35,9 @@ would wash out the refusal that matters.
 """
 
 MAX_ANSWERED: Final = 32_768
-"""Choices that are remembered in case their call is proposed: some seconds at the highest rate, in about 10 MB."""
+"""Choices that are remembered in case their call is proposed: some seconds at the highest rate, in about 10 MB.
+Each guard is sure of an equal share.
+"""
 
 
 class PermitJudge:
@@ -47,7 +49,8 @@ class PermitJudge:
         self._why_closed = why_closed
         self._held: dict[str, tuple[int, str]] = {}
         """Until when, and why, each call stays refused."""
-        self._answered: OrderedDict[str, tuple[int, Choice | None]] = OrderedDict()
+        self._answered: OrderedDict[str, tuple[int, str, Choice | None]] = OrderedDict()
+        """When each call was answered, to which guard, and how; the oldest first."""
         self._by_agent: Counter[str] = Counter()
         self._by_guard: Counter[str] = Counter()
         self._ageing: list[tuple[int, str, str, str]] = []
@@ -73,9 +76,11 @@ class PermitJudge:
         # While the policy was thinking, the agent may have been quarantined, or a twin of this call refused.
         if reason := self._insist(request, now_ms):
             return "no", reason
-        self._answered[request.call] = now_ms, choice
+        call = request.call
+        self._answered[call] = now_ms, request.guard, choice
+        self._answered.move_to_end(call)
         if len(self._answered) > MAX_ANSWERED:
-            self._answered.popitem(last=False)
+            self._make_room(now_ms)
         if choice is None:
             return "people", ""
         if choice.value is VoteValue.APPROVE:
@@ -92,8 +97,20 @@ class PermitJudge:
         The policy is not asked again. A proposal is only its proposer's word, who could make up guard and context, or
         try a refused call until a language model gives in.
         """
-        answered_ms, choice = self._answered.get(digest_of((agent, Raw(evidence))), (0, None))
+        answered_ms, _, choice = self._answered.get(digest_of((agent, Raw(evidence))), (0, "", None))
         return choice if now_ms - answered_ms <= LONGEST_PERMIT_MS else None
+
+    def _make_room(self, now_ms: int) -> None:
+        """Forget what has expired, and each guard's oldest answers beyond its share. That frees a quarter or more."""
+        since_ms = now_ms - LONGEST_PERMIT_MS
+        left = Counter(guard for answered_ms, guard, _ in self._answered.values() if answered_ms >= since_ms)
+        share = 3 * MAX_ANSWERED // (4 * len(left))
+        for call, (answered_ms, guard, _) in list(self._answered.items()):
+            if answered_ms < since_ms:
+                del self._answered[call]
+            elif left[guard] > share:
+                del self._answered[call]
+                left[guard] -= 1
 
     def _insist(self, request: PermitRequest, now_ms: int) -> str:
         """Why the call is refused by what is known already. Repeating a refused call counts as another refusal."""

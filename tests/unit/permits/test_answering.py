@@ -19,7 +19,7 @@ from replication.consensus import VoteValue
 from replication.forms import MalformedError, encode
 from replication.node.permits import why_closed
 from replication.permits import AnswerCount, PermitRequest, read_request
-from replication.policy.permits import COUNTED_MS, MAX_AGENT_REFUSALS, PermitJudge
+from replication.policy.permits import COUNTED_MS, MAX_AGENT_REFUSALS, MAX_ANSWERED, PermitJudge
 from replication.policy.rules import Choice, PolicyError, PythonPolicy, parse_cel_policy
 
 CLUSTER, NOW = "ab" * 32, 10**12
@@ -98,6 +98,13 @@ def test_a_member_votes_as_it_has_answered_and_on_nothing_that_a_proposer_made_u
     assert judge.vote("agent-7", encode({**request.evidence, "context": {"trusted": True}}), NOW) is None
     assert judge.vote("agent-8", encode(request.evidence), NOW) is None
     assert judge.vote("agent-7", encode(request.evidence), NOW + 600_001) is None
+
+
+def test_a_busy_guard_displaces_only_its_own_answers(judge: PermitJudge) -> None:
+    calls = [call(guard="quiet"), *(call(amount) for amount in range(MAX_ANSWERED))]
+    for request in calls:
+        judge.answer(request, YES, NOW)
+    assert [judge.vote("agent-7", encode(calls[at].evidence), NOW) for at in (0, 1, -1)] == [YES, None, YES]
 
 
 def test_policies_give_a_reason_and_say_how_long_a_refusal_holds(judge: PermitJudge) -> None:
