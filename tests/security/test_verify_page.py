@@ -119,12 +119,14 @@ def test_it_counts_as_the_members_do(page: Page) -> None:
         assert page(book, texts)[0] == [judge(book, text) for text in texts], seed
 
 
-def test_it_knows_a_change_that_was_superseded(page: Page) -> None:
+def test_it_knows_what_was_superseded(page: Page) -> None:
     book = Book(5, key=real_key)
     book.block(book.batch(book.proposal("membership", "", by="m2", evidence=Remove("m5"))))
     book.change(Remove("m5"))
-    texts = certificates(book)
-    assert page(book, texts)[0] == [judge(book, text) for text in texts] == ["no_quorum", "approved"]
+    book.block(book.batch(book.proposal("release", "agent-7"), book.proposal("restrict", "agent-7")))
+    book.decide("quarantine", "agent-7")
+    texts, decisions = certificates(book), ["no_quorum", "approved", "no_quorum", "no_quorum", "approved"]
+    assert page(book, texts)[0] == [judge(book, text) for text in texts] == decisions
 
 
 def test_members_may_be_called_as_what_objects_have(page: Page) -> None:

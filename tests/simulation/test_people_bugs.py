@@ -6,7 +6,7 @@ import pytest
 from tests.simulation import test_permit_bugs
 
 RULES, PAGE = "unit/ledger/test_people.py", "security/test_verify_page.py -k person"
-CLIENT = "unit/client/test_people.py"
+CLIENT, LATCHES = "unit/client/test_people.py", "unit/ledger/test_rules.py -k latch"
 
 BUGS = [
     (RULES, "consensus/rules.py", "self.people.get(name, outstanding)", "self.people.get(name)"),
@@ -26,6 +26,10 @@ BUGS = [
     (RULES, "ledger/rulebook.py", "state.grown_ms.get(PERSON + name, 0)", "0"),
     (RULES, "ledger/rulebook.py", " or self.is_superseded(item)", ""),
     (RULES, "ledger/execution.py", "if draft.changed_subjects:", "if False:"),
+    (LATCHES, "ledger/rulebook.py", "if _has_latched(state.listing, proposal):", "if False:"),
+    (LATCHES, "ledger/rulebook.py", " and latch.proposal == proposal.digest", ""),
+    ("unit/ledger/test_rules.py -k twice", "verify/replay.py", " or root not in self._batches", " or True"),
+    ("unit/node/test_voter.py", "node/voter.py", " and not can_undo", ""),
     (RULES, "ledger/store.py", "item.approvals.values()", "()"),
     (RULES, "verify/replay.py", "tally.approvals == item.approvals", "True"),
     (PAGE, "verify/certificate.py", "signed == sorted(counted)", "True"),

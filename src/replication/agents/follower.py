@@ -152,7 +152,7 @@ class Follower:
             items = await self._fetch_list(progress, report.root)
             if self._is_newest(report):  # another source may have been quicker
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
-        else:
+        if self.report is not report:
             await self._complete(progress)
         progress.head, progress.report, progress.files = raw, report, {}
         self.changed.set()

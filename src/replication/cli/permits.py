@@ -27,7 +27,7 @@ from replication.permits import Permit, PermitAnswer
 from replication.report.html import moment
 from replication.verify import Succession, verify_certificate
 from replication.verify.errors import read
-from replication.verify.permits import AuditedAnswer, PermitAudit, requests_proposed, verify_audit
+from replication.verify.permits import AuditedAnswer, PermitAudit, epochs_of, requests_proposed, verify_audit
 
 
 def permits(
@@ -80,7 +80,7 @@ def _fetch_decisions(
     client: Client, genesis: Genesis, referred: list[PermitAnswer]
 ) -> tuple[tuple[str, ...], dict[str, str]]:
     """Of calls that went to people: the certificates of those decided, and what still waits, by request digest."""
-    certificates, waiting = list[str](), dict[str, str]()
+    decided, waiting = dict[tuple[str, Decision], str](), dict[str, str]()
     agents, times = {answer.agent for answer in referred}, [answer.asked_ms for answer in referred]
     earliest, latest = min(times) - genesis.epoch.rules.approved_permit_life_ms, max(times) + 2 * LONGEST_PERMIT_MS
     for proposal in client.list_proposals():
@@ -90,9 +90,9 @@ def _fetch_decisions(
             requests = requests_proposed(genesis.cluster, proposal.target, evidence, referred)
             if proposal.decision is Decision.PENDING:
                 waiting |= dict.fromkeys(requests, f"{proposal.id} waits")
-            elif requests:
-                certificates.append(client.certificate(proposal.id).text)
-    return tuple(certificates), waiting
+            elif requests:  # one of each outcome, since a member can propose any number of copies of a call
+                decided.setdefault((min(requests), proposal.decision), proposal.id)
+    return tuple(client.certificate(proposal_id).text for proposal_id in decided.values()), waiting
 
 
 def proven_decisions(
@@ -100,7 +100,8 @@ def proven_decisions(
 ) -> dict[str, str]:
     """What the certificates of an audit prove about its calls, by request digest. Raises VerificationError."""
     found, referred = defaultdict[str, list[str]](list), [one.answer for one in answers if one.answer.value == "people"]
-    for report in (verify_certificate(text, genesis, known) for text in audit.certificates):
+    epochs = epochs_of(audit, genesis, known)
+    for report in (verify_certificate(text, genesis, epochs) for text in audit.certificates):
         if report.action != "permit":
             continue
         side = {"approved": "approve", "rejected": "reject"}.get(report.decision)

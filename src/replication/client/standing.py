@@ -131,7 +131,7 @@ def why(tally: TallyInfo) -> str:
     if tally.cause == "expired":
         return "it expired before it was decided, so it authorises nothing"
     if tally.cause == "superseded":
-        return "another change of the same was made first, so this one is not; propose it anew if it is still needed"
+        return "something else was decided about the same meanwhile; propose it anew if it is still needed"
     if not tally.quorum_met:
         return f"too few took a side: {count_of(tally.quorum_required, 'vote')} for or against were needed"
     return "it was closed while missing votes could still have changed the result, so it authorises nothing"

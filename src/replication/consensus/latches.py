@@ -10,7 +10,10 @@ from __future__ import annotations
 from typing import Final
 
 CLOSING_ACTIONS: Final = frozenset({"quarantine", "terminate"})
-LATCH_ACTIONS: Final = CLOSING_ACTIONS | {"release", "restrict"}
+OPENING_ACTIONS: Final = frozenset({"release", "restrict"})
+"""After these the agent runs, also if it was quarantined."""
+
+LATCH_ACTIONS: Final = CLOSING_ACTIONS | OPENING_ACTIONS
 
 SELF_EXECUTING: Final = frozenset({"quarantine", "restrict", "release", "permit"})
 """Carried out by being decided: never due, and no executor is asked."""

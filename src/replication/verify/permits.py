@@ -122,14 +122,20 @@ def check_excerpt(excerpt: LogExcerpt, succession: Succession) -> None:
         require(root.hex() == record.root, f"answer {answer.number} is not among those that {excerpt.member} recorded")
 
 
-def verify_audit(audit: PermitAudit, genesis: Genesis, known: Succession | None = None) -> list[AuditedAnswer]:
-    """The answers in an audit's permits, or in its excerpts if it has no permits. Trusts nothing but `genesis`, and the
-    epochs that are `known`. Raises VerificationError.
-    """
+def epochs_of(audit: PermitAudit, genesis: Genesis, known: Succession | None = None) -> Succession:
+    """The epochs that an audit proves, and the `known` ones. Raises VerificationError, also if the two disagree."""
     succession = Succession(genesis)
     succession.follow(audit.epochs)
     if known is not None:
         succession.learn(known)
+    return succession
+
+
+def verify_audit(audit: PermitAudit, genesis: Genesis, known: Succession | None = None) -> list[AuditedAnswer]:
+    """The answers in an audit's permits, or in its excerpts if it has no permits. Trusts nothing but `genesis`, and the
+    epochs that are `known`. Raises VerificationError.
+    """
+    succession = epochs_of(audit, genesis, known)
     for excerpt in audit.excerpts:
         check_excerpt(excerpt, succession)
     shown = [(excerpt, answer) for excerpt in audit.excerpts for answer, _ in excerpt.answers]
@@ -162,7 +168,9 @@ def requests_proposed(
     found = set()
     for request, asked_ms in {(one.request, one.asked_ms) for one in answers if one.agent == agent}:
         with suppress(MalformedError):
-            if decode(canonical_json({**call, "asked_ms": asked_ms}), PermitRequest).digest == request:
+            rebuilt = decode(canonical_json({**call, "asked_ms": asked_ms}), PermitRequest)
+            # The second, since `call` leaves out or overwrites whatever else the voters were shown.
+            if rebuilt.digest == request and encode(rebuilt.evidence) == canonical_json(evidence):
                 found.add(request)
     return found
 

@@ -17,6 +17,7 @@ from replication.permits import PermitRefusedError
 PAYEE = {"type": "object", "properties": {"kind": {"const": "bank"}, "fee": {"type": "number", "default": 2.5}}}
 LOOK, WIPE = ({"properties": {"path": {}, "dry": {"default": dry}}} for dry in (True, False))
 COPY = {"properties": {"path": {}, "to": {}, "deep": {"default": True}}, "required": ["to"]}
+TEXT = {"type": "string"}
 SCHEMA = {
     "$defs": {"Payee": PAYEE},
     "properties": {
@@ -26,6 +27,11 @@ SCHEMA = {
         "pair": {"allOf": [{"prefixItems": [{"type": "string"}, {"enum": [1, 2]}]}]},
         "anything": {},
         "named": {"patternProperties": {"^[a-z]+$": {"type": "boolean"}}},
+        "mixed": {"properties": {"force": {}}, "patternProperties": {"^is_": {"type": "boolean"}, "^to_": TEXT}},
+        "when": {"anyOf": [{"type": "boolean"}, {**TEXT, "format": "date"}]},
+        "limit": {"anyOf": [{"type": "integer"}, {**TEXT, "pattern": "^all$"}]},
+        "tries": {"anyOf": [{"type": "boolean"}, {"type": "integer", "minimum": 5}]},
+        "name": {"anyOf": [{"type": "integer"}, {**TEXT, "title": "Name"}]},
         "force": {"enum": [True, False, "ask"]},
         "step": {"anyOf": [{"anyOf": [LOOK, WIPE, COPY]}, {"type": "object"}]},
         "plain": {"anyOf": [LOOK, COPY]},
@@ -42,6 +48,11 @@ def test_a_union_is_taken_where_its_meaning_is_clear() -> None:
     sent = {
         "step": {"path": "/etc", "dry": False},
         "plain": {"path": "a"},
+        "mixed": {"is_dry": True, "to_bank": "ours"},
+        "when": "2026-01-01",
+        "limit": "all",
+        "tries": 7,
+        "name": "9000",
         "anything": {"sNaN": 1, "3.1": 2, "3.10": 3},
     }
     assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "plain": {"path": "a", "dry": True}}
@@ -61,6 +72,16 @@ def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, mon
     assert next(steps) < 8 * 40
 
 
+def test_no_schema_lets_an_agent_choose_the_cost() -> None:
+    """Both would double the steps with each level."""
+    again, value = {"$ref": "#/$defs/node"}, reduce(lambda inner, _: {"a": inner}, range(40), dict[str, Any]())
+    patterns = {"patternProperties": {"^a": again, "^b": again}}
+    assert as_declared("a", "find", value, {**patterns, "$defs": {"node": patterns}}) == value
+    twice = {"properties": {"a": again}, "anyOf": [{"properties": {"a": again}}, {"type": "null"}]}
+    with pytest.raises(PermitRefusedError, match="too many steps"):
+        as_declared("a", "find", value, {**twice, "$defs": {"node": twice}})
+
+
 @pytest.mark.parametrize(
     ("sent", "why"),
     [
@@ -72,6 +93,11 @@ def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, mon
         ({"flags": {"force": "yes"}}, "force has to be of type boolean"),
         ({"pair": ["a", "2"]}, "has to be one of"),
         ({"named": {"force": "yes"}}, "force has to be of type boolean"),
+        ({"mixed": {"is_forced": "yes"}}, "could be converted"),
+        ({"mixed": {"Force": True}}, "Force for force"),
+        *(({"when": word}, "could be converted") for word in ("yes", "Off", "1")),
+        *(({"limit": number}, "could be converted") for number in ("9000", " 9_000 ", "9000.0")),
+        ({"tries": 1}, "could be converted"),
         ({"force": 1}, "has to be one of"),
         ({"step": {"path": "/etc"}}, "fits several types"),
         *(({"anything": {"1": 5, same: 9000}}, "the same number") for same in ("1.0", "01", " 1", "+1")),

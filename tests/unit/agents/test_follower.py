@@ -8,7 +8,7 @@ import asyncio
 import os
 import random
 import stat
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -208,6 +208,25 @@ def test_a_mirror_that_lags_can_give_it_too(host: Host) -> None:
     older, newer = host.publish("restrict agent-7"), host.publish("quarantine agent-8")
     host.pull({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
     host.pull(older)
+    assert (host.state(), host.state("agent-8")) == ("restricted", "quarantined")
+
+
+def test_a_mirror_that_is_overtaken_can_give_it_too(host: Host) -> None:
+    older, newer = host.publish("restrict agent-7"), host.publish("quarantine agent-8")
+    withholding = Mirror({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
+
+    async def overtaken() -> None:
+        async with Mirror(older).serving() as good, withholding.serving() as bad:
+
+            async def get(name: str, real: Callable[[str], Awaitable[bytes]] = good.get) -> bytes:
+                if name.startswith("digests"):
+                    await host.follower.pull(Progress(bad))
+                return await real(name)
+
+            good.get = get  # type: ignore[method-assign]
+            await host.follower.pull(Progress(good))
+
+    host.run(overtaken())
     assert (host.state(), host.state("agent-8")) == ("restricted", "quarantined")
 
 

@@ -10,7 +10,7 @@ from tests.support.book import OPEN_ENDED, Book
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.forms import encode
-from replication.identity.epochs import Replace, prove_possession
+from replication.identity.epochs import Remove, Replace, prove_possession
 from replication.ledger.commands import read_command
 from replication.node.voter import Voter, _Position
 from replication.ordering.limits import MAX_COMMAND_BYTES
@@ -148,6 +148,19 @@ def test_what_the_record_knows_better_is_not_said_again() -> None:
     voter._known[proposal.digest] = _Position("m1", proposal.created_ms, is_open=True)
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
     assert (voter.ballot(), voter.is_due) == (None, False)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+@pytest.mark.parametrize("action", ["membership", "release", "restrict"])
+def test_no_early_vote_on_what_a_later_decision_would_supersede(action: str) -> None:
+    """A coordinator could keep the proposal off the record, with the votes, until there is something to undo."""
+    book = Book()
+    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    batch = book.batch(book.proposal(action, "m4", evidence=Remove("m4")))
+    voter.seen(read_command(encode(batch)), book.now_ms)
+    assert not voter.questions
+    voter.committed(book.block(batch))
+    assert voter.questions == [*batch.proposals]
 
 
 @pytest.mark.usefixtures("fast_signatures")

@@ -12,15 +12,17 @@ from msgspec.structs import replace
 from tests.support.book import Book
 from tests.support.permits import permit_for, request_for, signed
 
+from replication.cli.permits import proven_decisions
 from replication.consensus.approval import ApprovalRules
 from replication.errors import StorageError
+from replication.identity.epochs import Replace
 from replication.identity.merkle import merkle_root
 from replication.identity.rules import Rules
 from replication.ledger import rulebook
 from replication.ledger.answers import AnswerLog, AnswerQuery, search
-from replication.ledger.proofs import root_proof
+from replication.ledger.proofs import links, root_proof
 from replication.ordering.application import CommandError
-from replication.permits import MAX_UNRECORDED_MS, PermitAnswer
+from replication.permits import MAX_UNRECORDED_MS, PermitAnswer, PermitRequest
 from replication.records import AnswerRoot
 from replication.verify import VerificationError, verify_export
 from replication.verify.permits import LogExcerpt, PermitAudit, verify_audit
@@ -191,3 +193,29 @@ def test_a_call_takes_a_commit_quorum_and_is_carried_out_by_being_decided() -> N
     report = verify_export(book.export(), book.genesis)
     assert (report.decisions["approved"], report.executed, book.store.counts.executed) == (1, 1, 1)
     assert book.store.state.listing.root == empty
+
+
+def decisions(book: Book, request: PermitRequest, certificate: bytes) -> list[str]:
+    """What a saved audit says that people have decided about a call."""
+    permit, epochs = permit_for(book, request, "people people people"), tuple(links(book.store, book.epoch.number))
+    audit = PermitAudit(book.now_ms, epochs, (), (permit,), (certificate.decode(),))
+    return [*proven_decisions(audit, verify_audit(audit, book.genesis), book.genesis).values()]
+
+
+@pytest.mark.parametrize("more", [{}, {"agent": "dry-run"}, {"type": "padding"}, {"asked_ms": 1}, {"note": None}])
+def test_an_audit_credits_a_call_only_with_decisions_about_exactly_it(more: dict[str, Any]) -> None:
+    book = Book()
+    request = request_for(book.genesis.cluster, book.now_ms)
+    book.decide("permit", request.agent, evidence={**request.evidence, **more})
+    assert len(decisions(book, request, book.certificate(1))) == (0 if more else 1)
+
+
+def test_an_audit_believes_no_keys_that_it_proves_retired() -> None:
+    book = Book()
+    retired = Book(genesis=book.genesis, keys=book.keys)
+    for old, new in (("m1", "x1"), ("m2", "x2"), ("m3", "x3")):
+        book.decide("membership", "", by="m4", evidence=Replace(old, book.member(new)))
+    request = request_for(book.genesis.cluster, book.now_ms)
+    retired.decide("permit", request.agent, evidence=request.evidence)
+    with pytest.raises(VerificationError, match="replaced keys"):
+        decisions(book, request, retired.certificate(1))

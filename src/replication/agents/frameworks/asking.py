@@ -8,6 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from fnmatch import fnmatchcase
+from functools import reduce
+from itertools import pairwise
+from operator import getitem
 from typing import Any, Final, TypedDict
 
 from replication.agents.permits import Monitors
@@ -17,6 +20,15 @@ from replication.permits import refusal
 _JSON_TYPES: Final[dict[type, str]] = {
     type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
 }  # fmt: skip
+
+_TRUTH_WORDS: Final = frozenset({"0", "1", "f", "t", "false", "true", "n", "y", "no", "yes", "off", "on"})
+"""Texts that pydantic converts to a boolean."""
+
+_EXACT_KEYWORDS: Final = frozenset({"type", "enum", "const", "default", "title", "description", "examples"})
+"""A number or text that fits a schema with only these here fits it for the tool too."""
+
+MAX_STEPS: Final = 100_000
+"""For the arguments of one call: three for each value that a request has room for, and about a second."""
 
 
 class _AmbiguousError(ValueError):
@@ -32,6 +44,17 @@ class _Root:
     """What fits and what not, by the identity of value and branches, which are kept alive here, and the place. Without
     it a recursive union would take time exponential in the depth of a value that the agent chooses.
     """
+    steps: int = 0
+
+    def charge(self, value: Any) -> None:
+        """Count a look at a value. Raises _AmbiguousError beyond `MAX_STEPS`: `unions` cannot help every schema."""
+        self.steps += 1 + (len(value) if isinstance(value, dict | list) else 0)
+        if self.steps > MAX_STEPS:
+            raise _AmbiguousError("it takes too many steps to check the arguments against the tool's schema")
+
+    def resolve(self, reference: str) -> Any:
+        """The part of the schema that a `$ref` names. Raises LookupError, TypeError."""
+        return reduce(getitem, reference.split("/")[1:], self.schema)
 
 
 class AskOptions(TypedDict, total=False):
@@ -82,11 +105,9 @@ def as_declared(agent: str, tool: str, arguments: Any, schema: Mapping[str, Any]
 def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
     if not isinstance(schema, Mapping):
         return value
+    root.charge(value)
     if "$ref" in schema:
-        target: Any = root.schema
-        for part in schema["$ref"].split("/")[1:]:
-            target = target[part]
-        value = _declared(value, target, root, place)
+        value = _declared(value, root.resolve(schema["$ref"]), root, place)
     for part in schema.get("allOf", ()):
         value = _declared(value, part, root, place)
     if choices := schema.get("anyOf") or schema.get("oneOf"):
@@ -95,23 +116,31 @@ def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
     if isinstance(value, list):
         kinds = [*schema.get("prefixItems", ()), *[schema.get("items")] * len(value)]
         return [_declared(item, kinds[index], root, f"{place}[{index}]") for index, item in enumerate(value)]
-    if not isinstance(value, dict):
-        return value
-    fields = schema.get("properties", {})
-    others = schema.get("additionalProperties", not fields)
-    if patterned := schema.get("patternProperties"):
-        others = {"anyOf": list(patterned.values())} if len(patterned) > 1 else next(iter(patterned.values()))
+    return _declared_object(value, schema, root, place) if isinstance(value, dict) else value
+
+
+def _declared_object(value: dict[Any, Any], schema: Mapping[str, Any], root: _Root, place: str) -> dict[Any, Any]:
+    fields, patterned = schema.get("properties", {}), schema.get("patternProperties")
+    others, unknown = schema.get("additionalProperties", not fields), value.keys() - fields.keys()
     # A tool may take keys as integers, which no schema shows. Then the last of "1" and "1.0" counts.
-    numbers = [number for number in map(_as_integer, value) if number is not None]
-    if len(set(numbers)) < len(numbers):
+    # Sorted, since hashes of numbers can be made to collide.
+    if any(one == other for one, other in pairwise(sorted(one for one in map(_as_integer, value) if one is not None))):
         raise _AmbiguousError(f"{place} has two keys that are the same number")
     if missing := set(schema.get("required", ()) if place != "arguments" else ()) - value.keys():
         raise ValueError(f"{place} lacks the field {min(missing)}")  # this tells the branches of a union apart
-    if others is False and (unknown := value.keys() - fields.keys()):
+    if unknown and others is False and not patterned:
         raise ValueError(f"{place} has no field {min(unknown)}")
+    spellings = {name.casefold(): name for name in fields} if unknown else {}
+    for name in unknown:
+        if (meant := spellings.get(str(name).casefold())) is not None:  # Go's decoder, for one, ignores case
+            raise _AmbiguousError(f"{place} has {name} for {meant}")
     defaults = {name: one["default"] for name, one in fields.items() if isinstance(one, Mapping) and "default" in one}
-    given = {name: _declared(one, fields.get(name, others), root, f"{place}.{name}") for name, one in value.items()}
-    return defaults | given
+    return defaults | {
+        name: _one_of(one, patterned, root, f"{place}.{name}")
+        if patterned and name in unknown
+        else _declared(one, fields.get(name, others), root, f"{place}.{name}")
+        for name, one in value.items()
+    }
 
 
 def _as_integer(key: Any) -> Decimal | None:
@@ -120,23 +149,60 @@ def _as_integer(key: Any) -> Decimal | None:
     return None
 
 
-def _one_of(value: Any, choices: list[Any], root: _Root, place: str) -> Any:
-    """The tool chooses a branch by constraints that are not checked here, so all that fit have to mean the same."""
+def _one_of(value: Any, choices: list[Any] | Mapping[str, Any], root: _Root, place: str) -> Any:
+    """A value as one of a union's branches, or of the schemas that patterns of keys choose among. The tool chooses by
+    constraints that are not checked here (a pattern can take exponential time), so all that fit have to mean the same.
+    """
     key = id(value), id(choices), place
     is_new = key not in root.unions
     _, _, fits, misfits = root.unions.setdefault(key, (value, choices, [], []))
-    for choice in choices if is_new else ():
+    branches, is_sure, others = choices.values() if isinstance(choices, Mapping) else choices, False, []
+    for branch in branches if is_new else ():
         try:
-            fits.append(_declared(value, choice, root, place))
+            fits.append(_declared(value, branch, root, place))
+            is_sure |= branches is choices and _is_exact(value, branch, root)
         except _AmbiguousError:
             raise
         except ValueError as error:
             misfits.append(f"{error!s:.200}")
+            others.append(branch)
     if not fits:
         raise ValueError(", or ".join(misfits))
+    if not is_sure and any(_fits(other, branch, root, place) for other in _conversions(value) for branch in others):
+        raise _AmbiguousError(
+            f"{place} could be converted to another of its types: give it exactly as the one that is meant"
+        )
     if any(json.dumps(one, sort_keys=True) != json.dumps(fits[0], sort_keys=True) for one in fits[1:]):
         raise _AmbiguousError(f"{place} fits several types with different defaults: give all of its fields")
     return fits[0]
+
+
+def _is_exact(value: Any, schema: Any, root: _Root) -> bool:
+    """Whether the tool takes a value that fits this schema as it is, before it tries to convert it for another."""
+    if not isinstance(schema, Mapping):
+        return True
+    if "$ref" in schema:
+        return schema.keys() - {"$ref"} <= _EXACT_KEYWORDS and _is_exact(value, root.resolve(schema["$ref"]), root)
+    kind = _JSON_TYPES.get(type(value), "")  # to a tool, 1.0 is not exactly an integer, nor 1 a number
+    return schema.keys() <= _EXACT_KEYWORDS and kind in schema.get("type", kind)
+
+
+def _conversions(value: Any) -> list[bool | float]:
+    """What a framework may make of a value that fails the constraints of its own type."""
+    if not isinstance(value, str):
+        return [bool(value)] if value in (0, 1) else []
+    found: list[bool | float] = [False, True] if value.lower() in _TRUTH_WORDS else []
+    with suppress(ValueError):
+        found.append(float(value))
+    return found
+
+
+def _fits(value: Any, schema: Any, root: _Root, place: str) -> bool:
+    try:
+        _declared(value, schema, root, place)
+    except ValueError as error:
+        return isinstance(error, _AmbiguousError)
+    return True
 
 
 def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
@@ -145,6 +211,7 @@ def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
     wanted = [wanted] if isinstance(wanted, str) else wanted
     if wanted and kinds.isdisjoint(wanted):
         raise ValueError(f"{place} has to be of type {' or '.join(wanted)}")
-    allowed = [schema["const"]] if "const" in schema else schema.get("enum", [value])
-    if not any(one == value and isinstance(one, bool) == isinstance(value, bool) for one in allowed):  # 1 == True
+    allowed = [schema["const"]] if "const" in schema else schema.get("enum")
+    is_same = (one == value and isinstance(one, bool) == isinstance(value, bool) for one in allowed or ())  # 1 == True
+    if allowed is not None and not any(is_same):
         raise ValueError(f"{place} has to be one of {allowed}")
