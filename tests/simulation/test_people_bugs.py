@@ -29,7 +29,7 @@ BUGS = [
     (LATCHES, "ledger/rulebook.py", "if _has_latched(state.listing, proposal):", "if False:"),
     (LATCHES, "ledger/rulebook.py", " and latch.proposal == proposal.digest", ""),
     ("unit/ledger/test_rules.py -k twice", "verify/replay.py", " or root not in self._batches", " or True"),
-    ("unit/node/test_voter.py", "node/voter.py", " and not can_undo", ""),
+    ("unit/node/test_voter.py", "node/voter.py", " and not can_undo(proposal)", ""),
     (RULES, "ledger/store.py", "item.approvals.values()", "()"),
     (RULES, "verify/replay.py", "tally.approvals == item.approvals", "True"),
     (PAGE, "verify/certificate.py", "signed == sorted(counted)", "True"),
