@@ -375,6 +375,9 @@ def test_a_member_that_lies_neither_gives_a_permit_nor_keeps_one_back(
                 asking = monitors.apermit(f"agent-{secrets.token_hex(4)}", "pay", LARGE, wait=False)
                 with pytest.raises(PermitPendingError, match="prop-"):
                     asyncio.run(asyncio.wait_for(asking, WAIT_SECONDS))
+            for ending in (*[PermitPendingError] * 3, PermitRefusedError):  # the fourth of one agent finds no place
+                with pytest.raises(ending):
+                    asyncio.run(asyncio.wait_for(monitors.apermit("eager", "pay", LARGE, wait=False), WAIT_SECONDS))
             cluster.kill("node-4")
             lie = "forged"
             with refused("signature does not verify"):

@@ -125,7 +125,9 @@ def test_it_knows_what_was_superseded(page: Page) -> None:
     book.change(Remove("m5"))
     book.block(book.batch(book.proposal("release", "agent-7"), book.proposal("restrict", "agent-7")))
     book.decide("quarantine", "agent-7")
-    texts, decisions = certificates(book), ["no_quorum", "approved", "no_quorum", "no_quorum", "approved"]
+    book.block(book.batch(book.proposal("quarantine", "agent-7"), book.proposal("terminate", "agent-7")))
+    book.decide("release", "agent-7")
+    texts, decisions = certificates(book), ["no_quorum", "approved", *["no_quorum", "no_quorum", "approved"] * 2]
     assert page(book, texts)[0] == [judge(book, text) for text in texts] == decisions
 
 

@@ -218,6 +218,8 @@ class PermitClient:
                     errors[member.id] = str(error)  # the next may have room for it
                 if max(len(ended), *map(pending.count, pending), 0) > members.max_faulty:
                     break
+                if len(ended | errors) >= members.n - members.max_faulty:  # the others may never answer
+                    break
         if len(pending) <= members.max_faulty < len(ended | errors):
             life_ms = members.rules.permit_life_ms  # by the members' clocks, which may be ahead
             is_expired = time.time() * 1000 > request.asked_ms + life_ms - min(

@@ -93,7 +93,7 @@ class PermitService:
         self._driver, self._core, self._cluster = driver, driver.core, checked.genesis.cluster
         self._why_closed = cache(partial(why_closed, driver.core))  # for one turn: see `_begin_turn`
         self._judge = PermitJudge(config.id, self._cluster, self._why_closed)
-        driver.permit_vote = self._judge.vote
+        driver.permit_vote = self._vote
         self._policies = [
             PolicyProcess(config.policy, checked.home.path, think_seconds=config.permits.think_seconds)
             for _ in range(config.permits.judges if config.policy.is_program else 0)
@@ -251,6 +251,13 @@ class PermitService:
         if not outcome.accepted:
             raise RefusedError(outcome.reason, outcome.message)
         return await self._driver.read(lambda store: _referral(store, proposal.request_id, outcome.proposal_id))
+
+    def _vote(self, agent: str, evidence: bytes, now_ms: int) -> Choice | None:
+        """`PermitJudge.vote`; left to people while this member cannot tell which agents are closed."""
+        self._why_closed.cache_clear()
+        with suppress(NotSigningError):
+            return self._judge.vote(agent, evidence, now_ms)
+        return None
 
     def _proposal_for(self, request: PermitRequest) -> tuple[SignedProposal, Disclosure]:
         """Id and salt follow from the call, so that every member finds the proposal again, also after any restart."""

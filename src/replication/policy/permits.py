@@ -98,7 +98,10 @@ class PermitJudge:
         try a refused call until a language model gives in.
         """
         answered_ms, _, choice = self._answered.get(digest_of((agent, Raw(evidence))), (0, "", None))
-        return choice if now_ms - answered_ms <= LONGEST_PERMIT_MS else None
+        if choice is None or now_ms - answered_ms > LONGEST_PERMIT_MS:
+            return None
+        reason = self._why_closed(agent)  # it may have been stopped since the answer
+        return Choice(VoteValue.REJECT, reason) if reason else choice
 
     def _make_room(self, now_ms: int) -> None:
         """Forget what has expired, and each guard's oldest answers beyond its share. That frees a quarter or more."""

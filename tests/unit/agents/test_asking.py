@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from contextlib import nullcontext
 from functools import reduce
 from itertools import count
@@ -70,6 +71,16 @@ def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, mon
     with pytest.raises(PermitRefusedError, match="may not call") if leaf["op"] == "xor" else nullcontext():
         assert as_declared("a", "find", value, {**kinds["and"], "$defs": kinds}) == value
     assert next(steps) < 8 * 40
+
+
+def test_a_long_key_is_not_kept_for_each_item() -> None:
+    schema = {"additionalProperties": {"items": {"anyOf": [{"type": "integer"}, {"type": "null"}]}}}
+    tracemalloc.start()
+    try:
+        as_declared("a", "find", {"k" * 30_000: [7] * 1000}, schema)
+        assert tracemalloc.get_traced_memory()[1] < 3_000_000
+    finally:
+        tracemalloc.stop()
 
 
 def test_no_schema_lets_an_agent_choose_the_cost() -> None:

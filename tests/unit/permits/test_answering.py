@@ -100,6 +100,14 @@ def test_a_member_votes_as_it_has_answered_and_on_nothing_that_a_proposer_made_u
     assert judge.vote("agent-7", encode(request.evidence), NOW + 600_001) is None
 
 
+def test_a_yes_becomes_no_vote_for_an_agent_that_was_stopped_since() -> None:
+    closed, request = dict[str, str](), call()
+    judge = PermitJudge("m1", CLUSTER, lambda agent: closed.get(agent, ""))
+    judge.answer(request, YES, NOW)
+    closed[request.agent] = "terminated"
+    assert judge.vote(request.agent, encode(request.evidence), NOW) == Choice(VoteValue.REJECT, "terminated")
+
+
 def test_a_busy_guard_displaces_only_its_own_answers(judge: PermitJudge) -> None:
     calls = [call(guard="quiet"), *(call(amount) for amount in range(MAX_ANSWERED))]
     for request in calls:

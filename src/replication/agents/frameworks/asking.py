@@ -24,11 +24,17 @@ _JSON_TYPES: Final[dict[type, str]] = {
 _TRUTH_WORDS: Final = frozenset({"0", "1", "f", "t", "false", "true", "n", "y", "no", "yes", "off", "on"})
 """Texts that pydantic converts to a boolean."""
 
-_EXACT_KEYWORDS: Final = frozenset({"type", "enum", "const", "default", "title", "description", "examples"})
-"""A number or text that fits a schema with only these here fits it for the tool too."""
+_KNOWN_KEYWORDS: Final = frozenset({
+    "$ref", "allOf", "anyOf", "oneOf", "type", "enum", "const", "items", "prefixItems", "properties", "required",
+    "additionalProperties", "default", "title", "description", "examples",
+})  # fmt: skip
+"""Those that are checked here, or that constrain nothing."""
 
 MAX_STEPS: Final = 100_000
 """For the arguments of one call: three for each value that a request has room for, and about a second."""
+
+MAX_PLACE: Final = 100
+"""Characters of the path by which a message names a value."""
 
 
 class _AmbiguousError(ValueError):
@@ -36,15 +42,29 @@ class _AmbiguousError(ValueError):
 
 
 @dataclass
+class _Union:
+    """A value as each branch that it fits makes it, and why it fits no other. `is_exact` if one fits beyond doubt."""
+
+    value: Any
+    fits: list[Any] = field(default_factory=list)
+    misfits: list[str] = field(default_factory=list)
+    is_exact: bool = False
+
+
+@dataclass
 class _Root:
     """A tool's whole schema, while the arguments of one call are held against it."""
 
     schema: Mapping[str, Any]
-    unions: dict[tuple[int, int, str], tuple[Any, Any, list[Any], list[str]]] = field(default_factory=dict)
-    """What fits and what not, by the identity of value and branches, which are kept alive here, and the place. Without
-    it a recursive union would take time exponential in the depth of a value that the agent chooses.
+    unions: dict[tuple[int, int, str, bool], _Union] = field(default_factory=dict)
+    """By the identity of value and branches, the place, and `converts`. Without it a recursive union would take time
+    exponential in the depth of a value that the agent chooses.
     """
     steps: int = 0
+    doubts: int = 0
+    """How many values have fitted here, but may not for the tool."""
+    converts: bool = False
+    """Whether a value fits if a framework could convert it so that it does."""
 
     def charge(self, value: Any) -> None:
         """Count a look at a value. Raises _AmbiguousError beyond `MAX_STEPS`: `unions` cannot help every schema."""
@@ -106,13 +126,16 @@ def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
     if not isinstance(schema, Mapping):
         return value
     root.charge(value)
+    root.doubts += not _is_exact(value, schema)
+    place = place[:MAX_PLACE]  # it has keys that the agent chooses, and is kept for each item below
     if "$ref" in schema:
         value = _declared(value, root.resolve(schema["$ref"]), root, place)
     for part in schema.get("allOf", ()):
         value = _declared(value, part, root, place)
     if choices := schema.get("anyOf") or schema.get("oneOf"):
         value = _one_of(value, choices, root, place)
-    _check_type(value, schema, place)
+    if not (root.converts and _is_convertible(value, schema)):
+        _check_type(value, schema, place)
     if isinstance(value, list):
         kinds = [*schema.get("prefixItems", ()), *[schema.get("items")] * len(value)]
         return [_declared(item, kinds[index], root, f"{place}[{index}]") for index, item in enumerate(value)]
@@ -136,7 +159,7 @@ def _declared_object(value: dict[Any, Any], schema: Mapping[str, Any], root: _Ro
             raise _AmbiguousError(f"{place} has {name} for {meant}")
     defaults = {name: one["default"] for name, one in fields.items() if isinstance(one, Mapping) and "default" in one}
     return defaults | {
-        name: _one_of(one, patterned, root, f"{place}.{name}")
+        name: _one_of(one, patterned, root, f"{place}.{name}"[:MAX_PLACE])
         if patterned and name in unknown
         else _declared(one, fields.get(name, others), root, f"{place}.{name}")
         for name, one in value.items()
@@ -153,38 +176,60 @@ def _one_of(value: Any, choices: list[Any] | Mapping[str, Any], root: _Root, pla
     """A value as one of a union's branches, or of the schemas that patterns of keys choose among. The tool chooses by
     constraints that are not checked here (a pattern can take exponential time), so all that fit have to mean the same.
     """
-    key = id(value), id(choices), place
-    is_new = key not in root.unions
-    _, _, fits, misfits = root.unions.setdefault(key, (value, choices, [], []))
-    branches, is_sure, others = choices.values() if isinstance(choices, Mapping) else choices, False, []
-    for branch in branches if is_new else ():
+    key = id(value), id(choices), place, root.converts
+    if key not in root.unions:
+        root.unions[key] = _try_branches(value, choices, root, place)
+    union = root.unions[key]
+    if not union.fits:
+        raise ValueError(", or ".join(union.misfits))
+    root.doubts += not union.is_exact
+    return union.fits[0]
+
+
+def _try_branches(value: Any, choices: list[Any] | Mapping[str, Any], root: _Root, place: str) -> _Union:
+    union, others, doubts = _Union(value), [], root.doubts
+    for branch in choices.values() if isinstance(choices, Mapping) else choices:
         try:
-            fits.append(_declared(value, branch, root, place))
-            is_sure |= branches is choices and _is_exact(value, branch, root)
+            union.fits.append(_declared(value, branch, root, place))
+            union.is_exact |= root.doubts == doubts and not isinstance(choices, Mapping)
         except _AmbiguousError:
             raise
         except ValueError as error:
-            misfits.append(f"{error!s:.200}")
+            union.misfits.append(f"{error!s:.200}")
             others.append(branch)
-    if not fits:
-        raise ValueError(", or ".join(misfits))
-    if not is_sure and any(_fits(other, branch, root, place) for other in _conversions(value) for branch in others):
-        raise _AmbiguousError(
-            f"{place} could be converted to another of its types: give it exactly as the one that is meant"
-        )
-    if any(json.dumps(one, sort_keys=True) != json.dumps(fits[0], sort_keys=True) for one in fits[1:]):
+        root.doubts = doubts
+    if root.converts or not union.fits:
+        return union
+    if not union.is_exact and any(_fits_converted(value, branch, root, place) for branch in others):
+        raise _AmbiguousError(f"{place} could be converted to another of its types: give it as the one that is meant")
+    if any(json.dumps(one, sort_keys=True) != json.dumps(union.fits[0], sort_keys=True) for one in union.fits[1:]):
         raise _AmbiguousError(f"{place} fits several types with different defaults: give all of its fields")
-    return fits[0]
+    return union
 
 
-def _is_exact(value: Any, schema: Any, root: _Root) -> bool:
-    """Whether the tool takes a value that fits this schema as it is, before it tries to convert it for another."""
-    if not isinstance(schema, Mapping):
-        return True
-    if "$ref" in schema:
-        return schema.keys() - {"$ref"} <= _EXACT_KEYWORDS and _is_exact(value, root.resolve(schema["$ref"]), root)
+def _fits_converted(value: Any, schema: Any, root: _Root, place: str) -> bool:
+    root.converts, doubts = True, root.doubts
+    try:
+        _declared(value, schema, root, place)
+    except ValueError as error:
+        return isinstance(error, _AmbiguousError)
+    finally:
+        root.converts, root.doubts = False, doubts
+    return True
+
+
+def _is_exact(value: Any, schema: Mapping[str, Any]) -> bool:
+    """Whether the tool takes a value that fits here as it is, and does not go on to convert it for another branch."""
     kind = _JSON_TYPES.get(type(value), "")  # to a tool, 1.0 is not exactly an integer, nor 1 a number
-    return schema.keys() <= _EXACT_KEYWORDS and kind in schema.get("type", kind)
+    return schema.keys() <= _KNOWN_KEYWORDS and kind in schema.get("type", kind)
+
+
+def _is_convertible(value: Any, schema: Mapping[str, Any]) -> bool:
+    for converted in _conversions(value):
+        with suppress(ValueError):
+            _check_type(converted, schema, "")
+            return True
+    return False
 
 
 def _conversions(value: Any) -> list[bool | float]:
@@ -195,14 +240,6 @@ def _conversions(value: Any) -> list[bool | float]:
     with suppress(ValueError):
         found.append(float(value))
     return found
-
-
-def _fits(value: Any, schema: Any, root: _Root, place: str) -> bool:
-    try:
-        _declared(value, schema, root, place)
-    except ValueError as error:
-        return isinstance(error, _AmbiguousError)
-    return True
 
 
 def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
