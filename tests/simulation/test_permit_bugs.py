@@ -50,7 +50,7 @@ BUGS = [
     (RECORDING, "identity/rules.py", "RELEASE.value, MEMBERSHIP, PERMIT", "RELEASE.value, MEMBERSHIP"),
     (CLUSTER + "900", "agents/permits.py", "require(judged ==", "require(True or judged =="),
     (CLUSTER + "lies", "permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
-    (CLUSTER + "rely", "node/permits.py", "self._why_closed.cache_clear()", "pass"),
+    (CLUSTER + "rely", "node/permits.py", "self._why_closed.cache_clear()\n        if ", "if "),
     (CLUSTER + "only_what", "node/permits.py", '("yes", "people")', '("yes", "people", "no")'),
 ]
 
