@@ -26,6 +26,7 @@ from replication.identity.roles import Identity, Role
 from replication.node import fairness
 from replication.node.home import check_home
 from replication.node.listening import RESERVED_FILES
+from replication.node.server import MAX_STREAMS_PER_CONNECTION
 from replication.setup.authorities import load_authority
 from replication.setup.contact import ask_health
 from replication.setup.processes import running_pid, spawn_node
@@ -38,10 +39,11 @@ DECISIONS = 3
 
 # What the node may answer to each flood, and what it has to. gRPC shows a client INTERNAL when a stream is
 # refused on which it is still writing; that the node itself failed nowhere is looked for in its log.
+# "propose" has more than half of `MAX_STREAMS_PER_CONNECTION` under way, and one block answers them all.
 ANSWERS: dict[str, tuple[set[str], set[str]]] = {
     "oversize": ({"RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"}, {"RESOURCE_EXHAUSTED"}),
     "malformed": ({"INVALID_ARGUMENT", "DEADLINE_EXCEEDED"}, {"INVALID_ARGUMENT"}),
-    "propose": ({"OK", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED"}, {"OK", "INVALID_ARGUMENT"}),
+    "propose": ({"OK", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "REFUSED_STREAM"}, {"OK", "INVALID_ARGUMENT"}),
     "evidence": ({"INVALID_ARGUMENT", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"}, {"INVALID_ARGUMENT"}),
     "watch": ({"STREAM", "RESOURCE_EXHAUSTED", "CANCELLED", "UNAVAILABLE"}, {"STREAM", "RESOURCE_EXHAUSTED"}),
     "strangers": ({"OPENED", "CLOSED_BY_NODE"}, {"OPENED"}),
@@ -112,6 +114,21 @@ def test_every_call_with_extreme_values_in_every_field(attacked: Cluster, role: 
     print(f"{role}: {dict(seen)}")
     attacked.decide(node="node-1")
     assert attacked.pid("node-1") == pid
+
+
+def test_a_client_that_fills_its_connection_sees_no_refusal(attacked: Cluster) -> None:
+    """gRPC refuses new streams while it still holds those that a block has just answered. The client asks again."""
+
+    async def decide_many() -> None:
+        async with AsyncClient(open_folder(attacked.directory), timeout_seconds=WAIT_SECONDS) as client:
+
+            async def line(number: int) -> None:
+                for _ in range(4):
+                    await client.propose("quarantine", f"busy-{number}", {}, node="node-1", wait_for_decision=True)
+
+            await asyncio.gather(*map(line, range(MAX_STREAMS_PER_CONNECTION)))
+
+    asyncio.run(decide_many())
 
 
 def test_every_flood_is_judged() -> None:
