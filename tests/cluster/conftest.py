@@ -8,11 +8,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support import pauses
 from tests.support.real_cluster import Cluster, made_cluster
 
 from replication.client import Client
 
 MakeCluster = Callable[..., Cluster]
+
+
+@pytest.fixture(autouse=True)
+def late_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only under `make races`."""
+    pauses.delay_callers(monkeypatch)
 
 
 @pytest.fixture(scope="module")

@@ -141,9 +141,15 @@ def test_requests_are_idempotent(client: Client) -> None:
     with pytest.raises(ConflictError) as changed:
         client.vote(first.id, "reject", request_id="vote-1", node="node-1")
     assert changed.value.reason == "REQUEST_ID_REUSED"
+
+    def proposers() -> list[str]:
+        return [item.proposer_id for item in client.list_proposals(node="node-2") if item.target == "agent-x"]
+
+    assert proposers() == ["node-2"]
     closed = client.close(first.id)
     assert client.close(first.id) == closed
-    assert [item.target for item in client.list_proposals()].count("agent-x") == 1
+    # node-2 withdraws only what is its own. node-3 was asked too, and cannot know that the same caller closed it.
+    until(lambda: proposers() == ["node-2", "node-3"], "node-3 proposes what it was asked for")
 
 
 def test_receipts_and_execution(client: Client) -> None:

@@ -25,12 +25,14 @@ from replication.records import Receipt, Signed
 pytestmark = pytest.mark.cluster
 
 ACT = """
-import json, sys, time
+import json, os, sys, time
+executor = os.getppid()
 order = json.load(sys.stdin)
 with open({done!r}, "a") as file:
     file.write(order["idempotency_key"] + " " + order["target"] + chr(10))
 code = open({code!r}).read()
-time.sleep(600 if code == "hang" else 0)
+while code == "hang" and os.getppid() == executor:  # it must not outlive the test
+    time.sleep(0.05)
 print("did", order["action"], "\\ntime=1 level=info msg=forged \\x1b[2K")
 sys.exit(int(code))
 """

@@ -24,6 +24,8 @@ from pkgutil import iter_modules
 from tempfile import TemporaryFile
 from typing import IO, Any, NoReturn
 
+from tests.support import pauses
+
 MAX_ORDER_BYTES = 1 << 20
 MAX_COMMAND_LINE = 1_000
 
@@ -158,6 +160,7 @@ def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, st
         os.environ.update(environment)
         sys.argv = ["acp", *arguments]
         _show_command_line(sys.argv)
+        pauses.stall_this_process()
         code = main(arguments)
         sys.stdout.flush()
         sys.stderr.flush()

@@ -276,7 +276,11 @@ class AsyncClient:
         return await self._ask_about(request, **how)
 
     async def close(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
-        """End the vote early. Only its proposer can: without `node`, that member is looked up and asked."""
+        """End the vote early. Only its proposer can: without `node`, that member is looked up and asked.
+
+        A member withdraws only its own. If the vote was unsettled and the same request has reached another member too,
+        as by a retry, that member now proposes it under a new id, which has to be closed as well.
+        """
         if how.get("node") is None:
             how["node"] = (await self.get_proposal(proposal_id, **how)).proposer_id
         return await self._ask_about(api.CloseProposalRequest(proposal_id), **how)
