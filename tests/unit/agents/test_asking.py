@@ -36,6 +36,9 @@ SCHEMA = {
         "force": {"enum": [True, False, "ask"]},
         "step": {"anyOf": [{"anyOf": [LOOK, WIPE, COPY]}, {"type": "object"}]},
         "plain": {"anyOf": [LOOK, COPY]},
+        "loose": {
+            "anyOf": [{"properties": {"force": {"type": "boolean"}}}, {"additionalProperties": {"enum": ["yes"]}}]
+        },
     },
 }
 
@@ -109,6 +112,7 @@ def test_no_schema_lets_an_agent_choose_the_cost() -> None:
         *(({"when": word}, "could be converted") for word in ("yes", "Off", "1")),
         *(({"limit": number}, "could be converted") for number in ("9000", " 9_000 ", "9000.0")),
         ({"tries": 1}, "could be converted"),
+        ({"loose": {"force": "yes", "more": "yes"}}, "could be converted"),
         ({"force": 1}, "has to be one of"),
         ({"step": {"path": "/etc"}}, "fits several types"),
         *(({"anything": {"1": 5, same: 9000}}, "the same number") for same in ("1.0", "01", " 1", "+1")),

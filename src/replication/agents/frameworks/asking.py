@@ -25,10 +25,12 @@ _TRUTH_WORDS: Final = frozenset({"0", "1", "f", "t", "false", "true", "n", "y", 
 """Texts that pydantic converts to a boolean."""
 
 _KNOWN_KEYWORDS: Final = frozenset({
-    "$ref", "allOf", "anyOf", "oneOf", "type", "enum", "const", "items", "prefixItems", "properties", "required",
-    "additionalProperties", "default", "title", "description", "examples",
+    "$ref", "allOf", "anyOf", "oneOf", "type", "properties", "required", "additionalProperties", "default", "title",
+    "description", "examples",
 })  # fmt: skip
-"""Those that are checked here, or that constrain nothing."""
+"""Those under which the tool takes a value as it is if it fits here. Not `enum`, `const` or `items`: no schema tells a
+literal from an enumeration, or a list from a tuple, and the latter are made by conversion.
+"""
 
 MAX_STEPS: Final = 100_000
 """For the arguments of one call: three for each value that a request has room for, and about a second."""
@@ -144,7 +146,8 @@ def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
 
 def _declared_object(value: dict[Any, Any], schema: Mapping[str, Any], root: _Root, place: str) -> dict[Any, Any]:
     fields, patterned = schema.get("properties", {}), schema.get("patternProperties")
-    others, unknown = schema.get("additionalProperties", not fields), value.keys() - fields.keys()
+    # A framework converts an object to a model by dropping the fields that it does not know.
+    others, unknown = schema.get("additionalProperties", not fields or root.converts), value.keys() - fields.keys()
     # A tool may take keys as integers, which no schema shows. Then the last of "1" and "1.0" counts.
     # Sorted, since hashes of numbers can be made to collide.
     if any(one == other for one, other in pairwise(sorted(one for one in map(_as_integer, value) if one is not None))):
@@ -158,12 +161,14 @@ def _declared_object(value: dict[Any, Any], schema: Mapping[str, Any], root: _Ro
         if (meant := spellings.get(str(name).casefold())) is not None:  # Go's decoder, for one, ignores case
             raise _AmbiguousError(f"{place} has {name} for {meant}")
     defaults = {name: one["default"] for name, one in fields.items() if isinstance(one, Mapping) and "default" in one}
-    return defaults | {
+    # Scalars first: a branch with another tag is then ruled out before anything below it is looked at.
+    found = {
         name: _one_of(one, patterned, root, f"{place}.{name}"[:MAX_PLACE])
         if patterned and name in unknown
         else _declared(one, fields.get(name, others), root, f"{place}.{name}")
-        for name, one in value.items()
+        for name, one in sorted(value.items(), key=lambda item: isinstance(item[1], dict | list))
     }
+    return defaults | value | found
 
 
 def _as_integer(key: Any) -> Decimal | None:
@@ -235,7 +240,7 @@ def _is_convertible(value: Any, schema: Mapping[str, Any]) -> bool:
 def _conversions(value: Any) -> list[bool | float]:
     """What a framework may make of a value that fails the constraints of its own type."""
     if not isinstance(value, str):
-        return [bool(value)] if value in (0, 1) else []
+        return [bool(value), int(value)] if value in (0, 1) else []
     found: list[bool | float] = [False, True] if value.lower() in _TRUTH_WORDS else []
     with suppress(ValueError):
         found.append(float(value))
