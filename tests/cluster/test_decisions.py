@@ -7,14 +7,16 @@ import itertools
 import re
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import pytest
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, until
+from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, known, made_cluster, until
 
 from replication.api import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.cli.load import measure
 from replication.client import Client, call_id, open_folder
 from replication.client.errors import ConflictError, NotFoundError
+from replication.policy.settings import PolicySettings
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster
@@ -193,6 +195,18 @@ def test_policies_decide_without_anybody(approving_cluster: Cluster) -> None:
     proposal = approving_cluster.decide("agent-7", "terminate")
     with approving_cluster.client() as client:
         assert verify_certificate(client.certificate(proposal.id).text, approving_cluster.genesis).authorises
+
+
+def test_policies_see_what_a_restriction_would_replace(tmp_path: Path) -> None:
+    file = tmp_path / "policy.toml"
+    file.write_text(
+        APPROVE_ALL.replace('"true"', "'latch != \"quarantine\"'") + APPROVE_ALL.replace("approve", "reject")
+    )
+    with made_cluster(tmp_path / "cluster", policy=PolicySettings("cel", str(file))) as cluster:
+        for action in ("restrict", "restrict", "quarantine", "quarantine"):
+            cluster.decide("agent-7", action)
+        with cluster.client() as client:
+            assert client.propose("restrict", "agent-7", wait_for_decision=True).decision is Decision.REJECTED
 
 
 def test_load_from_many_clients_is_complete_on_every_node(approving_cluster: Cluster) -> None:

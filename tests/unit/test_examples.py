@@ -40,6 +40,7 @@ def paper(line: dict[str, Any], voter: str) -> Incident:
         expiry_ms=int(line.get("expiry_seconds", 0) * 1000),
         created_ms=1_730_000_000_000,
         voter=voter,
+        latch=line.get("latch", ""),
     )
 
 
@@ -112,6 +113,13 @@ def test_no_rule_is_dead() -> None:
         accused = policy.judge(paper({**INCIDENTS[0], "target": node}, node))
         used.add(accused.rule)
         assert set(range(1, len(policy.rules) + 1)) - used == set(), f"rules of {node} that no incident needs"
+
+
+def test_the_evidence_that_quarantines_an_agent_does_not_let_it_run_again() -> None:
+    """A member could copy it into a proposal to restrict."""
+    copies = [{**line, "action": "restrict"} for line in INCIDENTS if line["action"] == "quarantine"]
+    assert "approved" in {outcome(line)[0] for line in copies}
+    assert "approved" not in {outcome({**line, "latch": "quarantine"})[0] for line in copies}
 
 
 def test_a_strange_element_hides_no_other() -> None:

@@ -39,7 +39,7 @@ class Expected(Struct, frozen=True):
 
 class IncidentCase(Struct, frozen=True, kw_only=True):
     """One incident. `expect` is the cluster's outcome, or the vote of the policy under test. `votes` are expected votes
-    by member. `execute` has the demonstration record a receipt.
+    by member. `execute` has the demonstration record a receipt. `latch` is only for trying a policy.
     """
 
     name: str
@@ -47,6 +47,7 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     target: str = ""
     evidence: dict[str, Any]
     proposer: str = "node-1"
+    latch: Literal["", "quarantine", "terminate", "restrict"] = ""
     window_seconds: Seconds = 0
     expiry_seconds: Seconds = 0
     expect: Expected | Vote | None = None

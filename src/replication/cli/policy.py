@@ -59,6 +59,7 @@ def policy(
 
     An incident may say which vote is expected of it. Exit code 7 when another one comes, 8 when the policy
     cannot be used. Rules that decided nothing are listed. With --home, the policy is the one that this home names.
+    The variable latch is what an incident says; with --record it is always empty.
     """
     home = options.home if file is None and entry is None else None
     if sum(item is not None for item in (file, entry, home)) != 1:
@@ -137,6 +138,7 @@ def _given(incident: IncidentCase, voter: str, voting: VotingRules) -> TrialCase
         expiry_ms=incident.expiry_ms,
         created_ms=time.time_ns() // 1_000_000,
         voter=voter,
+        latch=incident.latch,
     )
     expected = incident.expect if isinstance(incident.expect, str) else None
     return TrialCase(incident.name, seen, expected=incident.votes.get(voter, expected))

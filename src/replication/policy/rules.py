@@ -48,7 +48,11 @@ class PolicyError(OperatorError, reason="POLICY_INVALID"):
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the member being asked."""
+    """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the member being asked.
+
+    `latch` is what a release or restriction would replace: "quarantine", "terminate", "restrict", or "" for nothing and
+    for other actions. It comes from the record, whereas evidence is only the proposer's word.
+    """
 
     proposer: str
     action: str
@@ -59,6 +63,7 @@ class Incident:
     expiry_ms: int
     created_ms: int
     voter: str
+    latch: str = ""
 
 
 @dataclass(frozen=True, slots=True)
