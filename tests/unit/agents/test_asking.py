@@ -36,9 +36,8 @@ SCHEMA = {
         "force": {"enum": [True, False, "ask"]},
         "step": {"anyOf": [{"anyOf": [LOOK, WIPE, COPY]}, {"type": "object"}]},
         "plain": {"anyOf": [LOOK, COPY]},
-        "loose": {
-            "anyOf": [{"properties": {"force": {"type": "boolean"}}}, {"additionalProperties": {"enum": ["yes"]}}]
-        },
+        "retry": {"anyOf": [{"const": False, "type": "boolean"}, {"type": "integer"}]},
+        "mail": {"anyOf": [{"properties": {"text": TEXT}}, {"properties": {"text": TEXT, "to": {"items": TEXT}}}]},
     },
 }
 
@@ -57,6 +56,8 @@ def test_a_union_is_taken_where_its_meaning_is_clear() -> None:
         "limit": "all",
         "tries": 7,
         "name": "9000",
+        "retry": False,
+        "mail": {"text": "hello", "to": ["anna"]},
         "anything": {"sNaN": 1, "3.1": 2, "3.10": 3},
     }
     assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "plain": {"path": "a", "dry": True}}
@@ -112,7 +113,6 @@ def test_no_schema_lets_an_agent_choose_the_cost() -> None:
         *(({"when": word}, "could be converted") for word in ("yes", "Off", "1")),
         *(({"limit": number}, "could be converted") for number in ("9000", " 9_000 ", "9000.0")),
         ({"tries": 1}, "could be converted"),
-        ({"loose": {"force": "yes", "more": "yes"}}, "could be converted"),
         ({"force": 1}, "has to be one of"),
         ({"step": {"path": "/etc"}}, "fits several types"),
         *(({"anything": {"1": 5, same: 9000}}, "the same number") for same in ("1.0", "01", " 1", "+1")),

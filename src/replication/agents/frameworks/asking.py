@@ -146,8 +146,7 @@ def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
 
 def _declared_object(value: dict[Any, Any], schema: Mapping[str, Any], root: _Root, place: str) -> dict[Any, Any]:
     fields, patterned = schema.get("properties", {}), schema.get("patternProperties")
-    # A framework converts an object to a model by dropping the fields that it does not know.
-    others, unknown = schema.get("additionalProperties", not fields or root.converts), value.keys() - fields.keys()
+    others, unknown = schema.get("additionalProperties", not fields), value.keys() - fields.keys()
     # A tool may take keys as integers, which no schema shows. Then the last of "1" and "1.0" counts.
     # Sorted, since hashes of numbers can be made to collide.
     if any(one == other for one, other in pairwise(sorted(one for one in map(_as_integer, value) if one is not None))):
@@ -226,7 +225,8 @@ def _fits_converted(value: Any, schema: Any, root: _Root, place: str) -> bool:
 def _is_exact(value: Any, schema: Mapping[str, Any]) -> bool:
     """Whether the tool takes a value that fits here as it is, and does not go on to convert it for another branch."""
     kind = _JSON_TYPES.get(type(value), "")  # to a tool, 1.0 is not exactly an integer, nor 1 a number
-    return schema.keys() <= _KNOWN_KEYWORDS and kind in schema.get("type", kind)
+    keywords = schema.keys() - {"enum", "const"} if kind == "boolean" else schema.keys()  # booleans are literals
+    return keywords <= _KNOWN_KEYWORDS and kind in schema.get("type", kind)
 
 
 def _is_convertible(value: Any, schema: Mapping[str, Any]) -> bool:
