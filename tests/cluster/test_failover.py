@@ -61,9 +61,10 @@ class Load:
         self.result = LoadResult()
 
     async def _work(self, client: AsyncClient) -> None:
+        target = f"agent-{self._clients.index(client)}"  # its own: restrictions of one agent would void each other
         while not self._is_over:
             try:
-                proposal = await client.propose("restrict", "agent-1", wait_for_decision=True, timeout_seconds=20.0)
+                proposal = await client.propose("restrict", target, wait_for_decision=True, timeout_seconds=20.0)
             except RemoteError as error:
                 self.result.errors[error.reason] += 1
                 await asyncio.sleep(0.05)
