@@ -57,6 +57,30 @@ groups:
           summary: A proposal of cluster {{ $labels.cluster }} waits for people, and half of its time is gone.
           description: No policy has settled it. When its time is over, it is decided without the votes that are missing.
           runbook: "deploy/README.md: Tell people."
+      - alert: AcpVotesNotRecorded
+        expr: acp_unrecorded_vote_age_seconds > 10
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: The votes of {{ $labels.instance }} do not reach the audit log.
+          description: The oldest vote on an open proposal has waited for {{ $value | humanizeDuration }}.
+          runbook: "deploy/README.md: Unblock a voter."
+      - alert: AcpEvidenceMissing
+        expr: acp_missing_evidence_age_seconds > 10
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot vote, because it lacks the evidence of an open proposal."
+          description: No peer has supplied the evidence for {{ $value | humanizeDuration }}.
+          runbook: "deploy/README.md: Unblock a voter."
+      - alert: AcpNodeListStale
+        expr: acp_node_list_age_seconds > acp_node_list_max_age_seconds / 2
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: The status list of {{ $labels.instance }} is {{ $value | humanizeDuration }} old.
+          description: No quorum has signed a newer list. Gates close when the list reaches its maximum age.
+          runbook: "deploy/README.md: Unblock a voter."
       - alert: AcpUnconfirmedExecution
         expr: max by (cluster) (acp_executions_unconfirmed) > 0 and max by (cluster) (acp_executors) > 0
         for: 5m

@@ -18,6 +18,7 @@ COMMANDS: Final[cli.Commands] = {
     "In one process": {
         "simulate": ("acp_lab.simulations:simulate", "Run clusters with faulty members, networks and disks."),
         "enumerate": ("acp_lab.simulations:enumerate_cases", "Try everything that one member can say."),
+        "strategies": ("acp_lab.simulations:try_strategies", "Check liveness against persistent faulty voters."),
         "fuzz": ("acp_lab.simulations:fuzz", "Feed every decoder with edited and random inputs."),
     },
 }

@@ -48,3 +48,8 @@ def shortened(text: str, limit: int = MAX_TEXT) -> str:
 def id_of(number: int) -> str:
     """The id of the proposal with this number, counted from 1: ``prop-0001``."""
     return f"prop-{number:04d}"
+
+
+def number_of(proposal_id: str) -> int:
+    """Return the number of the proposal with this id. The inverse of `id_of`."""
+    return int(proposal_id.removeprefix("prop-"))

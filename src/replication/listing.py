@@ -1,9 +1,8 @@
 """The list: what holds after a block, under the one root `Header.state`.
 
-Its items are latches (who is stopped or restricted), decisions that are due, and people with their keys. They lie in
-256 buckets, by the first byte of the SHA-256 of their names. A bucket is the canonical JSON of its items, sorted by
-name and type, and the root is that of RFC 6962 over the digests of the buckets. So one bucket proves what is decided
-about a name, and also that nothing is.
+Its items are holds, decisions that are due, and people with their keys. They lie in 256 buckets, by the first byte of
+the SHA-256 of their names. A bucket is the canonical JSON of its items, sorted by `Key`, and the root is that of RFC
+6962 over the digests of the buckets. So one bucket proves what is decided about a name, and also that nothing is.
 
 Names can be chosen to fall into one bucket. So one with more than `MAX_BUCKET_ITEMS` is split into 16 by the next hex
 digit of the hash, and holds only their digests: no file outgrows its readers, and no decision is refused for room.
@@ -21,8 +20,10 @@ from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta
 
+from replication.consensus.holds import HOLD_ACTIONS
 from replication.forms import Digest, Form, Name, Number, Part, cached, decode, encode, name_of
 from replication.identity.merkle import leaf_hash, node_hash
+from replication.limits import number_of
 from replication.records import Inline, Place, PublicKey, SaltedDigest
 
 BUCKETS: Final = 256
@@ -30,6 +31,9 @@ BRANCHES: Final = 16
 
 MAX_BUCKET_ITEMS: Final = 1024
 """Ordinary names reach this in a list of a quarter of a million."""
+
+MAX_RESTRICTIONS: Final = 256
+"""Restrictions on one target. All items of a name share a bucket, which no split can make smaller."""
 
 
 class _Listed(Form, frozen=True, tag="decision"):
@@ -42,11 +46,26 @@ class _Listed(Form, frozen=True, tag="decision"):
     sequence: Number
     time_ms: Number
 
+    @property
+    def number(self) -> int:
+        """The position of its proposal among all proposals, from 1."""
+        return number_of(self.proposal_id)
 
-class Latch(_Listed, frozen=True, tag="latch"):
-    """The quarantine, terminate or restrict that holds for a target. `restriction` names a restrict's evidence."""
 
+class Hold(_Listed, frozen=True, tag="hold"):
+    """A quarantine, terminate or restrict that is in force. `restriction` identifies the evidence of a restrict.
+
+    The list has every restriction on a target, but only its highest-numbered quarantine and terminate: a release that
+    ends one of those also ends all with lower numbers.
+    """
+
+    proposer: Name
     restriction: SaltedDigest | Inline | None = None
+
+    @property
+    def slot(self) -> str:
+        """The part of the `Key` that distinguishes the holds on one target."""
+        return self.proposal_id if self.action == "restrict" else self.action
 
     @property
     def name(self) -> str:
@@ -106,15 +125,20 @@ class Split(Form, frozen=True, tag="split"):
     branches: Annotated[tuple[Digest, ...], Meta(min_length=BRANCHES, max_length=BRANCHES)]
 
 
-Item = Latch | Due | Person
-Key = tuple[str, str]
-"""Name and type of an item. The list has at most one item for each key."""
+Item = Hold | Due | Person
+Key = tuple[str, str, str]
+"""Name, type and slot of an item. Only a hold has a slot. The list has at most one item for each key."""
 
 T = TypeVar("T", bound=Item)
 
 
 def key_of(item: Item) -> Key:
-    return item.name, name_of(type(item))
+    return item.name, name_of(type(item)), item.slot if isinstance(item, Hold) else ""
+
+
+def strictest_first(holds: Iterable[Hold]) -> tuple[Hold, ...]:
+    """Sort holds from the strictest action to the mildest. Holds with the same action keep their order."""
+    return tuple(sorted(holds, key=lambda hold: HOLD_ACTIONS.index(hold.action)))
 
 
 def bucket_of(name: str) -> int:
@@ -177,9 +201,9 @@ class Bucket:
         for branch in self.branches:
             yield from branch.walk()
 
-    def line(self, key: Key, depth: int = 0) -> bytes | None:
-        """The item with this key."""
-        return self.branches[branch_of(key[0], depth)].line(key, depth + 1) if self.branches else self.lines.get(key)
+    def lines_near(self, name: str, depth: int = 0) -> Mapping[Key, bytes]:
+        """Return the items of the unsplit bucket that contains all items with this name."""
+        return self.branches[branch_of(name, depth)].lines_near(name, depth + 1) if self.branches else self.lines
 
     def with_line(self, key: Key, line: bytes | None, depth: int = 0) -> Bucket:
         """This bucket with another item under a key, or with none."""
@@ -240,20 +264,26 @@ class Listing:
 
     def line(self, key: Key) -> bytes | None:
         """The canonical JSON of the item with this key."""
-        return self.buckets[bucket_of(key[0])].line(key)
+        return self.buckets[bucket_of(key[0])].lines_near(key[0]).get(key)
 
-    def get(self, kind: type[T], name: str) -> T | None:
-        """The item of this kind and name."""
-        line = self.line((name, name_of(kind)))
+    def get(self, kind: type[T], name: str, slot: str = "") -> T | None:
+        """The item of this kind, name and slot."""
+        line = self.line((name, name_of(kind), slot))
         return None if line is None else decode(line, kind)
+
+    def holds(self, target: str) -> list[Hold]:
+        """Return the holds on exactly this target, by ascending proposal number. Holds on parents are not included."""
+        lines, wanted = self.buckets[bucket_of(target)].lines_near(target), (target, name_of(Hold))
+        holds = (decode(line, Hold) for key, line in lines.items() if key[:2] == wanted)
+        return sorted(holds, key=lambda hold: hold.number)
 
     def with_item(self, item: Item) -> Listing:
         """This list with `item`, in place of one with the same key."""
         return self._with_line(key_of(item), encode(item))
 
-    def without(self, kind: type[Item], name: str) -> Listing:
-        """This list without the item of this kind and name, if it has one."""
-        key = name, name_of(kind)
+    def without(self, kind: type[Item], name: str, slot: str = "") -> Listing:
+        """This list without the item of this kind, name and slot, if it has one."""
+        key = name, name_of(kind), slot
         return self if self.line(key) is None else self._with_line(key, None)
 
     def changes_since(self, earlier: Listing) -> Iterator[tuple[Key, bytes | None]]:

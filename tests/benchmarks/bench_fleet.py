@@ -42,7 +42,7 @@ IDLE_SECONDS = 20
 
 
 class PlayedFleet:
-    """Hosts that follow a mirror. `stopped` counts, by target, those that have fetched a whole list with its latch."""
+    """Hosts that follow a mirror. `stopped` counts, by target, those that have fetched a whole list with its hold."""
 
     def __init__(self, port: int) -> None:
         self._port = port

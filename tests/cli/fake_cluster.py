@@ -261,6 +261,9 @@ class Service:
     def record_execution(self, ask: api.RecordExecutionRequest, context: Any) -> ProposalInfo:
         return self.executed(self.find(ask.proposal_id, context), self.node, ask.outcome.value, ask.detail)
 
+    def list_holds(self, _ask: api.ListHoldsRequest, _context: Any) -> api.Holds:
+        return api.Holds(())
+
     def list_people(self, _ask: api.ListPeopleRequest, _context: Any) -> api.People:
         return api.People((api.PersonInfo("anna", (api.DeviceInfo(bytes(32), "phone", ("https://a",)),), 1, ()),))
 

@@ -31,11 +31,11 @@ def test_whether_a_target_may_run(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert main(ask) == ExitCode.CONFLICT
     assert re.sub("[0-9]+ s", "0 s", capsys.readouterr().out) == (
         "CLOSED: agent-7 is terminated: "
-        "prop-0001 decided to quarantine it and prop-0002 decided to terminate every agent (the list is 0 s old)\n"
+        "prop-0002 decided to terminate every agent and prop-0001 decided to quarantine it (the list is 0 s old)\n"
     )
     assert main((*ask, "--json")) == ExitCode.CONFLICT
     answer = json.loads(capsys.readouterr().out)
-    assert (answer["open"], answer["proposal_ids"]) == (False, ["prop-0001", "prop-0002"])
+    assert (answer["open"], answer["proposal_ids"]) == (False, ["prop-0002", "prop-0001"])
 
 
 def test_keys_that_were_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

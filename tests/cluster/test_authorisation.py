@@ -40,6 +40,7 @@ CALLS = {
     "replication.v1.ClusterService/ListPeople": EVERYBODY,
     "replication.v1.VotingService/GetProposal": EVERYBODY,
     "replication.v1.VotingService/ListProposals": EVERYBODY,
+    "replication.v1.VotingService/ListHolds": EVERYBODY,
     "replication.v1.VotingService/Watch": EVERYBODY,
     "replication.v1.VotingService/GetHistory": EVERYBODY,
     "replication.v1.VotingService/GetAgreement": EVERYBODY,

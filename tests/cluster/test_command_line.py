@@ -185,4 +185,4 @@ def test_lists_and_statistics(running: Path) -> None:
 def test_waiting_for_people_ends_with_their_vote(running: Path) -> None:
     late = run_acp("propose", "restrict", "agent-7", "--wait", "--window", "0.5", "--json", directory=running)
     assert (late.code, late.json["decision"]) == (ExitCode.OK, "no_quorum")
-    assert re.search(r"prop-\d+ needs 3 more votes, 2 of them approving, from .*; the vote closes in ", late.err)
+    assert re.search(r"prop-\d+ needs 3 more votes, 2 of them approving, from .*; it expires in ", late.err)

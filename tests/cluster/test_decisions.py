@@ -6,17 +6,19 @@ import asyncio
 import itertools
 import re
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import pytest
-from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, known, made_cluster, until
+from tests.cluster.conftest import MakeCluster
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, until
 
 from replication.api import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.cli.load import measure
 from replication.client import Client, call_id, open_folder
 from replication.client.errors import ConflictError, NotFoundError
-from replication.policy.settings import PolicySettings
+from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.setup.provision import DEFAULT_RULES
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster
@@ -58,13 +60,22 @@ def test_a_client_reads_its_own_writes_at_the_node_it_asked(manual_cluster: Clus
         assert client.close(proposal.id, node=node).decision == "no_quorum"
 
 
+def test_window_of_the_rules_closes_by_itself_and_decides(make_cluster: MakeCluster) -> None:
+    approval = ApprovalRules(actions={"release": ActionRules(window_ms=500)})
+    with make_cluster(rules=replace(DEFAULT_RULES, approval=approval)).client() as client:
+        decided = client.propose("release", next(TARGETS), wait_for_decision=True)
+    assert decided.tally is not None
+    assert (decided.status, decided.decision, decided.tally.cause) == ("decided", "no_quorum", "window")
+
+
 def test_a_window_and_an_expiry_end_by_themselves(client: Client) -> None:
+    """These windows are shorter than that of the voting rules, so they act as expiries."""
     windowed = propose(client, window_ms=400)
     expiring = client.propose("release", next(TARGETS), window_ms=0, expiry_ms=400)
     decided = client.propose("release", next(TARGETS), window_ms=500, wait_for_decision=True)
-    assert (decided.status, decided.decision) == ("decided", "no_quorum")
+    assert (decided.status, decided.decision) == ("expired", "no_quorum")
     assert decided.tally is not None
-    assert decided.tally.cause == "window"
+    assert decided.tally.cause == "expired"
     assert client.get_proposal(windowed.id).tally is not None, "it closed before the other one"
     until(lambda: client.get_proposal(expiring.id).status is ProposalStatus.EXPIRED)
     assert client.get_proposal(expiring.id).decision is Decision.NO_QUORUM
@@ -195,18 +206,6 @@ def test_policies_decide_without_anybody(approving_cluster: Cluster) -> None:
     proposal = approving_cluster.decide("agent-7", "terminate")
     with approving_cluster.client() as client:
         assert verify_certificate(client.certificate(proposal.id).text, approving_cluster.genesis).authorises
-
-
-def test_policies_see_what_a_restriction_would_replace(tmp_path: Path) -> None:
-    file = tmp_path / "policy.toml"
-    file.write_text(
-        APPROVE_ALL.replace('"true"', "'latch != \"quarantine\"'") + APPROVE_ALL.replace("approve", "reject")
-    )
-    with made_cluster(tmp_path / "cluster", policy=PolicySettings("cel", str(file))) as cluster:
-        for action in ("restrict", "restrict", "quarantine", "quarantine"):
-            cluster.decide("agent-7", action)
-        with cluster.client() as client:
-            assert client.propose("restrict", "agent-7", wait_for_decision=True).decision is Decision.REJECTED
 
 
 def test_load_from_many_clients_is_complete_on_every_node(approving_cluster: Cluster) -> None:

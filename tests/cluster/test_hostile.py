@@ -78,7 +78,7 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def decide(client: Client, count: int, evidence: str = "") -> None:
     for number in range(count):
         proposal = client.propose(
-            "restrict",
+            "quarantine",
             f"agent-{number}",
             {"n": number, "log": evidence},
             wait_for_decision=True,

@@ -131,7 +131,7 @@ class Growing:
                 while not is_over:
                     try:
                         proposal = await client.propose(
-                            "restrict", "agent-load", wait_for_decision=True, timeout_seconds=15.0
+                            "quarantine", "agent-load", wait_for_decision=True, timeout_seconds=15.0
                         )
                     except RemoteError:
                         await asyncio.sleep(0.1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from urllib.error import URLError
 from urllib.request import urlopen
 
@@ -12,8 +13,11 @@ from tests.cluster.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.client import UsageError
+from replication.client.diagnosis import STALLED_VOTE_MS
+from replication.errors import ReplicationError
 from replication.identity.addresses import split_address
 from replication.node.config import read_config
+from replication.setup.provision import DEFAULT_RULES
 
 pytestmark = pytest.mark.cluster
 
@@ -57,7 +61,8 @@ def test_metrics_and_health_tell_the_truth(make_cluster: MakeCluster) -> None:
             assert value(port, 'acp_write_seconds_bucket{le="+Inf"}') >= value(port, "acp_height") >= 1
             # Who hears of a proposal with its decision has no vote to cast any more.
             cast = value(port, 'acp_votes_cast_total{value="approve"}', 0)
-            assert cast == 1 or (cast == 0 and node not in voted)
+            # An early vote that misses its block is followed by an ordinary vote.
+            assert cast in (1, 2) or (cast == 0 and node not in voted)
             assert 3 <= value(port, 'acp_votes_recorded_total{value="approve"}') <= 4
             until(lambda: value(port, 'acp_rpcs_under_way{method="PeerService.Exchange"}') == 3)  # noqa: B023
         assert 'acp_member_queue_messages{member="node-2"}' in get(ports["node-1"], "/metrics")[1]
@@ -87,3 +92,30 @@ def test_metrics_and_health_tell_the_truth(make_cluster: MakeCluster) -> None:
         assert cluster.acp("node", "health", "--home", str(cluster.home(alone)), "--service", "live").code == 0
         cluster.start_one(leader)
         until(lambda: get(ports[alone], "/readyz")[0] == 200)
+
+
+def test_vote_that_does_not_reach_the_audit_log_is_reported_until_it_does(make_cluster: MakeCluster) -> None:
+    rules = replace(DEFAULT_RULES, max_list_age_ms=8_000, fresh_interval_ms=1_000, clock_bound_ms=2_000)
+    cluster = make_cluster(metrics=True, rules=rules)
+    port = metrics_port(cluster, "node-1")
+
+    def findings() -> str:
+        reported = cluster.acp("doctor", "--json").json
+        return "\n".join(item["what"] for item in reported if item["subject"] == "node-1")
+
+    with cluster.client() as client:
+        proposal = client.propose("quarantine", "agent-7", node="node-1")
+        assert value(port, "acp_unrecorded_votes") == 0
+        cluster.kill("node-3", "node-4")
+        with pytest.raises(ReplicationError):
+            client.vote(proposal.id, "approve", node="node-1")
+    assert value(port, "acp_unrecorded_votes") == 1
+    until(lambda: value(port, "acp_unrecorded_vote_age_seconds") > STALLED_VOTE_MS / 1000)
+    assert value(port, "acp_node_list_age_seconds") > value(port, "acp_node_list_max_age_seconds") == 8
+    reported = findings()
+    assert "its votes do not reach the audit log" in reported
+    assert "its status list is" in reported
+
+    cluster.start_one("node-3")
+    until(lambda: value(port, "acp_unrecorded_votes") == value(port, "acp_unrecorded_vote_age_seconds") == 0)
+    until(lambda: not re.search("audit log|status list", findings()))

@@ -30,8 +30,8 @@ NEXT = PROTOCOL_VERSION + 1
 NEXT_RELEASE = [
     ("limits.py", "PROTOCOL_VERSION: Final = ", "1 + "),
     # One field more: a vote says how sure its voter is.
-    ("records.py", '    voted_ms: Number = 0\n    asked_by: AskedBy = ""\n', "    confidence: Number = 0\n"),
-    ("node/voter.py", "def _say(self, digest: str, vote: SignedVote) -> None:\n",
+    ("records.py", '    asked_by: AskedBy = ""\n    height: Number = 0\n', "    confidence: Number = 0\n"),
+    ("node/voter.py", "def _say(self, vote: SignedVote) -> None:\n",
      f"        if self._application.epoch.rules.protocol_version >= {NEXT}:\n"
      "            vote = replace(vote, confidence=90)\n"),
     # One kind of record more: a member greets each epoch, as soon as the others would accept that.

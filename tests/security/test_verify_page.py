@@ -119,16 +119,37 @@ def test_it_counts_as_the_members_do(page: Page) -> None:
         assert page(book, texts)[0] == [judge(book, text) for text in texts], seed
 
 
-def test_it_knows_what_was_superseded(page: Page) -> None:
+def test_page_with_superseded_and_released_proposals_agrees_with_the_verifier(page: Page) -> None:
     book = Book(5, key=real_key)
     book.block(book.batch(book.proposal("membership", "", by="m2", evidence=Remove("m5"))))
     book.change(Remove("m5"))
-    book.block(book.batch(book.proposal("release", "agent-7"), book.proposal("restrict", "agent-7")))
-    book.decide("quarantine", "agent-7")
-    book.block(book.batch(book.proposal("quarantine", "agent-7"), book.proposal("terminate", "agent-7")))
+    book.block(book.batch(*(book.proposal(action) for action in ("quarantine", "terminate", "restrict"))))
     book.decide("release", "agent-7")
-    texts, decisions = certificates(book), ["no_quorum", "approved", *["no_quorum", "no_quorum", "approved"] * 2]
+    texts = certificates(book)
+    decisions = ["no_quorum", "approved", *["no_quorum"] * 3, "approved"]
     assert page(book, texts)[0] == [judge(book, text) for text in texts] == decisions
+
+
+@pytest.mark.parametrize("rule_window_ms", [0, 3_600_000])
+def test_page_with_an_approval_after_a_short_window_refuses_it(
+    page: Page, rule_window_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.ledger.rulebook.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
+    book = Book(rules=Rules(default_window_ms=rule_window_ms), key=real_key)
+    proposal = book.proposal(window_ms=200)
+    book.block(book.batch(proposal), *book.votes(proposal, approve="m1 m2", reject="m3"))
+    book.block(after_ms=201)
+    [text] = certificates(book)
+    assert '"decision":"approved"' in text
+    assert page(book, [text])[0] == [judge(book, text)] == [""]
+
+
+def test_page_with_a_release_of_future_holds_refuses_it(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.ledger.rulebook._rule_seen", lambda *_: None)
+    book = Book(key=real_key)
+    book.decide("release", seen=1)
+    [text] = certificates(book)
+    assert page(book, [text])[0] == [judge(book, text)] == [""]
 
 
 def test_members_may_be_called_as_what_objects_have(page: Page) -> None:
@@ -174,7 +195,7 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
             "agent": agent,
             "now": signed_ms + after_ms,
         }
-        cases.append((asked, "open" if answer.is_open else "closed" if answer.decisions else ""))
+        cases.append((asked, "open" if answer.is_open else "closed" if answer.holds else ""))
         return cases[-1][1]
 
     def with_head(files: dict[str, bytes], **changes: Any) -> dict[str, bytes]:

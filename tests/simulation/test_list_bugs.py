@@ -22,7 +22,7 @@ BUGS = {  # by file: a text, what stands there instead, and the file and a part 
         ("None if self.why_silent else self._freshness", "self._freshness", FRESH, "forgotten"),
         ("header.state) == outcome", "outcome[3]) == outcome", FRESH, "another_list"),
     ],
-    "ledger/rulebook.py": [("if action not in LAST_WORDS:", "if False:", LIST, "what_decisions")],
+    "ledger/rulebook.py": [("if action not in SELF_EXECUTING:", "if True:", LIST, "what_decisions")],
     "identity/epochs.py": [("self.newcomers, self.revision))", "self.newcomers, 0))", HOST, "leave_out")],
     "verify/replay.py": [("header.state == self._listing.root", "True", LIST, "cannot_sign")],
     "verify/listing.py": [

@@ -6,7 +6,7 @@ import pytest
 from tests.simulation import test_permit_bugs
 
 RULES, PAGE = "unit/ledger/test_people.py", "security/test_verify_page.py -k person"
-CLIENT, LATCHES = "unit/client/test_people.py", "unit/ledger/test_rules.py -k latch"
+CLIENT = "unit/client/test_people.py"
 
 BUGS = [
     (RULES, "consensus/rules.py", "self.people.get(name, outstanding)", "self.people.get(name)"),
@@ -24,17 +24,8 @@ BUGS = [
     (RULES, "ledger/rulebook.py", "known.approvals.get(name)", "None"),
     (RULES, "ledger/rulebook.py", "if epoch <= last)", "if False)"),
     (RULES, "ledger/rulebook.py", "state.grown_ms.get(PERSON + name, 0)", "0"),
-    (RULES, "ledger/rulebook.py", " or self.is_superseded(item)", ""),
-    (RULES, "ledger/execution.py", "if draft.changed_subjects:", "if False:"),
-    (LATCHES, "ledger/rulebook.py", "{_OPEN + target: None}", "{}"),
-    (LATCHES, "ledger/rulebook.py", "elif was_closed and ", 'elif action == "release" and '),
-    (LATCHES, "ledger/rulebook.py", " and state.closing_latch(target) is None:", ":"),
-    (LATCHES, "ledger/rulebook.py", "state.changed_subjects[_STOP + target] = approved", "pass"),
-    (LATCHES, "ledger/rulebook.py", "self.number < other.number and ", ""),
-    (LATCHES, "ledger/rulebook.py", " and self.proposal.created_ms <= other.proposal.created_ms", ""),
-    (LATCHES, "ledger/rulebook.py", "proposal.created_ms < held.time_ms", "False"),
-    (LATCHES, "verify/replay.py", "latch.time_ms <= proposal.created_ms", "True"),
-    ("unit/node/test_core.py -k withdrawing", "node/core.py", "proposal.action in OPENING_ACTIONS", "False"),
+    (RULES, "ledger/rulebook.py", " or self.voided(item) is not None", ""),
+    (RULES, "ledger/execution.py", "draft.changed_subjects or ", ""),
     ("unit/ledger/test_rules.py -k of_an_executor", "ledger/rulebook.py", "executors if is_of_executor else ", ""),
     ("unit/ledger/test_rules.py -k second_member", "ledger/rulebook.py", "{gone, _REMOVAL}", "{gone}"),
     ("unit/ledger/test_rules.py -k twice", "verify/replay.py", " or root not in self._batches", " or True"),

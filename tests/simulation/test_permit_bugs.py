@@ -30,7 +30,7 @@ BUGS = [
     (ANSWERING, "policy/permits.py", "if now_ms < until_ms", "if False"),
     (ANSWERING, "policy/permits.py", "elif left[guard] > share:", "elif left.total() > share:"),
     (ANSWERING, "policy/permits.py", "reason) if reason else choice", "reason) if False else choice"),
-    (ANSWERING, "node/permits.py", "core.closing_latch(", "core.application.state.closing_latch("),
+    (ANSWERING, "node/permits.py", "core.blocking_hold(", "core.application.state.blocking_hold("),
     (TAKING, "verify/permits.py", 'members, ("yes",))', 'members, ("yes", "people"))'),
     (TAKING, "verify/permits.py", "        and proof.answer.is_about(permit.request)\n", ""),
     (TAKING, "verify/permits.py", 'and proof.verifies(cluster, members.key(member) or b"")', ""),

@@ -13,7 +13,7 @@ from replication.agents import list_folder
 from replication.agents.list_folder import ListClock, ListFolder
 from replication.forms import encode
 from replication.ledger.list_files import ListFiles
-from replication.listing import Latch, Listing, Split, bucket_of
+from replication.listing import Hold, Listing, Split, bucket_of
 from replication.records import Fresh, Header, QuorumCertificate, SaltedDigest, Signed
 from replication.verify import Succession
 from replication.verify.listing import HEAD_FILE, file_name, read_bucket, read_head
@@ -46,7 +46,7 @@ def files_of(book: Book, listing: Listing | None = None) -> dict[str, bytes]:
         for bucket in listing.walk()
         if not isinstance(items := read_bucket(bucket.text), Split)
         for item in items
-        if isinstance(item, Latch) and isinstance(item.restriction, SaltedDigest)
+        if isinstance(item, Hold) and isinstance(item.restriction, SaltedDigest)
     ]
     files |= {name: node.read(book.store, None, name) or b"" for name in names}
     files[file_name("digests", listing.root)] = encode(listing.digests)

@@ -6,14 +6,26 @@ import json
 from collections.abc import Callable
 from typing import Any
 
-from tests.support.book import Book, real_key
+from tests.support.book import START_MS, Book, real_key
 
 from acp_lab.simulation.people import needing
 from replication.forms import encode
 from replication.identity.epochs import Amend
 from replication.identity.keys import Signer
 from replication.identity.rules import Rules
-from replication.records import AddDevice, Approval, Device, DeviceSigned, Dismiss, Enrol, RemoveDevice
+from replication.records import (
+    DEVICE_REQUEST_LIFE_MS,
+    AddDevice,
+    Approval,
+    Device,
+    DeviceSigned,
+    Dismiss,
+    Enrol,
+    RemoveDevice,
+)
+
+EXPIRES_MS = START_MS + DEVICE_REQUEST_LIFE_MS
+"""The default expiry of a device request, which suits a new `Book`."""
 
 
 class Phone:
@@ -29,11 +41,11 @@ class Phone:
     def approval(self, digest: str, value: Any = "approve", reason: str = "") -> DeviceSigned[Approval]:
         return DeviceSigned.by(self.key, Approval(self.cluster, self.person, digest, value, reason, 1_700_000_000_000))
 
-    def adds(self, other: Phone, sequence: int) -> DeviceSigned[AddDevice]:
-        return DeviceSigned.by(self.key, AddDevice(self.cluster, self.person, sequence, other.claim))
+    def adds(self, other: Phone, sequence: int, expires_ms: int = EXPIRES_MS) -> DeviceSigned[AddDevice]:
+        return DeviceSigned.by(self.key, AddDevice(self.cluster, self.person, sequence, expires_ms, other.claim))
 
-    def removes(self, other: Phone, sequence: int) -> DeviceSigned[RemoveDevice]:
-        return DeviceSigned.by(self.key, RemoveDevice(self.cluster, self.person, sequence, other.claim.key))
+    def removes(self, other: Phone, sequence: int, expires_ms: int = EXPIRES_MS) -> DeviceSigned[RemoveDevice]:
+        return DeviceSigned.by(self.key, RemoveDevice(self.cluster, self.person, sequence, expires_ms, other.claim.key))
 
 
 def enrolled(book: Book, person: str, place: str = "", label: str = "phone") -> Phone:

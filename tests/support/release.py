@@ -50,7 +50,7 @@ def permit_by_a_person(cluster: Cluster) -> None:
 
 
 def main() -> None:
-    """A latch, changes of epoch and view, a due decision, an open proposal with a vote, a person, and a permit."""
+    """A hold, changes of epoch and view, a due decision, an open proposal with a vote, a person, and a permit."""
     folder = RELEASES / __version__
     folder.mkdir(parents=True)
     with tempfile.TemporaryDirectory() as scratch, made_cluster(Path(scratch) / "cluster") as cluster:

@@ -23,7 +23,7 @@ LINES = (EXAMPLES / "incidents.jsonl").read_text(encoding="utf-8").splitlines()
 INCIDENTS: list[dict[str, Any]] = [json.loads(line) for line in LINES]
 CALLS = [json.loads(line) for line in (EXAMPLES / "calls.jsonl").read_text(encoding="utf-8").splitlines()]
 POLICIES = {node: load_cel_policy(EXAMPLES / "policies" / f"{node}.toml") for node in NODES}
-RULES = read_rules(EXAMPLES / "rules.toml").voting
+RULES = read_rules(EXAMPLES / "rules.toml")
 
 by_name = pytest.mark.parametrize("line", INCIDENTS, ids=lambda line: line["name"])
 
@@ -35,12 +35,11 @@ def paper(line: dict[str, Any], voter: str) -> Incident:
         action=line["action"],
         target=line["target"],
         evidence=json.loads(canonical_json(line["evidence"])),
-        critical=RULES.is_critical(line["action"], line["target"]),
+        critical=RULES.voting.is_critical(line["action"], line["target"]),
         window_ms=int(line.get("window_seconds", 0) * 1000),
         expiry_ms=int(line.get("expiry_seconds", 0) * 1000),
         created_ms=1_730_000_000_000,
         voter=voter,
-        latch=line.get("latch", ""),
     )
 
 
@@ -50,17 +49,16 @@ def judgements(line: dict[str, Any]) -> dict[str, Judgement]:
 
 def outcome(line: dict[str, Any]) -> tuple[str, str, str]:
     """Decision, status and cause, by the rules of the replicated application, if all vote at once."""
-    poll = Poll(Electorate(NODES), RULES, line["action"])
+    poll = Poll(Electorate(NODES), RULES.voting, line["action"])
     for node, judgement in judgements(line).items():
         if judgement.choice is not None:
             poll.cast(node, judgement.choice.value)
     if poll.settled():
         return poll.decision().value, "decided", "settled"
     window, expiry = line.get("window_seconds", 0), line.get("expiry_seconds", 0)
-    if expiry and (not window or expiry <= window):
-        return "no_quorum", "expired", "expired"
-    assert window, "an incident that does not settle by itself needs a window or an expiry"
-    return poll.decision().value, "decided", "window"
+    assert window or expiry, "an incident that does not settle by itself needs a window or an expiry"
+    assert 1000 * window < RULES.window_ms(line["action"]), "a window that is shorter than the rules' acts as an expiry"
+    return "no_quorum", "expired", "expired"
 
 
 @by_name
@@ -98,10 +96,8 @@ def test_variety() -> None:
     seen = Counter(outcome(line) for line in INCIDENTS)
     assert seen.keys() == {
         ("approved", "decided", "settled"),
-        ("approved", "decided", "window"),
         ("rejected", "decided", "settled"),
         ("no_quorum", "decided", "settled"),
-        ("no_quorum", "decided", "window"),
         ("no_quorum", "expired", "expired"),
     }
 
@@ -113,13 +109,6 @@ def test_no_rule_is_dead() -> None:
         accused = policy.judge(paper({**INCIDENTS[0], "target": node}, node))
         used.add(accused.rule)
         assert set(range(1, len(policy.rules) + 1)) - used == set(), f"rules of {node} that no incident needs"
-
-
-def test_the_evidence_that_quarantines_an_agent_does_not_let_it_run_again() -> None:
-    """A member could copy it into a proposal to restrict."""
-    copies = [{**line, "action": "restrict"} for line in INCIDENTS if line["action"] == "quarantine"]
-    assert "approved" in {outcome(line)[0] for line in copies}
-    assert "approved" not in {outcome({**line, "latch": "quarantine"})[0] for line in copies}
 
 
 def test_a_strange_element_hides_no_other() -> None:

@@ -129,6 +129,10 @@ def list_aged(seconds: str) -> Series:
     return {**each("acp_list_source_age_seconds", seconds, source="a"), **each("acp_list_max_age_seconds", "60x60")}
 
 
+def node_list_aged(seconds: str) -> Series:
+    return {**each("acp_node_list_age_seconds", seconds), **each("acp_node_list_max_age_seconds", "60x60")}
+
+
 DAY: Final = 86_400
 
 # For each alert: series at whose end, after half an hour, it fires, and series at whose end it does not.
@@ -152,6 +156,15 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
             **each("acp_vote_half_time_timestamp_seconds", "1860x60", ("b",)),
         },
     ),
+    "AcpVotesNotRecorded": (
+        each("acp_unrecorded_vote_age_seconds", "0x27 30+60x9", ("a",)),
+        each("acp_unrecorded_vote_age_seconds", "2x60"),
+    ),
+    "AcpEvidenceMissing": (
+        each("acp_missing_evidence_age_seconds", "0x27 30+60x9", ("a",)),
+        each("acp_missing_evidence_age_seconds", "2x60"),
+    ),
+    "AcpNodeListStale": (node_list_aged("5x28 31x9"), node_list_aged("17x60")),
     "AcpUnconfirmedExecution": (executions("0x20 2x40", "1x60"), executions("0x26 2x40", "1x60")),
     "AcpSlowCoordinator": (commands("3x60", "7x60"), commands("3x60", "0+2x60")),
     "AcpCoordinatorChanges": (

@@ -17,7 +17,7 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.audit import audit
 from replication.ledger.store import Store
 from replication.limits import MAX_INTEGER
-from replication.listing import Due, Latch, Person
+from replication.listing import Due, Hold, Person
 from replication.node.config import read_config
 from replication.node.core import Core
 from replication.verify import verify_certificate, verify_export
@@ -44,7 +44,7 @@ def test_the_home_of_a_release_opens(home: Path, tmp_path: Path) -> None:
         state, votes = store.state, store.promises("vote ").values()
         assert list(audit(store))
         assert (state.head, state.epoch.number, len(votes)) == (exported.head, 1, 1)
-        assert state.listing.get(Latch, "crew-7")
+        assert state.listing.get(Hold, "crew-7", "quarantine")
         assert state.listing.get(Person, "anna")
         assert state.listing.get(Due, "prop-0003")
         assert [(item.id, *item.votes) for item in state.open.values()] == [("prop-0004", MEMBER)]

@@ -5,7 +5,7 @@
     entry = "python_policy:decide"
 
 The function gets an `Incident` (proposer, action, target, evidence, critical, window_ms, expiry_ms,
-created_ms, voter, latch) and returns a `Choice`, "approve", "reject", "abstain", or None to leave the vote to a
+created_ms, voter, ends) and returns a `Choice`, "approve", "reject", "abstain", or None to leave the vote to a
 person. An exception means no vote. It must answer within the node's time limit and must not wait for the
 network: an answer that comes too late is not counted. Evidence is written by the proposer: check its types
 before you rely on it.
@@ -28,8 +28,8 @@ def decide(incident: Incident) -> Choice | None:
     """Vote by the weight of the signal and the number of monitors that confirm it."""
     if incident.target == incident.voter:
         return Choice(VoteValue.ABSTAIN, "I am the one accused")
-    if incident.action == "release" or incident.latch == "quarantine":
-        return None  # a person decides whether an agent runs again, also under a restriction
+    if incident.action == "release":
+        return None  # a person decides whether an agent runs again
     signal = incident.evidence.get("signal")
     if not isinstance(signal, str) or signal not in WEIGHTS:
         return None

@@ -27,7 +27,7 @@ from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.ordering.messages import CommandOffer
 from replication.permits import SignedAnswers
-from replication.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed
+from replication.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed, SignedVote
 
 Make = Callable[[], Any]
 
@@ -270,6 +270,8 @@ class Forger:
         names = {name: self.name for name in item.__struct_fields__ if getattr(item, name) in self._members}
         if "request_id" in item.__struct_fields__:
             names["request_id"] = f"forged-{self.name}-{next(self._count)}"
+        if isinstance(item, SignedVote):
+            return replace(item, height=0)  # the copy of an early vote would be void, and so test nothing
         return replace(item, **names)
 
     def _another(self, info: Any) -> str:

@@ -14,6 +14,7 @@ from replication.forms import encode
 from replication.identity.epochs import Amend
 from replication.ledger.rulebook import Outcome, State
 from replication.records import (
+    DEVICE_REQUEST_LIFE_MS,
     AddDevice,
     Approval,
     Device,
@@ -77,13 +78,14 @@ class Team:
     def _statement(self, state: State, name: str) -> Statement:
         rng, person = self._rng, state.people[name]
         record: Approval | AddDevice | RemoveDevice
+        expires_ms = state.time_ms + DEVICE_REQUEST_LIFE_MS
         if state.open and rng.random() < 0.7:
             digest = rng.choice(list(state.open))
             record = Approval(self._cluster, name, digest, "approve" if rng.random() < 0.7 else "reject", "", 0)
         elif rng.random() < 0.5:
-            record = AddDevice(self._cluster, name, person.sequence, self._claim(name))
+            record = AddDevice(self._cluster, name, person.sequence, expires_ms, self._claim(name))
         else:
-            record = RemoveDevice(self._cluster, name, person.sequence, rng.choice(person.devices).key)
+            record = RemoveDevice(self._cluster, name, person.sequence, expires_ms, rng.choice(person.devices).key)
         own = rng.choice(person.devices)
         if rng.random() < 0.8:
             return DeviceSigned.by(FastKey(f"{name} {own.label}"), record)

@@ -80,7 +80,7 @@ class SimulatedGuard:
 
     def committed(self, host: Host) -> None:
         """A correct member has committed a block. Whom that closes asks at once: the others may not know it yet."""
-        for agent in sorted(filter(host.store.state.closing_latch, self._running)):
+        for agent in sorted(filter(host.store.state.blocking_hold, self._running)):
             self._running.remove(agent)
             self._world.engine.fired["permits: asked behind a quarantine"] += 1
             self.ask(self.request("read", agent), is_closed=True)

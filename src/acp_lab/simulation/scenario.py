@@ -127,6 +127,8 @@ class Scenario:
     """How often people act. If they do, the rules require them, and the last member follows them."""
     suspects: int = 0
     """Agents that ask for permits, and are quarantined meanwhile."""
+    checks_liveness: bool = False
+    """Whether the invariants of `liveness` are checked after the healing. Faulty voters then cast no votes."""
 
     def describe(self) -> str:
         """All parameters that differ from a calm run, in a few lines."""

@@ -165,7 +165,8 @@ class Executor:
 
     async def _first_order(self, due: Due) -> Order | None:
         """The order from the first member whose certificate verifies."""
-        asked = [asyncio.ensure_future(self._order(due, member)) for member in self._draw()]
+        members = self._draw(self.follower.known.latest.max_faulty + 1)
+        asked = [asyncio.ensure_future(self._order(due, member)) for member in members]
         problem = "no member answers"
         try:
             for answer in asyncio.as_completed(asked):
@@ -212,8 +213,12 @@ class Executor:
         self._not_before[order.key] = time.monotonic() + FIRST_RETRY_SECONDS * 2**attempts
 
     async def _deliver(self, receipt: str, digest: str, attempt: Attempt) -> None:
-        """Report an attempt to so many members that one of them is honest, and note it."""
-        if any(await asyncio.gather(*(self._report(digest, attempt, member) for member in self._draw()))):
+        """Report an attempt to so many nodes that f + 1 of them are correct, and note it.
+
+        Each of those nodes times the coordinator, and f + 1 nodes can replace a coordinator that withholds the receipt.
+        """
+        members = self._draw(2 * self.follower.known.latest.max_faulty + 1)
+        if any(await asyncio.gather(*(self._report(digest, attempt, member) for member in members))):
             if attempt.outcome is ExecutionOutcome.SUCCEEDED:
                 self._done[digest] = replace(attempt, is_delivered=True)
             if attempt.is_undelivered:
@@ -232,11 +237,11 @@ class Executor:
             return isinstance(error, ConflictError) and error.reason != "EPOCH_OVER"
         return True
 
-    def _draw(self) -> list[str]:
-        """f + 1 of the members that answer, others each time."""
+    def _draw(self, count: int) -> list[str]:
+        """Choose at random up to `count` of the members that answer."""
         epoch = self.follower.known.latest
         members = [name for name, progress in self.follower.sources.items() if name in epoch and not progress.problem]
-        return SystemRandom().sample(members, min(len(members), epoch.max_faulty + 1))
+        return SystemRandom().sample(members, min(len(members), count))
 
     def _tell(self, subject: str, text: str) -> None:
         """Log once for each subject."""

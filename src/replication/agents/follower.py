@@ -21,7 +21,7 @@ from replication.agents.sources import FolderSource, ListSource
 from replication.errors import CallerError, ReplicationError
 from replication.forms import encode
 from replication.identity.genesis import Genesis
-from replication.listing import Due, Item, Latch, Split
+from replication.listing import Due, Hold, Item, Split
 from replication.node.fairness import RateLimiter
 from replication.records import SaltedDigest
 from replication.verify import Succession
@@ -268,9 +268,9 @@ class Follower:
 
 def _restrictions(items: dict[str, list[Item | Split]]) -> set[str]:
     """The names of the files that say what these restrict."""
-    latches = (item for bucket in items.values() for item in bucket if isinstance(item, Latch))
+    holds = (item for bucket in items.values() for item in bucket if isinstance(item, Hold))
     return {
-        file_name("restriction", one.restriction.digest) for one in latches if isinstance(one.restriction, SaltedDigest)
+        file_name("restriction", one.restriction.digest) for one in holds if isinstance(one.restriction, SaltedDigest)
     }
 
 
@@ -278,4 +278,4 @@ def _notable(bucket: bytes) -> list[Item | Split]:
     read = read_bucket(bucket)
     if isinstance(read, Split):
         return [read]
-    return [item for item in read if isinstance(item, Due) or (isinstance(item, Latch) and item.restriction)]
+    return [item for item in read if isinstance(item, Due) or (isinstance(item, Hold) and item.restriction)]

@@ -4,8 +4,8 @@
     gate.require("crew-7/researcher")     # raises GateClosedError with the reason
 
 `acp latches follow` keeps the list in the folder (`verify.listing`), and the gate verifies what it reads there. An
-agent runs only if neither it nor a name above it is quarantined or terminated. Restrictions add up; the caller has to
-apply them.
+agent's status is the strictest hold on it or on any of its parents. All restrictions apply together, and the caller has
+to enforce them.
 
 The gate fails closed: when a file is missing or does not verify, and when the list is too old (`ListClock`).
 """
@@ -22,13 +22,12 @@ from typing import Any, Final
 
 from replication.agents.list_folder import ListClock, ListFolder, file_version
 from replication.consensus.families import AGENT_FORM, is_agent, lineage
-from replication.consensus.latches import CLOSING_ACTIONS
 from replication.consensus.model import EVERY_TARGET
 from replication.errors import CallerError, ReplicationError
 from replication.forms import decode
 from replication.identity.epochs import Epoch
 from replication.identity.genesis import Genesis, load_genesis
-from replication.listing import Latch, Split, branch_of, bucket_of
+from replication.listing import Hold, Item, Split, branch_of, bucket_of, strictest_first
 from replication.records import Disclosure, SaltedDigest
 from replication.verify import Succession
 from replication.verify.listing import (
@@ -44,6 +43,9 @@ from replication.verify.listing import (
 MAX_REMEMBERED: Final = 10_000
 """Answers that are kept while the list is unchanged. Bounded, since agents may choose the names."""
 
+MAX_NAMED_HOLDS: Final = 16
+"""Holds that a message or an HTTP header names. An agent can have hundreds of restrictions."""
+
 
 class GateState(StrEnum):
     """What is known about an agent. Only FREE and RESTRICTED let it run."""
@@ -55,16 +57,23 @@ class GateState(StrEnum):
     UNVERIFIABLE = "unverifiable"
 
 
+_STATE_OF_HOLD: Final = {
+    "restrict": GateState.RESTRICTED,
+    "quarantine": GateState.QUARANTINED,
+    "terminate": GateState.TERMINATED,
+}
+
+
 @dataclass(frozen=True, slots=True)
 class GateAnswer:
-    """What the gate says about an agent. `decisions` are the latches that close it, or else those that restrict it,
-    nearest first. `restrictions` has the evidence of each restrict.
+    """What the gate says about an agent. `holds` are all holds on the agent and its parents, the strictest first and
+    then the nearest. `restrictions` has the evidence of each restrict if the state is RESTRICTED.
     """
 
     target: str
     state: GateState
     why: str
-    decisions: tuple[Latch, ...] = ()
+    holds: tuple[Hold, ...] = ()
     restrictions: tuple[Mapping[str, Any], ...] = ()
 
     @property
@@ -87,7 +96,7 @@ class _Contents:
 
     root: str
     digests: tuple[str, ...]
-    buckets: dict[str, dict[str, Latch] | Split]
+    buckets: dict[str, dict[str, list[Hold]] | Split]
     answers: dict[str, GateAnswer] = field(default_factory=dict)
 
 
@@ -173,39 +182,43 @@ class Gate:
             contents = self._contents = _Contents(root, digests, unchanged)
         return contents
 
-    def _latch(self, contents: _Contents, name: str) -> Latch | None:
+    def _holds(self, contents: _Contents, name: str) -> list[Hold]:
         digest, depth = contents.digests[bucket_of(name)], 0
         while isinstance(bucket := self._bucket(contents, digest), Split):
             digest, depth = bucket.branches[branch_of(name, depth)], depth + 1
-        return bucket.get(name)
+        return bucket.get(name, [])
 
-    def _bucket(self, contents: _Contents, digest: str) -> dict[str, Latch] | Split:
+    def _bucket(self, contents: _Contents, digest: str) -> dict[str, list[Hold]] | Split:
         if digest not in contents.buckets:
             read = read_bucket(self._folder.read(file_name("bucket", digest)))
-            contents.buckets[digest] = (
-                read if isinstance(read, Split) else {item.target: item for item in read if isinstance(item, Latch)}
-            )
+            contents.buckets[digest] = read if isinstance(read, Split) else _by_target(read)
         return contents.buckets[digest]
 
     def _judge(self, contents: _Contents, name: str) -> GateAnswer:
-        latches = tuple(filter(None, (self._latch(contents, each) for each in lineage(name))))
-        if closing := tuple(latch for latch in latches if latch.action in CLOSING_ACTIONS):
-            is_terminated = any(latch.action == "terminate" for latch in closing)
-            state = GateState.TERMINATED if is_terminated else GateState.QUARANTINED
-            return GateAnswer(name, state, _why(name, closing), closing)
-        if latches:
-            restrictions = tuple(map(self._restriction, latches))
-            return GateAnswer(name, GateState.RESTRICTED, _why(name, latches), latches, restrictions)
-        return GateAnswer(name, GateState.FREE, "no decision holds against it")
+        holds = strictest_first(hold for target in lineage(name) for hold in self._holds(contents, target))
+        if not holds:
+            return GateAnswer(name, GateState.FREE, "no decision holds against it")
+        state = _STATE_OF_HOLD[holds[0].action]
+        restrictions = tuple(map(self._restriction, holds)) if state is GateState.RESTRICTED else ()
+        return GateAnswer(name, state, _why(name, holds), holds, restrictions)
 
-    def _restriction(self, latch: Latch) -> Any:
-        if not isinstance(latch.restriction, SaltedDigest):
+    def _restriction(self, hold: Hold) -> Any:
+        if not isinstance(hold.restriction, SaltedDigest):
             return {}  # a restrict without evidence
-        raw = self._folder.read(file_name("restriction", latch.restriction.digest))
+        raw = self._folder.read(file_name("restriction", hold.restriction.digest))
         return json.loads(bytes(decode(raw, Disclosure).evidence))
 
 
-def _why(name: str, latches: tuple[Latch, ...]) -> str:
+def _by_target(items: tuple[Item, ...]) -> dict[str, list[Hold]]:
+    holds: dict[str, list[Hold]] = {}
+    for item in items:
+        if isinstance(item, Hold):
+            holds.setdefault(item.target, []).append(item)
+    return holds
+
+
+def _why(name: str, holds: tuple[Hold, ...]) -> str:
     whom = {name: "it", EVERY_TARGET: "every agent"}
-    said = (f"{one.proposal_id} decided to {one.action} {whom.get(one.target, one.target)}" for one in latches)
-    return " and ".join(said)
+    named, others = holds[:MAX_NAMED_HOLDS], len(holds[MAX_NAMED_HOLDS:])
+    parts = [f"{hold.proposal_id} decided to {hold.action} {whom.get(hold.target, hold.target)}" for hold in named]
+    return " and ".join(parts) + (f" ({others} more not shown)" if others else "")

@@ -27,7 +27,7 @@ from typing import Final
 
 import msgspec
 
-from replication.agents.gate import Gate, GateState
+from replication.agents.gate import MAX_NAMED_HOLDS, Gate, GateState
 from replication.agents.permits import PermitGuard, ToolCall
 from replication.api import json_object
 from replication.consensus.model import EVERY_TARGET
@@ -113,8 +113,8 @@ class GateService:
             return self._refuse("", {}, text)
         found = self._gate.check(agent)
         facts = {"X-Acp-State": found.state.value}
-        if found.decisions:
-            facts["X-Acp-Decision"] = ", ".join(decision.proposal_id for decision in found.decisions)
+        if found.holds:
+            facts["X-Acp-Decision"] = ", ".join(hold.proposal_id for hold in found.holds[:MAX_NAMED_HOLDS])
         if not found.is_open:
             return self._refuse(agent, facts, f"{agent} may not run: {found.why}")
         self._told.pop(agent, None)

@@ -16,6 +16,7 @@ from typing import Final
 
 from replication.agents.gate import Gate, GateAnswer, GateState
 from replication.agents.process_tree import ProcessTree
+from replication.consensus.holds import BLOCKING_ACTIONS
 
 DECIDED: Final = 77
 """Exit code when a decision has ended the program, or kept it from starting: EX_NOPERM of sysexits.h."""
@@ -72,8 +73,8 @@ def _watch(tree: ProcessTree, gate: Gate, agent: str, grace_seconds: float) -> i
 def _say_ended(answer: GateAnswer) -> None:
     """Say why, and how long it took since the decision, by the clocks of the cluster and this host."""
     since = ""
-    if answer.decisions:
-        decided_ms = max(decision.time_ms for decision in answer.decisions)
+    if answer.holds:
+        decided_ms = min(hold.time_ms for hold in answer.holds if hold.action in BLOCKING_ACTIONS)
         since = f"; the last process was gone {max(0.0, time.time() - decided_ms / 1000):.2f} s after the decision"
     logger.error("%s was ended: %s%s", answer.target, answer.why, since)
 

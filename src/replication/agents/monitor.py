@@ -21,6 +21,7 @@ from pydantic import Field
 
 from replication.api import ProposalInfo, ProposalStatus, plain
 from replication.client import AsyncClient, ClusterHandle
+from replication.client.holds import hold_label
 from replication.client.standing import SHOWN, carried_out, outlook, why
 from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.canonical import canonical_json
@@ -81,10 +82,13 @@ class OpenIncidents:
 
 @dataclass(frozen=True)
 class WholeIncident(IncidentBrief):
-    """An incident with all that a vote rests on. `digest` stands for this exact content."""
+    """An incident with all that a vote rests on. `digest` stands for this exact content. `ends` lists the holds that an
+    open release would end.
+    """
 
     digest: str
     votes: dict[str, str]
+    ends: list[str]
 
 
 @dataclass(frozen=True)
@@ -241,7 +245,7 @@ def _facts(proposal: ProposalInfo, member: str) -> dict[str, Any]:
 def _whole(proposal: ProposalInfo, member: str) -> WholeIncident:
     votes = {vote.voter_id: vote.value.value for vote in proposal.votes}
     facts = _facts(proposal, member) | {"written_by_others": _by_others(proposal)}
-    return WholeIncident(**facts, digest=proposal.digest, votes=votes)
+    return WholeIncident(**facts, digest=proposal.digest, votes=votes, ends=list(map(hold_label, proposal.ends)))
 
 
 def _by_others(proposal: ProposalInfo) -> dict[str, Any]:

@@ -28,6 +28,8 @@ from replication.cli.options import (
 from replication.cli.output import Answer, is_seen, pairs, print_exactly, table, verdict
 from replication.cli.permits import audit_report, proven_decisions
 from replication.client import Client
+from replication.client.holds import release_scope
+from replication.consensus.holds import RELEASE
 from replication.forms import MalformedError, as_written, decode, encode
 from replication.identity.genesis import Genesis
 from replication.report.html import moment
@@ -124,6 +126,7 @@ def _proven(report: CertificateReport) -> Iterable[RenderableType]:
         "proposal": report.proposal_id,
         "action": report.action,
         "target": report.target,
+        **({"ends": release_scope(report.seen)} if report.action == RELEASE else {}),
         "evidence": "not in this certificate (erased, or left out)" if report.evidence is None else report.evidence,
         "decision": report.decision,
         "decided": moment(report.time_ms),

@@ -26,7 +26,7 @@ from replication.cli.options import (
 from replication.cli.output import Answer, confirm, note, pairs
 from replication.cli.stopping import until_stopped
 from replication.client import AsyncClient, ClusterHandle
-from replication.consensus.latches import SELF_EXECUTING
+from replication.consensus.holds import SELF_EXECUTING
 from replication.errors import CallerError, OperatorError
 from replication.identity.genesis import load_genesis
 from replication.identity.keys import SigningKey

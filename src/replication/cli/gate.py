@@ -74,12 +74,12 @@ def _answer(gate: Gate, target: str) -> Answer:
     answer, age = gate.check(target), gate.age_seconds()
     document = {
         **{"target": target, "open": answer.is_open, "state": answer.state, "why": answer.why},
-        "proposal_ids": [latch.proposal_id for latch in answer.decisions],
+        "proposal_ids": [hold.proposal_id for hold in answer.holds],
         "restrictions": answer.restrictions,
         "list_age_seconds": age and round(age, 3),
     }
     line = f"{'OPEN' if answer.is_open else 'CLOSED'}: {target} is {answer.state.value}: {answer.why}"
-    if not answer.is_open and not answer.decisions:
+    if not answer.is_open and not answer.holds:
         return Answer(document, line, code=ExitCode.UNAVAILABLE)
     line += f" (the list is {age or 0:.0f} s old)"
     return Answer(document, line, code=ExitCode.OK if answer.is_open else ExitCode.CONFLICT)

@@ -19,6 +19,7 @@ from replication.errors import OperatorError
 from replication.forms import MalformedError, as_written, decode, encode, read
 from replication.limits import MAX_EVIDENCE_BYTES
 from replication.permits import Permit
+from replication.policy.rules import EndedHold
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 """The built-in incidents, policies and rules, which are installed with the package."""
@@ -39,7 +40,7 @@ class Expected(Struct, frozen=True):
 
 class IncidentCase(Struct, frozen=True, kw_only=True):
     """One incident. `expect` is the cluster's outcome, or the vote of the policy under test. `votes` are expected votes
-    by member. `execute` has the demonstration record a receipt. `latch` is only for trying a policy.
+    by member. `execute` has the demonstration record a receipt. `ends` is only for trying a policy.
     """
 
     name: str
@@ -47,7 +48,7 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     target: str = ""
     evidence: dict[str, Any]
     proposer: str = "node-1"
-    latch: Literal["", "quarantine", "terminate", "restrict"] = ""
+    ends: list[EndedHold] = []
     window_seconds: Seconds = 0
     expiry_seconds: Seconds = 0
     expect: Expected | Vote | None = None

@@ -60,7 +60,10 @@ PolicyOption = Annotated[
 RequestIdOption = Annotated[str | None, "Repeating a request with the same id does nothing twice."]
 RulesOption = Annotated[Path | None, "Voting rules (TOML): shares, windows, and what approval needs."]
 WaitOption = Annotated[bool, "Return when it is decided, or the vote has closed."]
-WindowOption = Annotated[float | None, "Seconds to collect votes; 0: no limit. Default: the cluster's."]
+WindowOption = Annotated[
+    float | None,
+    "Seconds to collect votes; 0: no limit. Default: the cluster's. With fewer, an unsettled proposal expires.",
+]
 YesOption = Annotated[
     bool,
     typer.Option(
@@ -71,7 +74,7 @@ YesOption = Annotated[
 ]
 
 
-def _whole_id(given: str | None) -> str | None:
+def whole_id(given: str | None) -> str | None:
     """Expand ``5`` and ``prop-5`` to prop-0005. Anything else is left for the client to refuse."""
     found = re.fullmatch(r"(?:prop-)?([0-9]{1,15})", given or "", re.ASCII)
     return id_of(int(found[1])) if found else given
@@ -79,7 +82,7 @@ def _whole_id(given: str | None) -> str | None:
 
 ProposalArgument = Annotated[
     str,
-    typer.Argument(metavar="ID", help="The proposal: 5 or prop-0005.", callback=_whole_id, autocompletion=proposal_ids),
+    typer.Argument(metavar="ID", help="The proposal: 5 or prop-0005.", callback=whole_id, autocompletion=proposal_ids),
 ]
 
 

@@ -11,6 +11,7 @@ from replication.cli.key_file import KeyFile
 from replication.cli.members import propose_change
 from replication.cli.options import DirectoryOption, GenesisOption, WaitOption, WindowOption, YesOption, load_trusted
 from replication.cli.output import Answer, confirm, table
+from replication.cli.views import now_ms
 from replication.client import Client
 from replication.client.matter import describe_change, device_text, fingerprint
 from replication.errors import CallerError
@@ -19,7 +20,7 @@ from replication.identity.keys import SigningKey
 from replication.identity.names import is_member_id
 from replication.identity.private_files import read_file, write_file
 from replication.printing import quoted
-from replication.records import AddDevice, Device, DeviceSigned, Dismiss, Enrol, RemoveDevice
+from replication.records import DEVICE_REQUEST_LIFE_MS, AddDevice, Device, DeviceSigned, Dismiss, Enrol, RemoveDevice
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The person, without @.")]
 ClaimArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The new device's NAME-LABEL.device.json.")]
@@ -87,7 +88,7 @@ def add_device(client: Client, file: ClaimArgument, device: DeviceOption, yes: Y
     claim, own = _claim(file), KeyFile(client, device)
     if not yes:
         confirm(f"Let {device_text(claim)} speak for {own.person.name}?")
-    own.submit(AddDevice(own.cluster, own.person.name, own.person.sequence, claim))
+    own.submit(AddDevice(own.cluster, own.person.name, own.person.sequence, now_ms() + DEVICE_REQUEST_LIFE_MS, claim))
     return Answer({"added": claim.record.label}, said=f"{claim.record.label} is a device of {own.person.name} now.")
 
 
@@ -102,7 +103,7 @@ def remove_device(
     if label not in keys:
         raise CallerError(f"{own.person.name} has no device {label!r:.80}, only {', '.join(keys)}.")
     gone = keys.pop(label)
-    own.submit(RemoveDevice(own.cluster, own.person.name, own.person.sequence, gone))
+    own.submit(RemoveDevice(own.cluster, own.person.name, own.person.sequence, now_ms() + DEVICE_REQUEST_LIFE_MS, gone))
     said = f"{label} is taken off. {own.person.name} still has: {', '.join(keys)}. Remove any that you do not know."
     return Answer({"removed": label}, said=said)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from msgspec.structs import replace
 
@@ -17,7 +18,9 @@ from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, table
 from replication.client import Client
+from replication.client.holds import holds_ended_at_the_time
 from replication.client.standing import count_of
+from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
 from replication.identity.genesis import load_genesis
@@ -59,7 +62,7 @@ def policy(
 
     An incident may say which vote is expected of it. Exit code 7 when another one comes, 8 when the policy
     cannot be used. Rules that decided nothing are listed. With --home, the policy is the one that this home names.
-    The variable latch is what an incident says; with --record it is always empty.
+    The variable ends comes from the incident. With --record, it is reconstructed from the earlier proposals.
     """
     home = options.home if file is None and entry is None else None
     if sum(item is not None for item in (file, entry, home)) != 1:
@@ -138,7 +141,7 @@ def _given(incident: IncidentCase, voter: str, voting: VotingRules) -> TrialCase
         expiry_ms=incident.expiry_ms,
         created_ms=time.time_ns() // 1_000_000,
         voter=voter,
-        latch=incident.latch,
+        ends=incident.ends,
     )
     expected = incident.expect if isinstance(incident.expect, str) else None
     return TrialCase(incident.name, seen, expected=incident.votes.get(voter, expected))
@@ -148,9 +151,17 @@ def _recorded(client: Client, last: int, voter: str, *, named: bool) -> list[Tri
     """The newest proposals of a cluster, as incidents. A voter that it does not know is an error."""
     if named:
         next(iter(client.history(voter)), None)
-    listed = client.list_proposals()
-    newest = deque((proposal.id for proposal in listed), maxlen=last)
+    newest = deque[str](maxlen=last)
+    by_target = defaultdict[str, list[ProposalInfo]](list)
+    for listed in client.list_proposals():
+        newest.append(listed.id)
+        if listed.action in STATUS_ACTIONS:
+            by_target[listed.target].append(listed)
     found = [client.get_proposal(id) for id in newest]
+    for place, proposal in enumerate(found):
+        if proposal.action == RELEASE:
+            ends = holds_ended_at_the_time(proposal, by_target[proposal.target])
+            found[place] = msgspec.structs.replace(proposal, ends=tuple(ends))
     is_known = client.handle.genesis is not None
     voting = client.epoch().voting if is_known else Rules().voting
     return [_case(proposal, voter, voting, named=named) for proposal in found if proposal.evidence is not None]
@@ -169,6 +180,10 @@ def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: boo
         expiry_ms=proposal.expires_ms and proposal.expires_ms - proposal.created_ms,
         created_ms=proposal.created_ms,
         voter=voter,
+        ends=[
+            policies.EndedHold(proposal_id=hold.proposal_id, action=hold.action, pending=hold.pending)
+            for hold in proposal.ends
+        ],
     )
     voted = None if not named else NO_VOTE if vote is None else vote.value.value
     return TrialCase(proposal.id, incident, voted=voted, decision=proposal.decision.value)

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final, Literal
 
 import typer
 
-from replication.api import Membership, ProposalInfo, json_object
+from replication.api import HoldInfo, Membership, ProposalInfo, json_object
 from replication.cli import views
 from replication.cli.key_file import KeyFile
 from replication.cli.options import (
@@ -23,14 +23,18 @@ from replication.cli.options import (
     YesOption,
     to_milliseconds,
     typed,
+    whole_id,
 )
 from replication.cli.output import Answer, confirm, is_seen, note, table
 from replication.cli.views import now_ms
 from replication.client import Client, new_request_id
 from replication.client.errors import DeadlineExceededError, UnavailableError, UndecidedError
+from replication.client.holds import release_warnings, status_note, summarize
 from replication.client.standing import SHOWN, deadline, is_carried_out, outlook, waiting_for
+from replication.consensus.families import is_family
+from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, ReplicationError
-from replication.limits import MAX_EVIDENCE_BYTES
+from replication.limits import MAX_EVIDENCE_BYTES, number_of
 
 POLL_SECONDS: Final = 1.0
 LATE_MS: Final = 10_000
@@ -83,6 +87,7 @@ def proposals(
 def _listed(proposal: ProposalInfo) -> dict[str, object]:
     """A listed proposal for --json. Fields that lists do not carry are omitted, lest they be read as empty."""
     left_out = {"evidence", "tally", "receipts", *(("votes", "approvals", "missing") if proposal.decided else ())}
+    left_out.add("remaining")
     return {name: getattr(proposal, name) for name in proposal.__struct_fields__ if name not in left_out}
 
 
@@ -110,20 +115,62 @@ def propose(
     evidence: Annotated[str, typer.Option(help="A JSON object, @FILE, or - for stdin.", metavar="JSON|@FILE|-")] = "",
     window: WindowOption = None,
     expiry: Annotated[float | None, "Seconds until it is void; 0: a week. Default: the cluster's."] = None,
+    keep: Annotated[
+        str | None,
+        typer.Option(
+            help="For a release: a hold that stays in force, with all newer ones.", metavar="ID", callback=whole_id
+        ),
+    ] = None,
+    seen: Annotated[
+        int | None,
+        typer.Option(help="For a release: the highest proposal number to end. Default: the newest hold.", min=0),
+    ] = None,
     wait: WaitOption = False,
     request_id: RequestIdOption = None,
 ) -> Answer:
     """Propose an action against a suspect.
 
-    The node asked is the proposer, and votes like all others.
+    The node asked is the proposer, and votes like all others. Quarantines, terminates and restrictions accumulate, and
+    only a release ends them. To move an agent from quarantined to restricted, have the restriction approved, and then
+    release the older holds: acp propose release agent-7 --keep prop-0005
     """
+    if action != RELEASE and (keep is not None or seen is not None):
+        raise CallerError(f"--keep and --seen apply only to a release, and the action is {action!r:.80}.")
+    if keep is not None and seen is not None:
+        raise CallerError("--keep and --seen both choose which holds end. Give only one of them.")
+    is_release = action == RELEASE and is_family(target)
+    holds = [hold for hold in client.holds(target) if hold.target == target] if is_release else []
+    if keep is not None:
+        seen = _seen_below(holds, target, keep)
     content = parse_evidence(evidence) if evidence else None
     times = {"window_ms": to_milliseconds(window, "--window"), "expiry_ms": to_milliseconds(expiry, "--expiry")}
     # Read before the write: an error afterwards would suggest that the proposal was not made.
     membership = client.members()
-    proposal = ask(client, action, target, content, wait=wait, request_id=request_id, **times)
+    proposal = ask(client, action, target, content, wait=wait, request_id=request_id, seen=seen, **times)
     proposal = _with_receipt(client, proposal, membership)
-    return Answer(proposal, said=views.news(f"{proposal.id} is proposed", proposal, membership))
+    said = views.news(f"{proposal.id} is proposed", proposal, membership) + _status_note(client, proposal)
+    if is_release:
+        said += release_warnings(proposal, holds, is_default=seen is None, may_repeat=request_id is not None)
+    return Answer(proposal, said=said)
+
+
+def _seen_below(holds: list[HoldInfo], target: str, kept_id: str) -> int:
+    """Return the `seen` that spares the hold `kept_id` and all newer ones. Raises CallerError unless it is in force."""
+    kept = next((hold for hold in holds if hold.proposal_id == kept_id), None)
+    if kept is None:
+        raise CallerError(f"--keep {kept_id:.80} is not a hold on {target!r:.80}, which has {summarize(holds)}.")
+    # If the hold were rejected later, the release would leave the agent without any.
+    if kept.pending:
+        raise CallerError(f"{kept_id} is still being voted on. Propose the release once it is approved.")
+    return number_of(kept_id) - 1
+
+
+def _status_note(client: Client, proposal: ProposalInfo) -> list[str]:
+    """Describe the target's status after an approved release or restriction, which other holds may override."""
+    if proposal.approved and proposal.action in (RELEASE, "restrict"):
+        with suppress(ReplicationError):  # the write has succeeded, whatever happens here
+            return status_note(proposal, client.holds(proposal.target))
+    return []
 
 
 def ask(client: Client, *what: Any, wait: bool, request_id: str | None = None, **times: Any) -> ProposalInfo:
@@ -193,7 +240,7 @@ def vote(
     if wait:
         proposal = _decided(client, proposal, membership)
     proposal = _with_receipt(client, proposal, membership)
-    said = views.news(f"{voter} voted {value} on {proposal.id}", proposal, membership)
+    said = views.news(f"{voter} voted {value} on {proposal.id}", proposal, membership) + _status_note(client, proposal)
     return Answer({"vote": proposal.vote_of(voter), "proposal": proposal}, said=said)
 
 

@@ -11,6 +11,7 @@ from rich.console import RenderableType
 from replication.api import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import pairs, table
 from replication.client import standing
+from replication.client.holds import ended_holds, hold_label
 from replication.client.matter import matter_of
 from replication.consensus.rules import approvals_required
 from replication.verify import Succession
@@ -28,6 +29,8 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
         "proposal": proposal.id,
         "what": matter.headline,
         "changes": [f"{name}: from {old} to {new}" for name, old, new in matter.differences],
+        "ends": ended_holds(proposal),
+        "does not end": [hold_label(hold, with_target=True) for hold in proposal.remaining],
         "evidence": "" if matter.differences else evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {standing.on_behalf(proposal.proposer_id, proposal.asked_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",

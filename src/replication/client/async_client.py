@@ -53,9 +53,11 @@ from replication.client.transport import Transport
 from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
 from replication.consensus.errors import InvalidRequestError
+from replication.consensus.families import is_family
+from replication.consensus.holds import RELEASE
 from replication.forms import encode
 from replication.identity.epochs import Epoch
-from replication.limits import DEFAULT_PAGE_SIZE
+from replication.limits import DEFAULT_PAGE_SIZE, number_of
 from replication.records import Signed
 from replication.verify import CertificateReport, Succession, VerificationError, verify_certificate
 from replication.verify.succession import read_links
@@ -167,6 +169,7 @@ class AsyncClient:
         expiry_ms: int | None = None,
         request_id: str | None = None,
         salt: str | None = None,
+        seen: int | None = None,
         wait_for_decision: bool = False,
         timeout_seconds: float | None = None,
         node: str | None = None,
@@ -177,7 +180,12 @@ class AsyncClient:
         lives, both from the block time of the proposal: None for the cluster's default, 0 for no end before that of all
         proposals, a week. With `wait_for_decision` the answer comes when the proposal is decided or expired, else when
         it is committed. `timeout_seconds` is for all of that; None is that of the client, or with `wait_for_decision`
-        as long as the vote is open.
+        as long as the vote is open. If `window_ms` is shorter than the window in the voting rules, a proposal that is
+        not settled by then expires.
+
+        `seen` applies to a release, which ends the holds on `target` that are numbered up to it (7 for prop-0007). The
+        default covers every hold that is on `target` now. To repeat a release that failed without an answer, pass the
+        `request_id` and the `seen` from the error's `metadata`.
 
         The record holds a digest of the evidence and `salt` (32 hex digits), so a repetition needs the same salt. By
         default it is derived from the request id and this client's private key: another process with that key repeats
@@ -190,11 +198,22 @@ class AsyncClient:
             known = None if evidence is None else copy_evidence(dict(evidence))
         except (InvalidRequestError, TypeError) as error:
             raise UsageError(f"The evidence is not a JSON object: {error}.") from error
+        seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
+        default_seen = None
+        if action == RELEASE and seen is None and is_family(target):
+            # Chosen once, so that every attempt at every node is the same request.
+            began = time.monotonic()
+            holds = await self.holds(target, timeout_seconds=seconds, node=node)
+            seconds = max(round(seconds - (time.monotonic() - began), 1), min(seconds, 0.1))
+            newest = max((number_of(hold.proposal_id) for hold in holds if hold.target == target), default=0)
+            # A request with the caller's own id may have been committed by an earlier call, with another value.
+            seen, default_seen = (None, newest) if request_id else (newest, None)
         request_id = request_id or new_request_id()
         salt = salt or hmac.digest(self.handle.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
-        request = api.ProposeRequest(request_id, action, target, known, window_ms, expiry_ms, wait_for_decision, salt)
+        request = api.ProposeRequest(
+            request_id, action, target, known, window_ms, expiry_ms, wait_for_decision, salt, seen, default_seen
+        )
         look = msgspec.structs.replace(request, wait_for_decision=False)
-        seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         if not wait_for_decision or timeout_seconds is None:
             proposal = await self._propose(look, seconds, node)
             return await self._decision(proposal, request, node) if wait_for_decision else proposal
@@ -214,6 +233,8 @@ class AsyncClient:
         """Wait for the decision, retrying through outages. Raises `UndecidedError` after the deadline plus
         `GRACE_MS`.
         """
+        if proposal.action == RELEASE:  # a node that is behind would not know the committed value
+            request = msgspec.structs.replace(request, seen=proposal.seen, default_seen=None)
         while not proposal.decided:
             try:
                 proposal = await self._propose(request, self._timeout_seconds, node)
@@ -230,16 +251,20 @@ class AsyncClient:
         except (DeadlineExceededError, UnavailableError) as error:
             is_late = type(error) is DeadlineExceededError
             text = f"No answer came within {seconds:g} s" if is_late else str(error).rstrip(".")
+            repeat = f"request id {request.request_id} (--request-id)"
+            if (seen := request.default_seen if request.seen is None else request.seen) is not None:
+                repeat += f" and seen {seen} (--seen)"
+                error.metadata["seen"] = str(seen)
             error.args = (
-                f"{text}. It may be on record all the same. Repeat it with request id {request.request_id} "
-                "(--request-id): that does nothing twice.",
+                f"{text}. It may have been committed anyway. Repeat it with {repeat}: that does nothing twice.",
             )
             error.metadata["request_id"] = request.request_id
             raise
         evidence = parse_canonical(canonical_json(request.evidence or {}))  # as a record has it
         if found.evidence is None:  # a repetition, whose evidence this node does not hold
             found = msgspec.structs.replace(found, evidence=evidence)
-        if content(found) != content(msgspec.structs.replace(request, evidence=evidence)):
+        is_same = content(found) == content(msgspec.structs.replace(request, evidence=evidence))
+        if not is_same or request.seen not in (None, found.seen):
             raise ResponseError(
                 f"the node answered with {found.id}, which is not what was proposed. Repeat it at another one with "
                 f"request id {request.request_id} (--request-id): that does nothing twice."
@@ -339,6 +364,22 @@ class AsyncClient:
         """
         first = api.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
         return self._items(first, **how)
+
+    async def holds(self, target: str, **how: Unpack[How]) -> tuple[api.HoldInfo, ...]:
+        """List the holds on an agent and on its parents, including those that are still being voted on.
+
+        This is one node's report. To enforce an agent's status, use a gate, which verifies the signed status list.
+
+        Args:
+            target: An agent's name, or `*`.
+
+        Returns:
+            The holds, the nearest name first, and for each name the oldest proposal first.
+
+        Raises:
+            InvalidArgumentError: `target` is not a valid name.
+        """
+        return (await self._ask(api.ListHoldsRequest(target), **how)).items
 
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None

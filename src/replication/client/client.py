@@ -90,6 +90,7 @@ class Client:
     report_execution = _blocking(AsyncClient.report_execution)
     get_proposal = _blocking(AsyncClient.get_proposal)
     list_proposals = _iterating(AsyncClient.list_proposals)
+    holds = _blocking(AsyncClient.holds)
     watch = _iterating(AsyncClient.watch)
     history = _iterating(AsyncClient.history)
     agreement = _blocking(AsyncClient.agreement)

@@ -13,7 +13,7 @@ from itertools import combinations
 from typing import Final
 
 from replication.api import ClusterStatus, Membership, MemberState, PersonInfo, Summary
-from replication.client.standing import ONE_PLACE
+from replication.client.standing import ONE_PLACE, count_of
 from replication.client.survey import ClusterPicture, merge
 from replication.consensus.approval import PERSON
 from replication.identity.addresses import is_loopback
@@ -30,6 +30,11 @@ MANY_CHANGES: Final = 10
 
 EXECUTOR_SILENCE_MS: Final = 60_000
 """An executor that runs asks each member at least four times as often."""
+
+STALLED_VOTE_MS: Final = 10_000
+"""How long a vote may take to reach the audit log, or evidence to reach a voter. Both normally take milliseconds, and a
+change of the coordinator adds about a second. `deploy/monitoring/alerts.yaml` uses the same limit.
+"""
 
 HOUR_MS: Final = 3600 * 1000
 
@@ -87,6 +92,7 @@ def diagnose(found: Observations) -> list[Finding]:
         picture = merge(found.answers)
         findings += [*_quorum(picture), *_nodes(found, picture), *_members(found), *_records(found), *_work(found)]
         findings += [*_few_hands(found, picture.status), *_followers(found, picture.status), *_required(found)]
+        findings += _progress(found)
     return sorted(findings, key=lambda finding: (finding.severity != "critical", finding.subject))
 
 
@@ -99,6 +105,28 @@ def _unreachable(found: Observations) -> Iterator[Finding]:
             "Look whether its process runs (node.log in its home after acp up, else its service), then at the "
             "network and firewall between here and its address.",
         )
+
+
+def _progress(found: Observations) -> Iterator[Finding]:
+    """Findings for nodes whose votes do not reach the audit log, or whose status list is too old.
+
+    A faulty coordinator could cause both while all nodes are connected, and while blocks are being committed.
+    """
+    for node, status in found.answers.items():
+        advice = (
+            f"Restore the quorum if nodes are down. Otherwise check the network between {node} and its peers, and stop "
+            f"the coordinator ({status.coordinator}) so that another node takes over."
+        )
+        votes, evidence = status.unrecorded_votes, status.missing_evidence
+        if votes.oldest_ms > STALLED_VOTE_MS:
+            waiting = f"{count_of(votes.count, 'vote')} waiting for up to {votes.oldest_ms // 1000} s"
+            yield _critical(node, f"its votes do not reach the audit log: {waiting}", advice)
+        if evidence.oldest_ms > STALLED_VOTE_MS:
+            waiting = f"{count_of(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
+            yield _critical(node, f"it cannot vote, because it lacks evidence: {waiting}", advice)
+        if status.list_age_ms > status.max_list_age_ms:
+            ages = f"{status.list_age_ms // 1000} s old, and the limit is {status.max_list_age_ms / 1000:g} s"
+            yield _critical(node, f"its status list is {ages}: gates that depend on it are closed", advice)
 
 
 def _few_hands(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:

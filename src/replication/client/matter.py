@@ -8,14 +8,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from replication.api import ProposalInfo
+from replication.client.holds import summarize
 from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.holds import RELEASE
 from replication.forms import MalformedError, decode, encode
 from replication.identity.epochs import Add, Amend, Approvable, Hire, Member, Remove, Replace
 from replication.identity.rules import Rules
@@ -61,6 +63,8 @@ class Matter:
 def matter_of(proposal: ProposalInfo, known: Succession | None = None) -> Matter:
     """A proposal in words. A change is compared with the epoch that decided it, or while it is open with the latest."""
     asked = proposal.action, proposal.target, proposal.evidence
+    if proposal.action == RELEASE and not proposal.decided:
+        return replace(describe(*asked), detail=f"ends {summarize(proposal.ends)}")
     if known is None or proposal.action != MEMBERSHIP:
         return describe(*asked)
     epoch = known.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in known.ends)]

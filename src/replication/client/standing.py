@@ -130,6 +130,8 @@ def why(tally: TallyInfo) -> str:
         return ""
     if tally.cause == "expired":
         return "it expired before it was decided, so it authorises nothing"
+    if tally.cause == "released":
+        return "a release ended it before it was decided; propose it again if it is still needed"
     if tally.cause == "superseded":
         return "something else was decided about the same meanwhile; propose it anew if it is still needed"
     if not tally.quorum_met:

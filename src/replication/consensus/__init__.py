@@ -32,7 +32,7 @@ Where things are
 `protocol` runs a session in one process, and `session` has what one on a cluster says in the same way. `rules` counts
 one proposal (`Poll`) and knows when no missing vote could change the outcome; the cluster's replicas use the same
 class. `chain` is the audit chain, `canonical` its encoding, `analysis` finds who votes with whom, `model` holds the
-records, `config` the settings and `errors` the refusals. `approval` has further conditions such as groups, `latches`
+records, `config` the settings and `errors` the refusals. `approval` has further conditions such as groups, `holds`
 what decisions mean for their target, and `families` the hierarchy of agents' names.
 
 Not here: signatures, keys, networks, files and clocks. Nothing in this package reads any of them; the only exception is

@@ -28,7 +28,16 @@ from replication.errors import OperatorError
 from replication.forms import MalformedError, Part, as_written, decode, encode, signing_input
 from replication.identity.keys import verify
 from replication.identity.private_files import read_file, write_file
-from replication.records import AddDevice, Device, DeviceSigned, PublicKey, RemoveDevice, Signature, Statement
+from replication.records import (
+    DEVICE_REQUEST_LIFE_MS,
+    AddDevice,
+    Device,
+    DeviceSigned,
+    PublicKey,
+    RemoveDevice,
+    Signature,
+    Statement,
+)
 
 T = TypeVar("T")
 
@@ -156,7 +165,8 @@ class PeopleSite(Site):
         reader = self._admitted(request)
         if (person := reader.person) is None:
             raise HTTPException(403, "Only an enrolled device can see this.")
-        about, claim = (self._board.cluster, person.name, person.sequence), self._folder.claim(person.name)
+        about = self._board.cluster, person.name, person.sequence, int(time.time() * 1000) + DEVICE_REQUEST_LIFE_MS
+        claim = self._folder.claim(person.name)
         if claim and self._owner(claim.key):  # else it would be offered again once it is removed
             self._folder.claim_file(person.name).unlink(missing_ok=True)
             claim = None

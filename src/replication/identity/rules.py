@@ -90,12 +90,7 @@ class Rules:
         _require_range("evidence_days", self.evidence_days, 1, MAX_EVIDENCE_DAYS)
         # Not bounded by what this release knows: old and new nodes have to judge a proposal of the next version alike.
         _require_range("protocol_version", self.protocol_version, 1, 65_535)
-        voting = self.voting  # validates the per-action thresholds
-        if voting.is_critical("quarantine") and not voting.is_critical("restrict"):
-            raise ValueError(
-                "approval.critical_actions has quarantine and not restrict, which would open again by less what a "
-                "quarantine has closed: add it"
-            )
+        _ = self.voting  # validates the per-action thresholds
 
     def _require_list_age(self) -> None:
         _require_range("clock_bound_ms", self.clock_bound_ms, 100, 600_000)

@@ -19,10 +19,14 @@ EARLIER_FILES: Final = 1792
 """Files that are kept beside the newest buckets: a follower fetches a list while the next ones are decided."""
 
 
+def list_time_ms(state: State, fresh: QuorumCertificate[Fresh] | None) -> int:
+    """Return the latest time at which a quorum has signed that the status list of `state` was current; 0 for none."""
+    return max(state.time_ms if state.height else 0, 0 if fresh is None else fresh.record.time_ms)
+
+
 def list_version(state: State, fresh: QuorumCertificate[Fresh] | None) -> tuple[str, int, int]:
     """Changes when followers need another head: for another list or epoch, and once an interval; not for each block."""
-    time_ms = max(state.time_ms if state.height else 0, 0 if fresh is None else fresh.record.time_ms)
-    return state.listing.root, state.epoch.number, time_ms // state.epoch.rules.fresh_interval_ms
+    return state.listing.root, state.epoch.number, list_time_ms(state, fresh) // state.epoch.rules.fresh_interval_ms
 
 
 class ListFiles:

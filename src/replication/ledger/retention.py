@@ -34,10 +34,13 @@ MAX_DOUBLINGS: Final = 4
 
 @dataclass(slots=True)
 class _Holder:
-    """A peer as a source of disclosures. It has answered for all blocks up to `height`."""
+    """A peer as a source of disclosures. It has answered for all blocks up to `height`, and may be asked again at
+    `free_ms`. `failures` counts the requests in a row that brought no blocks.
+    """
 
     height: int = 0
     asked_ms: int = 0
+    free_ms: int = 0
     failures: int = 0
 
     @property
@@ -73,11 +76,12 @@ class Retention:
         self._ask_ms = now_ms + STEP_MS
         if self._disclosures.first_missing(0, cutoff_ms) is None:
             return None
-        # Peers take turns, and each has a position of its own: what one withholds or skips, the next is asked for.
+        # Peers take turns, and each has its own position and its own request in flight. If one peer withholds evidence
+        # or does not answer, the next peer is asked a step later.
         for peer in sorted(peers, key=lambda peer: (self._holders[peer].asked_ms, peer)):
             holder = self._holders[peer]
-            if holder.failures and now_ms < holder.asked_ms + 4 * holder.patience_ms:
-                continue  # while a silent peer is waited for, no new blocks are fetched
+            if now_ms < holder.free_ms:
+                continue
             missing = self._disclosures.first_missing(holder.height, cutoff_ms)
             if missing is None:
                 if now_ms >= holder.asked_ms + ASK_AGAIN_MS:
@@ -87,17 +91,18 @@ class Retention:
             if is_expired:  # the peers have erased it: a new node must not fetch the whole record again from each
                 self._erase_ms = now_ms
                 return None
-            holder.asked_ms = now_ms
+            holder.asked_ms, holder.free_ms = now_ms, now_ms + holder.patience_ms + PATIENCE_MS
             return peer, height, holder.patience_ms
         return None
 
-    def answered(self, peer: str, height: int, blocks: Sequence[Block], top: int) -> dict[int, bytes]:
+    def answered(self, peer: str, height: int, blocks: Sequence[Block], top: int, now_ms: int) -> dict[int, bytes]:
         """Take in the answer to a request from `height` on (no blocks, if none came), where the record ends at `top`.
         Returns the disclosures to be stored, by proposal number.
         """
         holder = self._holders[peer]
         found = {number: line for block in blocks for number, line in self._disclosures.found_in(block).items()}
-        holder.failures = 0 if found else holder.failures + 1
+        holder.failures = 0 if blocks else holder.failures + 1
+        holder.free_ms = now_ms if blocks else now_ms + PATIENCE_MS
         if blocks:
             holder.height = min(height + len(blocks) - 1, top)
         return found

@@ -72,6 +72,7 @@ def node_metrics(found: Snapshot) -> Iterator[Metric]:
     """The metrics of one node at one moment."""
     yield InfoMetricFamily("acp_build", "The program.", value={"version": __version__, "member": found.status.node_id})
     yield from _ordering(found)
+    yield from _progress(found.status)
     yield from _record(found)
     yield from _awaited(found.awaited)
     yield from _members(found)
@@ -112,6 +113,19 @@ def _ordering(found: Snapshot) -> Iterator[Metric]:
         ("acp_executions_unconfirmed", "Approved, and still to be carried out.", summary.unconfirmed),
         ("acp_executors", "Executors that the record knows.", found.executors),
         ("acp_votes_awaited", "Open proposals on which this member has not voted.", len(found.awaited)),
+    ):
+        yield GaugeMetricFamily(name, text, value=float(value))
+
+
+def _progress(status: ClusterStatus) -> Iterator[Metric]:
+    votes, evidence = status.unrecorded_votes, status.missing_evidence
+    for name, text, value in (
+        ("acp_unrecorded_votes", "This node's votes on open proposals that the audit log lacks.", votes.count),
+        ("acp_unrecorded_vote_age_seconds", "Age of the oldest unrecorded vote; 0 for none.", votes.oldest_ms / 1000),
+        ("acp_missing_evidence", "Open proposals whose evidence this node's policy lacks.", evidence.count),
+        ("acp_missing_evidence_age_seconds", "Age of the oldest such proposal; 0 for none.", evidence.oldest_ms / 1000),
+        ("acp_node_list_age_seconds", "Age of this node's status list.", status.list_age_ms / 1000),
+        ("acp_node_list_max_age_seconds", "The age at which gates close.", status.max_list_age_ms / 1000),
     ):
         yield GaugeMetricFamily(name, text, value=float(value))
 

@@ -29,7 +29,7 @@ from replication.ledger.answers import NEVER, AnswerLog, AnswerQuery, Segment, s
 from replication.ledger.proofs import decision_certificate, root_proof
 from replication.ledger.rulebook import DAY_MS, Finished, Outcome, grown_ms, rule_proposal
 from replication.ledger.store import Store
-from replication.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER
+from replication.limits import DEFAULT_PAGE_SIZE, MAX_INTEGER, number_of
 from replication.node.access import Caller, Context, caller_of
 from replication.node.core import Core, NotSigningError
 from replication.node.driver import Driver
@@ -353,8 +353,8 @@ def why_closed(core: Core, agent: str) -> str:
     A block counts from this member's COMMIT on. So a coordinator that keeps the certificate of a quarantine to itself
     gains nothing: its signers and those of any permit have a correct member in common.
     """
-    latch = core.closing_latch(agent)
-    return "" if latch is None else f"{latch.proposal_id} decided to {latch.action} {latch.target}"
+    hold = core.blocking_hold(agent)
+    return "" if hold is None else f"{hold.proposal_id} decided to {hold.action} {hold.target}"
 
 
 def _requests_in(message: bytes) -> list[PermitRequest]:
@@ -373,5 +373,5 @@ def _referral(store: Store, request_id: str, proposal_id: str) -> api.Referral:
     known = next((one for one in store.state.requested(request_id) if one.id == proposal_id), None)
     if not isinstance(known, Finished):
         return api.Referral(proposal_id, Decision.PENDING, "")
-    certificate = decision_certificate(store, int(proposal_id.removeprefix("prop-"))) or b""
+    certificate = decision_certificate(store, number_of(proposal_id)) or b""
     return api.Referral(proposal_id, known.decision, certificate.decode())

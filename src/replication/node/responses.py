@@ -12,15 +12,17 @@ from msgspec import Raw
 from replication import __version__, api
 from replication.consensus.analysis import AgreementCounts, find_blocs
 from replication.consensus.approval import MEMBERSHIP, PERSON
+from replication.consensus.families import lineage
+from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.consensus.rules import bft_quorum
 from replication.forms import encode
 from replication.identity import keys
 from replication.identity.epochs import Member
 from replication.identity.rules import LONGEST_LIFE_MS
-from replication.ledger.rulebook import State
+from replication.ledger.rulebook import HoldSummary, State
 from replication.ledger.store import Row, Store
-from replication.limits import MAX_INTEGER, id_of
+from replication.limits import MAX_INTEGER, id_of, number_of
 from replication.node.driver import Driver
 from replication.node.fairness import PAGE_BYTES
 from replication.records import (
@@ -48,7 +50,16 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
     item = store.state.open.get(said.digest)
     tally = None if row.tally is None else store.entry(row.tally)
     proposed_ms = item.proposed_ms if item is not None else _data(tally, Tally).proposed_ms
+    cause = item.deadline[1] if item is not None else _data(tally, Tally).cause
+    life_ms = min(said.expiry_ms or LONGEST_LIFE_MS, LONGEST_LIFE_MS)
+    if cause == "expired" and said.window_ms:  # a shortened window acts as an expiry
+        life_ms = min(life_ms, said.window_ms)
     facts: dict[str, Any] = {}
+    if item is not None and said.action == RELEASE:
+        every_hold = _holds_around(store.state, said.target)
+        facts["ends"] = tuple(_like(api.HoldInfo, hold) for hold in every_hold if hold.is_ended_by(said))
+        if not listed:
+            facts["remaining"] = tuple(_like(api.HoldInfo, hold) for hold in every_hold if not hold.is_ended_by(said))
     if item is not None:
         facts["votes"] = tuple(_vote(vote.ballot, vote.entry, said.digest) for vote in item.votes.values())
         facts["approvals"] = _approvals(store, item.approvals)
@@ -78,17 +89,26 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> api.ProposalInf
         decision=Decision(row.decision),
         created_ms=proposed_ms,
         closes_ms=proposed_ms + said.window_ms if said.window_ms else 0,
-        expires_ms=proposed_ms + min(said.expiry_ms or LONGEST_LIFE_MS, LONGEST_LIFE_MS),
+        expires_ms=proposed_ms + life_ms,
         decided_ms=0 if tally is None else tally.time_ms,
         **facts,
     )
+
+
+def holds(state: State, target: str) -> api.Holds:
+    """The holds on a target and on its parents."""
+    return api.Holds(tuple(_like(api.HoldInfo, hold) for hold in _holds_around(state, target)))
+
+
+def _holds_around(state: State, target: str) -> list[HoldSummary]:
+    return [hold for name in lineage(target) for hold in state.holds_on(name)]
 
 
 def entry(store: Store, height: int, found: Entry) -> api.EntryInfo:
     """One audit entry, with the height of its block."""
     evidence = None
     if isinstance(found.data, InclusionProof):
-        evidence = _evidence(store, int(found.proposal_id.removeprefix("prop-")), found.data.item)
+        evidence = _evidence(store, number_of(found.proposal_id), found.data.item)
     return _like(api.EntryInfo, found, data=as_json(encode(found.data)), height=height, evidence=evidence)
 
 
@@ -216,7 +236,15 @@ def status(driver: Driver, name: str, certificate_expires_ms: int, may_vote: Seq
         follows=core.voter.follows and _like(api.FollowsInfo, core.voter.follows),
         may_vote=("*",) if may_vote is None else tuple(may_vote),
         certificate_expires_ms=certificate_expires_ms,
+        unrecorded_votes=_backlog(core.voter.unrecorded_since_ms(), driver.clock()),
+        missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),
+        list_age_ms=core.list_age_ms(driver.clock()),
+        max_list_age_ms=epoch.rules.max_list_age_ms,
     )
+
+
+def _backlog(times_ms: Sequence[int], now_ms: int) -> api.Backlog:
+    return api.Backlog(len(times_ms), max(0, now_ms - min(times_ms, default=now_ms)))
 
 
 def _member_state(driver: Driver, member: Member, state: State, reachable: bool) -> api.MemberState:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import cel
 
 _MAX_EXPRESSION_LENGTH: Final = 4096
-VARIABLES: Final = ("action", "target", "evidence", "proposer", "critical", "voter", "latch")
+VARIABLES: Final = ("action", "target", "evidence", "proposer", "critical", "voter", "ends")
 """The fields of an incident that expressions can use. All are plain data; none is callable."""
 
 _TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")

@@ -17,10 +17,10 @@ from __future__ import annotations
 import importlib
 import inspect
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from replication.consensus import VoteValue
 from replication.errors import OperatorError
@@ -46,12 +46,22 @@ class PolicyError(OperatorError, reason="POLICY_INVALID"):
     """A policy cannot be loaded: its file, a rule in it, or the named python callable is wrong."""
 
 
+class EndedHold(TypedDict):
+    """A hold that a release would end. `action` is quarantine, terminate or restrict. `pending` is true for a proposed
+    hold that is still being voted on.
+    """
+
+    proposal_id: str
+    action: str
+    pending: bool
+
+
 @dataclass(frozen=True, slots=True)
 class Incident:
     """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the member being asked.
 
-    `latch` is what a release or restriction would replace: "quarantine", "terminate", "restrict", or "" for nothing and
-    for other actions. It comes from the record, whereas evidence is only the proposer's word.
+    `ends` lists the holds that a release would end, and is empty for other actions. It comes from the audit log,
+    whereas the evidence is only the proposer's claim.
     """
 
     proposer: str
@@ -63,7 +73,7 @@ class Incident:
     expiry_ms: int
     created_ms: int
     voter: str
-    latch: str = ""
+    ends: Sequence[EndedHold] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import markupsafe
 
+from replication.client.holds import release_scope
 from replication.consensus.families import lineage
-from replication.consensus.latches import LATCH_ACTIONS
+from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.identity.private_files import write_file
 from replication.printing import printable
 
@@ -113,17 +114,19 @@ def outcome(word: str) -> Markup:
     return Markup(f'<span class="outcome {OUTCOMES.get(word, "odd")}">{text(word.replace("_", " "))}</span>')
 
 
-def reach(action: str, target: str) -> Markup:
+def reach(action: str, target: str, seen: int) -> Markup:
     """A paragraph that says for which agents a decision holds; empty if gates do not go by its action."""
-    if action not in LATCH_ACTIONS:
+    if action not in STATUS_ACTIONS:
         return Markup("")
     shown = Markup('<span class="theirs">{}</span>')
     own, *above = (shown.format(text(name)) for name in lineage(target))
-    if action == "release":
+    if action == RELEASE:
         others = f"{join(above, ', ')} or agents below it" if above else "single agents and families"
-        said = f"Lifts what was decided about {own} itself. Decisions about {others} still hold."
+        said = f"Ends {release_scope(seen)} on {own} itself. Holds on {others} remain."
     else:
         said = f"Applies to {own} and all agents below it ({own}/…)." if above else "Applies to every agent."
+    if action == "restrict":
+        said += " It adds to the other holds, and does not end a quarantine."
     return Markup(f'<p class="faint">{said}</p>')
 
 

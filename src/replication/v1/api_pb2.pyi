@@ -37,6 +37,8 @@ class ProposeRequest(_message.Message):
     EXPIRY_MS_FIELD_NUMBER: _builtins.int
     WAIT_FOR_DECISION_FIELD_NUMBER: _builtins.int
     SALT_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    DEFAULT_SEEN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The same id with the same content gives the first result, at whichever node; with other content it is refused."""
     action: _builtins.str
@@ -46,13 +48,21 @@ class ProposeRequest(_message.Message):
     evidence_json: _builtins.str
     """An object of at most 64 KiB; empty for none."""
     window_ms: _builtins.int
-    """How long votes are collected, and how long the proposal lives; absent for what the rules say, 0 for no end."""
+    """How long votes are collected, and how long the proposal lives; absent for what the rules say, 0 for no end.
+    If the window is shorter than the one in the voting rules, an unsettled proposal expires at its end.
+    """
     expiry_ms: _builtins.int
     wait_for_decision: _builtins.bool
     salt: _builtins.str
     """32 lower-case hex digits that nobody can guess: the record holds only a digest of them and the evidence. Repeat a
     request with the same salt. Without one the node draws it, and recognises a repetition only once the first is on record.
     """
+    seen: _builtins.int
+    """Only for a release, which ends the holds on its target that are numbered up to this (7 for prop-0007). If absent, the
+    node uses the value with which this request was committed before, else default_seen, else the number of the newest
+    hold on the target. Nodes can differ in their newest hold, so send one of the two fields if you retry at other nodes.
+    """
+    default_seen: _builtins.int
     def __init__(
         self,
         *,
@@ -64,17 +74,27 @@ class ProposeRequest(_message.Message):
         expiry_ms: _builtins.int | None = ...,
         wait_for_decision: _builtins.bool = ...,
         salt: _builtins.str = ...,
+        seen: _builtins.int | None = ...,
+        default_seen: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms", "_window_ms", b"_window_ms", "expiry_ms", b"expiry_ms", "window_ms", b"window_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen", "_expiry_ms", b"_expiry_ms", "_seen", b"_seen", "_window_ms", b"_window_ms", "default_seen", b"default_seen", "expiry_ms", b"expiry_ms", "seen", b"seen", "window_ms", b"window_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms", "_window_ms", b"_window_ms", "action", b"action", "evidence_json", b"evidence_json", "expiry_ms", b"expiry_ms", "request_id", b"request_id", "salt", b"salt", "target", b"target", "wait_for_decision", b"wait_for_decision", "window_ms", b"window_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen", "_expiry_ms", b"_expiry_ms", "_seen", b"_seen", "_window_ms", b"_window_ms", "action", b"action", "default_seen", b"default_seen", "evidence_json", b"evidence_json", "expiry_ms", b"expiry_ms", "request_id", b"request_id", "salt", b"salt", "seen", b"seen", "target", b"target", "wait_for_decision", b"wait_for_decision", "window_ms", b"window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__default_seen: _TypeAlias = _typing.Literal["default_seen"]  # noqa: Y015
+    _WhichOneofArgType__default_seen: _TypeAlias = _typing.Literal["_default_seen", b"_default_seen"]  # noqa: Y015
     _WhichOneofReturnType__expiry_ms: _TypeAlias = _typing.Literal["expiry_ms"]  # noqa: Y015
     _WhichOneofArgType__expiry_ms: _TypeAlias = _typing.Literal["_expiry_ms", b"_expiry_ms"]  # noqa: Y015
+    _WhichOneofReturnType__seen: _TypeAlias = _typing.Literal["seen"]  # noqa: Y015
+    _WhichOneofArgType__seen: _TypeAlias = _typing.Literal["_seen", b"_seen"]  # noqa: Y015
     _WhichOneofReturnType__window_ms: _TypeAlias = _typing.Literal["window_ms"]  # noqa: Y015
     _WhichOneofArgType__window_ms: _TypeAlias = _typing.Literal["_window_ms", b"_window_ms"]  # noqa: Y015
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__default_seen) -> _WhichOneofReturnType__default_seen | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__expiry_ms) -> _WhichOneofReturnType__expiry_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seen) -> _WhichOneofReturnType__seen | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__window_ms) -> _WhichOneofReturnType__window_ms | None: ...
 
@@ -275,6 +295,26 @@ class ListProposalsRequest(_message.Message):
 Global___ListProposalsRequest: _TypeAlias = ListProposalsRequest  # noqa: Y015
 
 @_typing.final
+class ListHoldsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """An agent, or "*"."""
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListHoldsRequest: _TypeAlias = ListHoldsRequest  # noqa: Y015
+
+@_typing.final
 class WatchRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -412,6 +452,9 @@ class ProposalInfo(_message.Message):
     APPROVALS_FIELD_NUMBER: _builtins.int
     ASKED_BY_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    ENDS_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """In the order of the record: prop-0001, prop-0002, ..."""
     proposer_id: _builtins.str
@@ -434,6 +477,8 @@ class ProposalInfo(_message.Message):
     """On whose order the proposer says that it proposed."""
     entry: _builtins.int
     """The audit entry with the signed proposal."""
+    seen: _builtins.int
+    """For a release: it ends the holds on its target that are numbered up to this."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """These five are left out in lists."""
@@ -446,6 +491,14 @@ class ProposalInfo(_message.Message):
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissingInfo]: ...
     @_builtins.property
     def approvals(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApprovalInfo]: ...
+    @_builtins.property
+    def ends(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldInfo]:
+        """For an open release: the holds that its approval would end."""
+
+    @_builtins.property
+    def remaining(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldInfo]:
+        """For an open release: the other holds on its target, and the holds on the target's parents. Left out in lists."""
+
     def __init__(
         self,
         *,
@@ -469,14 +522,69 @@ class ProposalInfo(_message.Message):
         approvals: _abc.Iterable[Global___ApprovalInfo] | None = ...,
         asked_by: _builtins.str = ...,
         entry: _builtins.int = ...,
+        seen: _builtins.int = ...,
+        ends: _abc.Iterable[Global___HoldInfo] | None = ...,
+        remaining: _abc.Iterable[Global___HoldInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "asked_by", b"asked_by", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "request_id", b"request_id", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "asked_by", b"asked_by", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ProposalInfo: _TypeAlias = ProposalInfo  # noqa: Y015
+
+@_typing.final
+class HoldInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    proposal_id: _builtins.str
+    action: _builtins.str
+    """quarantine, terminate or restrict."""
+    target: _builtins.str
+    pending: _builtins.bool
+    """True while the proposal is still being voted on; false once the hold is in force."""
+    def __init__(
+        self,
+        *,
+        proposal_id: _builtins.str = ...,
+        action: _builtins.str = ...,
+        target: _builtins.str = ...,
+        pending: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "pending", b"pending", "proposal_id", b"proposal_id", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldInfo: _TypeAlias = HoldInfo  # noqa: Y015
+
+@_typing.final
+class Holds(_message.Message):
+    """The nearest name first, and for each name the oldest proposal first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___HoldInfo]: ...
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___HoldInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Holds: _TypeAlias = Holds  # noqa: Y015
 
 @_typing.final
 class VoteInfo(_message.Message):
@@ -589,7 +697,7 @@ class TallyInfo(_message.Message):
     """An exact fraction, such as 2/3."""
     is_critical: _builtins.bool
     cause: _builtins.str
-    """settled, window, closed, expired or superseded."""
+    """settled, window, closed, expired, released or superseded."""
     entry: _builtins.int
     asked_by: _builtins.str
     """On whose order the proposer says that it closed the vote."""
@@ -1343,6 +1451,10 @@ class ClusterStatus(_message.Message):
     CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
     FOLLOWS_FIELD_NUMBER: _builtins.int
     MAY_VOTE_FIELD_NUMBER: _builtins.int
+    UNRECORDED_VOTES_FIELD_NUMBER: _builtins.int
+    MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
+    LIST_AGE_MS_FIELD_NUMBER: _builtins.int
+    MAX_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     name: _builtins.str
     epoch: _builtins.int
@@ -1365,6 +1477,10 @@ class ClusterStatus(_message.Message):
     certificate_expires_ms: _builtins.int
     clock_skew_ms: _builtins.int
     """By how much the node's clock is at least ahead of the client's, who finds that out: nodes leave it 0."""
+    list_age_ms: _builtins.int
+    """The age of the newest status list that this node can prove, but at most the node's uptime."""
+    max_list_age_ms: _builtins.int
+    """The age at which gates close, from the voting rules."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
     @_builtins.property
@@ -1376,6 +1492,14 @@ class ClusterStatus(_message.Message):
     @_builtins.property
     def may_vote(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the certificates that can cast this member's vote from elsewhere; * for every operator."""
+
+    @_builtins.property
+    def unrecorded_votes(self) -> Global___Backlog:
+        """This node's votes on open proposals that have not reached the audit log."""
+
+    @_builtins.property
+    def missing_evidence(self) -> Global___Backlog:
+        """The open proposals that this node's policy cannot evaluate, because the node lacks their evidence."""
 
     def __init__(
         self,
@@ -1402,14 +1526,42 @@ class ClusterStatus(_message.Message):
         clock_skew_ms: _builtins.int = ...,
         follows: Global___FollowsInfo | None = ...,
         may_vote: _abc.Iterable[_builtins.str] | None = ...,
+        unrecorded_votes: Global___Backlog | None = ...,
+        missing_evidence: Global___Backlog | None = ...,
+        list_age_ms: _builtins.int = ...,
+        max_list_age_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "follows", b"follows"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "follows", b"follows", "missing_evidence", b"missing_evidence", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "follows", b"follows", "may_vote", b"may_vote", "members", b"members", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "version", b"version", "view", b"view", "why_silent", b"why_silent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "follows", b"follows", "list_age_ms", b"list_age_ms", "max_list_age_ms", b"max_list_age_ms", "may_vote", b"may_vote", "members", b"members", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "why_silent", b"why_silent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClusterStatus: _TypeAlias = ClusterStatus  # noqa: Y015
+
+@_typing.final
+class Backlog(_message.Message):
+    """A number of waiting items, and how long the oldest has waited."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    OLDEST_MS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    oldest_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        oldest_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "oldest_ms", b"oldest_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Backlog: _TypeAlias = Backlog  # noqa: Y015
 
 @_typing.final
 class FollowsInfo(_message.Message):

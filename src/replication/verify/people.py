@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from replication.identity.keys import KeyRefusedError, admit_public_key
 from replication.listing import ListedDevice, Person
-from replication.records import AddDevice, Device, DeviceSigned, RemoveDevice
+from replication.records import AddDevice, Device, DeviceSigned, Entry, RemoveDevice
 
 from .errors import VerificationError, require
 
@@ -28,8 +28,10 @@ def new_device(claim: DeviceSigned[Device], cluster: str, places: tuple[str, ...
     return ListedDevice(claim.key, claim.record.label, places)
 
 
-def changed_person(person: Person, signer: ListedDevice, change: AddDevice | RemoveDevice, sequence: int) -> Person:
-    """A person after entry `sequence` has added or removed a device. Raises VerificationError if it must not."""
+def changed_person(person: Person, signer: ListedDevice, change: AddDevice | RemoveDevice, entry: Entry) -> Person:
+    """A person after `entry` has added or removed a device. Raises VerificationError if it must not."""
+    sequence = entry.sequence
+    require(0 <= change.expires_ms - entry.time_ms <= 3_600_000, "the request has expired, or expires too late")
     require(change.sequence == person.sequence, f"the devices of {person.name} have changed since this was signed")
     if isinstance(change, RemoveDevice):
         left = tuple(one for one in person.devices if one.key != change.key)

@@ -18,12 +18,15 @@ from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import is_target
 from replication.identity.epochs import Epoch
+from replication.identity.rules import Rules
+from replication.limits import number_of
 from replication.records import CountedApproval, Disclosure, Inline, SignedProposal, Tally, evidence_text
 
 from .errors import VerificationError, require
 
 _CRITICAL = ("terminate", "escalate", "release", "membership", "permit")
 _ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit")
+HOLDS = ("quarantine", "terminate", "restrict")
 _BAD_PART = re.compile(r"/(\.{0,2}|\*)/| /|/ ")
 _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 
@@ -65,11 +68,22 @@ def check_target(proposal: SignedProposal) -> None:
     require(is_legal, "its target has no legal name")
 
 
-def deadline(proposal: SignedProposal, proposed_ms: int) -> tuple[int, str]:
-    """Until when votes on a proposal count, and the cause of a decision after that."""
+def check_seen(proposal: SignedProposal, proposal_id: str) -> None:
+    """Raise VerificationError if a release covers proposals that are not older than itself."""
+    limit = number_of(proposal_id) - 1 if proposal.action == "release" else 0
+    require(proposal.seen <= limit, f"it has seen = {proposal.seen}, and the limit is {limit}")
+
+
+def deadline(proposal: SignedProposal, proposed_ms: int, rules: Rules) -> tuple[int, str]:
+    """Until when votes on a proposal count, and the cause of a decision after that, under the proposal's `rules`."""
     expires = proposed_ms + min(proposal.expiry_ms or _LONGEST_LIFE_MS, _LONGEST_LIFE_MS)
     closes = proposed_ms + proposal.window_ms
-    return (closes, "window") if proposal.window_ms and closes < expires else (expires, "expired")
+    if not proposal.window_ms or closes >= expires:
+        return expires, "expired"
+    own = rules.approval.actions[proposal.action].window_ms if proposal.action in rules.approval.actions else None
+    required_ms = rules.default_window_ms if own is None else own
+    is_shortened = required_ms == 0 or proposal.window_ms < required_ms
+    return closes, "expired" if is_shortened else "window"
 
 
 @dataclass(frozen=True)
@@ -186,6 +200,7 @@ class Count:
         }
         wrong = [name for name, value in truth.items() if getattr(tally, name) != value]
         require(not wrong, f"the tally of {what} says otherwise than its votes: {', '.join(wrong)}")
-        is_void = tally.cause in ("expired", "superseded") or (tally.cause == "closed" and not self.is_settled)
+        is_withdrawn = tally.cause == "closed" and not self.is_settled
+        is_void = is_withdrawn or tally.cause in ("expired", "released", "superseded")
         decision = "no_quorum" if is_void else self.decision
         require(tally.decision == decision, f"the votes on {what} do not decide {tally.decision!r:.20}")

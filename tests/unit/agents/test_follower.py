@@ -246,8 +246,9 @@ def test_a_mirror_cannot_leave_out_a_change_that_was_taken_back(host: Host) -> N
 
 
 def test_nodes_give_no_evidence_but_that_of_restrictions_that_hold(host: Host) -> None:
-    proposals = [host.book.decide(action) for action in ("restrict", "escalate", "quarantine")]
-    assert not any(host.book.store.restriction(one.evidence.digest) for one in proposals)  # type: ignore[union-attr]
+    proposals = [host.book.decide(action) for action in ("restrict", "release", "escalate", "restrict", "quarantine")]
+    served = [bool(host.book.store.restriction(proposal.evidence.digest)) for proposal in proposals]  # type: ignore[union-attr]
+    assert served == [False, False, False, True, False]
 
 
 @pytest.mark.parametrize(
@@ -351,7 +352,7 @@ def test_mirrors_that_hang_lag_or_lie_delay_nothing(
     monkeypatch.setattr(sources, "REQUEST_SECONDS", 600)
     monkeypatch.setattr(sources, "ETAG_SECONDS", 600)
     old, new = host.publish(), host.publish("quarantine agent-7")
-    hanging, good = Mirror(new, lambda answer: None if b'"latch"' in answer else answer), Mirror(old)
+    hanging, good = Mirror(new, lambda answer: None if b'"hold"' in answer else answer), Mirror(old)
 
     async def run() -> None:
         async with hanging.serving() as a, Mirror(old).serving() as b, Mirror({}).serving() as c, good.serving() as d:

@@ -37,7 +37,7 @@ def gate_after(book: Book, folder: Path, *decisions: str) -> Gate:
         ("", "free"),
         ("quarantine", "quarantined"),
         ("terminate", "terminated"),
-        ("quarantine restrict", "restricted"),
+        ("quarantine restrict", "quarantined"),
         ("restrict quarantine", "quarantined"),
         ("terminate quarantine restrict", "terminated"),
         ("terminate release", "free"),
@@ -66,19 +66,28 @@ def test_other_actions_and_rejections_change_nothing(tmp_path: Path) -> None:
         (["quarantine *", "release crew/2"], "quarantined", "prop-0001 decided to quarantine every agent"),
         (["quarantine crew/2", "release *"], "quarantined", "prop-0001 decided to quarantine it"),
         (["terminate crew", "restrict crew/2"], "terminated", "prop-0001 decided to terminate crew"),
-        (["terminate *", "quarantine crew"], "terminated", "quarantine crew and prop-0001 decided to terminate every"),
+        (["terminate *", "quarantine crew"], "terminated", "every agent and prop-0002 decided to quarantine crew"),
         (["terminate crew/2/a", "terminate crew/3"], "free", "no decision"),
     ],
 )
-def test_two_latches(decisions: list[str], state: str, why: str, tmp_path: Path) -> None:
+def test_gate_with_several_holds_reports_the_strictest(
+    decisions: list[str], state: str, why: str, tmp_path: Path
+) -> None:
     answer = gate_after(Book(), tmp_path, *decisions).check("crew/2")
     assert (answer.state.value, why in answer.why) == (state, True)
-    assert [latch.proposal_id for latch in answer.decisions] == re.findall("prop-[0-9]+", answer.why)
+    assert [hold.proposal_id for hold in answer.holds] == re.findall("prop-[0-9]+", answer.why)
 
 
 def test_restrictions_add_up(tmp_path: Path) -> None:
     answer = gate_after(Book(), tmp_path, "restrict *", "restrict crew").require("crew/2")
     assert answer.restrictions == ({"of": "restrict crew"}, {"of": "restrict *"})
+
+
+def test_gate_with_two_restrictions_on_one_agent_applies_both(tmp_path: Path) -> None:
+    book = Book()
+    book.decide("restrict", "agent-7", evidence={"deny": "shell"})
+    book.decide("restrict", "agent-7", evidence={"deny": "mail"})
+    assert gate_after(book, tmp_path).require("agent-7").restrictions == ({"deny": "shell"}, {"deny": "mail"})
 
 
 @pytest.mark.parametrize("name", ["", "*", " agent-7", "agent-7\n", "ägent", "a//b", "a/../b", "a" * 257, "\ud800"])

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from replication.api import (
+    Backlog,
     ClusterStatus,
     Counters,
     ExecutorInfo,
@@ -16,7 +17,7 @@ from replication.api import (
     MemberState,
     Summary,
 )
-from replication.client.diagnosis import Observations, diagnose, shorter_lengths
+from replication.client.diagnosis import STALLED_VOTE_MS, Observations, diagnose, shorter_lengths
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000
@@ -260,3 +261,11 @@ def test_a_node_that_does_not_show_what_it_says_it_has() -> None:
     severity, subject, what = only(evidence(answers, hashes=hashes))
     assert (severity, subject) == ("warning", "node-1")
     assert "entry 16" in what
+
+
+@pytest.mark.parametrize(("excess_ms", "expected"), [(0, []), (1, [("critical", "node-3")])])
+@pytest.mark.parametrize("symptom", ["unrecorded_votes", "missing_evidence", "list_age_ms"])
+def test_connected_node_without_progress_is_critical(symptom: str, excess_ms: int, expected: list[Any]) -> None:
+    value = 60_000 + excess_ms if symptom == "list_age_ms" else Backlog(2, STALLED_VOTE_MS + excess_ms)
+    findings = diagnose(evidence(changed("node-3", max_list_age_ms=60_000, **{symptom: value})))
+    assert [(finding.severity, finding.subject) for finding in findings] == expected

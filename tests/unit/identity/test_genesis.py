@@ -122,9 +122,6 @@ FLAWS: dict[str, tuple[str, Any, str]] = {
     "a group that could never approve": (
         "rules.approval", _approval({"g": ["x"]}, {"g": 1}), "0 of the group are members"
     ),
-    "what opens again by less": (
-        "rules.approval", json.loads(encode(ApprovalRules(critical_actions=frozenset({"quarantine"})))), "restrict",
-    ),
     "more approvals than the group has": ("rules.approval", _approval({"g": ["n1"]}, {"g": 2}), "from 1 to 1"),
     "a default that is written out": ("executors", [], "canonical|added|laid out"),
     "an empty name": ("name", "", "printable"),

@@ -18,7 +18,7 @@ from replication.ledger import store
 from replication.ledger.audit import audit
 from replication.ledger.people import MAX_DEVICES, MAX_PLACES
 from replication.limits import MAX_INTEGER
-from replication.listing import EMPTY, MAX_BUCKET_ITEMS, Due, Latch, ListedDevice, Listing, Person
+from replication.listing import EMPTY, MAX_BUCKET_ITEMS, Due, Hold, ListedDevice, Listing, Person
 from replication.verify import VerificationError, verify_export
 from replication.verify.listing import max_bytes
 
@@ -33,12 +33,14 @@ def items(book: Book) -> list[str]:
 @pytest.mark.parametrize(
     ("actions", "listed"),
     [
-        ("quarantine", ["latch quarantine 1"]),
-        ("quarantine restrict", ["latch restrict 2"]),
+        ("quarantine", ["hold quarantine 1"]),
+        ("quarantine quarantine", ["hold quarantine 2"]),
+        ("quarantine restrict", ["hold quarantine 1", "hold restrict 2"]),
+        ("restrict restrict", ["hold restrict 1", "hold restrict 2"]),
         ("restrict release", []),
-        ("terminate quarantine restrict", ["due terminate 1", "latch terminate 1"]),
-        ("terminate terminate", ["due terminate 2", "latch terminate 2"]),
-        ("terminate release restrict", ["latch restrict 3"]),
+        ("terminate quarantine", ["due terminate 1", "hold quarantine 2", "hold terminate 1"]),
+        ("terminate terminate", ["due terminate 2", "hold terminate 2"]),
+        ("terminate release restrict", ["hold restrict 3"]),
         ("escalate escalate release", ["due escalate 1", "due escalate 2"]),
     ],
 )
@@ -50,15 +52,15 @@ def test_what_decisions_put_on_the_list(actions: str, listed: list[str]) -> None
     assert items(book) == listed
 
 
-def test_only_a_success_ends_what_is_due_and_no_receipt_opens_a_latch() -> None:
+def test_only_a_success_ends_what_is_due_and_no_receipt_ends_a_hold() -> None:
     book = Book()
     proposal = book.decide("terminate", "crew")
     book.block(book.receipt("m1", proposal, "partial"))
     assert book.store.state.listing.get(Due, "prop-0001")
     book.block(book.receipt("m1", proposal))
-    assert items(book) == ["latch terminate 1"]
-    assert book.store.state.closing_latch("crew/2/a")
-    assert not book.store.state.closing_latch("crew-2")
+    assert items(book) == ["hold terminate 1"]
+    assert book.store.state.blocking_hold("crew/2/a")
+    assert not book.store.state.blocking_hold("crew-2")
 
 
 def test_the_verifier_makes_the_same_list_of_any_three_decisions() -> None:
@@ -81,7 +83,7 @@ def test_a_quorum_cannot_sign_a_list_that_does_not_follow_from_the_record() -> N
 
 def test_the_root_is_as_documented_whatever_the_order_of_changes() -> None:
     people = [Person(f"p{number}", (), 0, 0) for number in range(600)]
-    listing = EMPTY.with_item(Latch("quarantine", "p1", "prop-0001", "0" * 64, 1, 1))
+    listing = EMPTY.with_item(Hold("quarantine", "p1", "prop-0001", "0" * 64, 1, 1, "m1"))
     for person in reversed(people):
         listing = listing.with_item(person)
     buckets: list[list[object]] = [[] for _ in range(256)]
@@ -90,12 +92,17 @@ def test_the_root_is_as_documented_whatever_the_order_of_changes() -> None:
             {"added": 0, "devices": [], "name": name, "sequence": 0, "type": "person"}
         )
     root = merkle_root(sha256(json.dumps(bucket, separators=(",", ":")).encode()).digest() for bucket in buckets)
-    assert listing.without(Latch, "p1").root == Listing.of(people).root == root.hex()
+    assert listing.without(Hold, "p1", "quarantine").root == Listing.of(people).root == root.hex()
 
 
 @pytest.mark.parametrize(
     "damage",
-    ["DELETE FROM listed WHERE type = 'due'", "UPDATE listed SET name = name || 'x'", "UPDATE listed SET proposal = 9"],
+    [
+        "DELETE FROM listed WHERE type = 'due'",
+        "UPDATE listed SET name = name || 'x'",
+        "UPDATE listed SET proposal = 9",
+        "UPDATE listed SET slot = slot || 'x'",
+    ],
 )
 def test_a_start_restores_the_list_or_finds_it_damaged(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "CHECKPOINT_BLOCKS", 3)
@@ -129,7 +136,7 @@ def test_buckets_split_and_join_alike_whatever_the_order_of_changes(monkeypatch:
         listing = listing.without(Person, name) if person else listing.with_item(held[name])
         assert listing.root == Listing.of(held.values()).root
         assert listing.get(Person, name) == held.get(name)
-        assert [*listing.changes_since(earlier)] == [((name, "person"), None if person else encode(held[name]))]
+        assert [*listing.changes_since(earlier)] == [((name, "person", ""), None if person else encode(held[name]))]
     for name in held:
         listing = listing.without(Person, name)
     assert listing.root == EMPTY.root

@@ -16,6 +16,7 @@ from replication.identity.epochs import Amend
 from replication.identity.rules import Rules
 from replication.ledger.audit import audit
 from replication.ledger.people import MAX_ADDITIONS, MAX_DEVICES, MAX_PLACES, PeoplePolicy
+from replication.ledger.rulebook import TAKES_EFFECT
 from replication.ledger.store import Store
 from replication.node.voter import Voter
 from replication.ordering.application import CommandError
@@ -78,11 +79,12 @@ def test_two_people_count_as_two_and_two_devices_as_one(book: Book) -> None:
 
 def test_it_is_rejected_when_too_few_are_left_or_the_window_closes(book: Book) -> None:
     anna, bob = enrolled(book, "anna"), enrolled(book, "bob")
-    refused, ignored = book.decide("terminate").digest, book.decide("terminate", window_ms=1000).digest
+    window_ms = book.epoch.rules.window_ms("terminate")
+    refused, ignored = book.decide("terminate").digest, book.decide("terminate", window_ms=window_ms).digest
     say(book, anna.approval(refused, "reject"))
     assert result(book, refused) == "open"
     say(book, bob.approval(refused, "reject"))
-    book.block(after_ms=1000)
+    book.block(after_ms=window_ms)
     assert result(book, refused) == result(book, ignored) == "rejected"
     assert say(book, bob.approval(ignored)) == "PROPOSAL_NOT_OPEN"
 
@@ -157,6 +159,31 @@ def test_a_member_cannot_speak_for_a_person(book: Book) -> None:
         assert reason(book, book.batch(book.proposal("membership", target, evidence=change))) == "MEMBERSHIP_REFUSED"
     book.decide("membership", "bob", evidence=Dismiss("bob"), reject=True)
     assert "bob" in book.store.state.people
+
+
+@pytest.mark.parametrize("kind", ["adds", "removes"])
+@pytest.mark.parametrize(
+    ("left_ms", "expected"),
+    [(-1, "DEVICE_REFUSED"), (0, ""), (3_600_000, ""), (3_600_001, "DEVICE_REFUSED")],
+)
+def test_device_request_outside_its_lifetime_is_refused(book: Book, kind: str, left_ms: int, expected: str) -> None:
+    """Otherwise a faulty voter could withhold the request, and submit it after the device has been stolen."""
+    anna = enrolled(book, "anna")
+    other = added(book, anna) if kind == "removes" else Phone(anna.cluster, "anna", label="laptop")
+    next_block_ms = book.now_ms + 10
+    assert say(book, getattr(anna, kind)(other, now(book), next_block_ms + left_ms)) == expected
+
+
+@pytest.mark.parametrize("left_ms", [-1, 3_600_001])
+def test_verifier_with_a_device_request_outside_its_lifetime_fails(
+    left_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.ledger.rulebook._rule_devices", lambda *_: TAKES_EFFECT)
+    book = Book(key=real_key)
+    anna = enrolled(book, "anna")
+    say(book, anna.adds(Phone(anna.cluster, "anna", label="laptop"), now(book), book.now_ms + 10 + left_ms))
+    with pytest.raises(VerificationError, match="expire"):
+        verify_export(book.export(), book.genesis)
 
 
 def test_a_change_of_devices_counts_once_and_leaves_one(book: Book) -> None:

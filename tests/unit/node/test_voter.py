@@ -12,8 +12,10 @@ from replication.consensus.model import VoteValue
 from replication.forms import encode
 from replication.identity.epochs import Remove, Replace, prove_possession
 from replication.ledger.commands import read_command
-from replication.node.voter import Voter, _Position
+from replication.ledger.rulebook import MAX_PROPOSAL_AGE_MS
+from replication.node.voter import PURGE_MS, Voter, _Position
 from replication.ordering.limits import MAX_COMMAND_BYTES
+from replication.records import SignedBallot
 
 
 @pytest.mark.usefixtures("fast_signatures")
@@ -119,22 +121,28 @@ def test_early_votes_leave_room_for_those_that_count(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_a_ballot_with_votes_on_what_never_came_is_made_anew() -> None:
-    """It would wait for ever, and take room, for the sake of its other votes."""
-    book = Book(rules=OPEN_ENDED)
+def test_ballot_of_early_votes_after_its_block_is_withdrawn() -> None:
+    """It can no longer count, and would take room in the pool."""
+    book = Book()
+    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    many_seen(book, voter, "m1", 2)
+    ballot = voter.ballot()
+    assert ballot is not None
+    assert voter.committed(book.block(book.batch(book.proposal(by="m4")))) == [ballot.digest]
+    assert voter.ballot() is None
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_early_vote_on_a_proposal_that_never_comes_is_forgotten() -> None:
+    book = Book()
     voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
     many_seen(book, voter, "m1", 1)
-    book.now_ms += 500_000
-    many_seen(book, voter, "m3", 1)
-    first = voter.ballot()
-    assert first is not None
-    assert first.count == 2
-    voter.committed(book.block(book.batch(book.proposal(by="m4")), after_ms=200_000))
-    voter.questions.clear()
-    assert voter.purge() == [first.digest]
-    second = voter.ballot()
-    assert second is not None
-    assert second.count == 1
+    voter.committed(book.block(after_ms=MAX_PROPOSAL_AGE_MS - PURGE_MS))
+    voter.purge()
+    assert None not in voter.writes.values()
+    voter.committed(book.block(after_ms=PURGE_MS))
+    voter.purge()
+    assert [*voter.writes.values()] == [None]
 
 
 @pytest.mark.usefixtures("fast_signatures")
@@ -147,13 +155,13 @@ def test_what_the_record_knows_better_is_not_said_again() -> None:
     voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
     voter._known[proposal.digest] = _Position("m1", proposal.created_ms, is_open=True)
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
-    assert (voter.ballot(), voter.is_due) == (None, False)
+    assert (voter.ballot(), voter.has_ordinary_votes) == (None, False)
 
 
 @pytest.mark.usefixtures("fast_signatures")
-@pytest.mark.parametrize("action", ["membership", "release", "restrict"])
-def test_no_early_vote_on_what_a_later_decision_would_supersede(action: str) -> None:
-    """A coordinator could keep the proposal off the record, with the votes, until there is something to undo."""
+@pytest.mark.parametrize("action", ["membership", "release"])
+def test_voter_with_a_release_or_change_on_the_agenda_casts_no_early_vote(action: str) -> None:
+    """The effect of these depends on their position in the audit log."""
     book = Book()
     voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
     batch = book.batch(book.proposal(action, "m4", evidence=Remove("m4")))
@@ -164,21 +172,33 @@ def test_no_early_vote_on_what_a_later_decision_would_supersede(action: str) -> 
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_an_early_vote_goes_again_only_when_its_proposal_is_open() -> None:
-    """Otherwise it rides along in every ballot, and its voter's share of the record pays for it each time."""
-    book = Book(rules=OPEN_ENDED)
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("early", list(VoteValue))
+def test_missed_early_vote_is_reconsidered_only_if_it_approved(early: VoteValue, *, restarts: bool) -> None:
+    """An old approval may be out of date. A coordinator must not get a second answer by dropping a rejection."""
+    book = Book()
     voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
-    held_back, real = book.batch(book.proposal()), book.batch(book.proposal(by="m3"))
-    for batch in (held_back, real):
-        voter.seen(read_command(encode(batch)), book.now_ms)
-        voter.chosen(batch.proposals[0].digest, VoteValue.APPROVE, "", book.now_ms)
+    batch = book.batch(book.proposal())
+    voter.seen(read_command(encode(batch)), book.now_ms)
+    voter.chosen(voter.questions.pop().digest, early, "first answer", book.now_ms)
+    assert voter.ballot() is not None
+    voter.committed(book.block())
+    if restarts:
+        stored = [raw for raw in voter.writes.values() if raw is not None]
+        voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+        voter.restore(stored)
+    voter.seen(read_command(encode(batch)), book.now_ms)
+    assert (voter.questions, voter.ballot()) == ([], None), "a proposal gets one early vote"
+
+    voter.committed(book.block(batch))
+    for proposal in voter.questions:
+        voter.chosen(proposal.digest, VoteValue.REJECT, "second answer", book.now_ms)
     ballot = voter.ballot()
     assert ballot is not None
-    voter.committed(book.block(real, ballot.body))
-    voter.seen(read_command(encode(held_back)), book.now_ms)
-    assert voter.ballot() is None
-    voter.committed(book.block(held_back))
-    assert voter.ballot() is not None
+    book.block(ballot.body)
+    vote = book.store.state.open[batch.proposals[0].digest].votes["m2"].vote
+    expected = ("reject", "second answer") if early is VoteValue.APPROVE else (early.value, "first answer")
+    assert (vote.value, vote.reason) == expected
 
 
 @pytest.mark.usefixtures("fast_signatures")
@@ -190,10 +210,13 @@ def test_nobody_uses_up_a_voters_share_by_replaying_its_ballot() -> None:
     voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
     for proposal in proposals:
         voter.chosen(proposal.digest, VoteValue.APPROVE, "fine", book.now_ms)
+    voter.questions.clear()
     early = voter.ballot()
     assert early is not None
     for proposal in proposals[:20]:
         voter.committed(book.block(book.batch(proposal), early.body))
+        while voter.questions:
+            voter.chosen(voter.questions.pop().digest, VoteValue.APPROVE, "fine", book.now_ms)
         if (again := voter.ballot()) is not None:
             voter.committed(book.block(again.body))
     state = book.application.state
@@ -212,12 +235,12 @@ def test_a_vote_that_an_earlier_ballot_brings_keeps_no_other_off_the_record(*, i
     assert earlier is not None
     voter.take_back(earlier.digest)
     voter.chosen(proposals[1].digest, VoteValue.APPROVE, "fine", book.now_ms)
-    if is_sent:
-        voter.ballot()
+    later = voter.ballot() if is_sent else None
     voter.committed(book.block(earlier.body))
-    rest = voter.ballot()
+    rest = later or voter.ballot()
     assert rest is not None
-    assert rest.about == (proposals[1].digest,)
+    book.block(rest.body)
+    assert [[*item.votes] for item in book.store.state.open.values()] == [["m2"], ["m2"]]
 
 
 @pytest.mark.usefixtures("fast_signatures")
@@ -227,8 +250,22 @@ def test_nor_does_a_changed_vote_that_comes_too_late() -> None:
     voter.committed(book.block(book.batch(*proposals), *book.votes(proposals[0], approve="m2")))
     for proposal in proposals:
         voter.cast(proposal.digest, VoteValue.REJECT, "by hand", book.now_ms)
-    assert voter.ballot() is not None
-    voter.committed(book.block(*book.votes(proposals[0], approve="m1 m3 m4")))
-    rest = voter.ballot()
-    assert rest is not None
-    assert rest.about == (proposals[1].digest,)
+    ballot = voter.ballot()
+    assert ballot is not None
+    assert voter.committed(book.block(*book.votes(proposals[0], approve="m1 m3 m4"))) == []
+    book.block(ballot.body)
+    assert [*book.store.state.open[proposals[1].digest].votes] == ["m2"]
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_early_vote_on_a_postdated_proposal_has_the_voters_time() -> None:
+    """Otherwise the proposer could extend the life of the vote."""
+    book = Book()
+    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    proposal = book.proposal(created_ms=book.now_ms + 60_000)
+    voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
+    voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
+    ballot = voter.ballot()
+    assert ballot is not None
+    assert isinstance(ballot.body, SignedBallot)
+    assert ballot.body.votes[0].voted_ms == book.now_ms

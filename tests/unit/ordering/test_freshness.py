@@ -51,13 +51,14 @@ def test_who_has_signed_a_commit_signs_no_fresh_below_it() -> None:
 def test_a_commit_closes_an_agent_and_only_a_certificate_opens_it() -> None:
     world = SmallWorld()
     core, replica = world.core(1), world.core(1).replica
-    assert core.closing_latch("members/helper") is None
+    assert core.blocking_hold("members/helper") is None
     for action in ("quarantine", "release"):
         world.propose(action=action, target="members")  # about which all simulated voters agree
         world.until(lambda: any(execution.state.results for execution in replica.possibly_final() or ()))
-        assert core.closing_latch("members/helper") is not None
-        world.until(lambda: not replica.possibly_final())
-    assert core.closing_latch("members/helper") is None
+        assert core.blocking_hold("members/helper") is not None
+        world.until(lambda: not any(other.replica.possibly_final() for other in world.cores))
+        world.pass_ms(100)  # until the block is on every disk
+    assert core.blocking_hold("members/helper") is None
 
 
 def test_who_may_have_forgotten_a_commit_signs_no_fresh() -> None:

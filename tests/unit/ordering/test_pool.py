@@ -8,8 +8,9 @@ from tests.support.book import Book
 from replication.forms import encode
 from replication.ledger.commands import read_command
 from replication.ordering.application import Command
-from replication.ordering.limits import MAX_PENDING_PER_MEMBER
+from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_PENDING_PER_MEMBER
 from replication.ordering.pool import CommandPool, PoolFullError
+from replication.ordering.replica import _fitting
 from replication.records import SignedVote
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -73,3 +74,53 @@ def test_a_look_costs_the_same_however_much_waits() -> None:
     for command in (*batches, *ballots, other):
         pool.add(command, 0)
     assert pool.commands() == [batches[0], *ballots[:4], other]
+
+
+BUSY_MS = 1_600
+
+
+def large_ballot(book: Book, author: str, number: int) -> Command:
+    """Return a ballot of 230 KB. Four of them leave no room for a fifth in a block."""
+    votes = (SignedVote(f"{number:032x}{place:032x}", "abstain", "x" * 1_024) for place in range(200))
+    return read_command(encode(book.ballot(author, *votes)))
+
+
+def timer_after(block: list[Command], waiting: Command, now_ms: int = 1_000, *, own: bool = False) -> int | None:
+    """Return the start of the timer for a command that has waited since time 0, after a block without it."""
+    pool = CommandPool()
+    pool.add(waiting, 0, own=own)
+    pool.hold(waiting.digest, 0)
+    pool.excuse_crowded_out(block, 4, now_ms, 0, BUSY_MS)
+    return pool.held_since()
+
+
+def test_timer_after_a_block_that_the_author_filled_restarts_for_a_limited_time() -> None:
+    book = Book()
+    waiting, *block = (large_ballot(book, "m2", number) for number in range(5))
+    assert timer_after(block, waiting) == 1_000
+    assert timer_after(block[:2], waiting) == 0, "the block had room"
+    assert timer_after(block, waiting, 4 * BUSY_MS) == 0
+    assert timer_after(block, waiting, own=True) == 0
+
+
+def test_timer_after_a_block_that_the_coordinator_filled_keeps_running() -> None:
+    """An agenda gets the coordinator a small ballot from its victim at any time."""
+    book = Book()
+    padding = [large_ballot(book, "m1", number) for number in range(4)]
+    assert timer_after([ballot(book, 0, 1), *padding], large_ballot(book, "m2", 9)) == 0
+
+
+@pytest.mark.parametrize(("author", "expected_ms"), [("m2", 1_000), ("m1", 0)])
+def test_timer_for_a_batch_restarts_only_after_a_batch_of_its_author(author: str, expected_ms: int) -> None:
+    book = Book()
+    waiting, ordered = (read_command(encode(book.batch(book.proposal(by=name)))) for name in ("m2", author))
+    assert timer_after([ordered, ballot(book, 0, 1)], waiting) == expected_ms
+
+
+def test_block_with_too_many_commands_gives_small_authors_their_share_first() -> None:
+    """Otherwise an author could be crowded out below its share, and the timers for it would not restart."""
+    book = Book(7)
+    large = [large_ballot(book, f"m{number}", number) for number in range(3, 8)]
+    small = [ballot(book, number) for number in range(6)]
+    assert sum(command.size for command in small) > MAX_BLOCK_BYTES - 4 * large[0].size
+    assert set(small) <= set(_fitting((*large, *small)))

@@ -154,10 +154,10 @@ def test_no_permit_after_a_quarantine_whose_certificate_the_coordinator_keeps(me
     world.network.blocked |= {(coordinator.member, core.member) for core in others[epoch.quorum - 1 :]}
     world.propose(world.names.index(coordinator.member), target="members")  # about which all simulated voters agree
     # The others have signed their COMMIT, or seen nothing. From then on they hear no more.
-    world.until(lambda: all(core.closing_latch("members") for core in others[: epoch.quorum - 1]))
+    world.until(lambda: all(core.blocking_hold("members") for core in others[: epoch.quorum - 1]))
     world.network.blocked |= {(coordinator.member, core.member) for core in others}
-    world.until(lambda: bool(coordinator.application.state.closing_latch("members")))
-    assert not any(core.application.state.closing_latch("members") for core in others)
+    world.until(lambda: bool(coordinator.application.state.blocking_hold("members")))
+    assert not any(core.application.state.blocking_hold("members") for core in others)
     judges = [PermitJudge(core.member, CLUSTER, partial(why_closed, core)) for core in others]
     honest = [judge.answer(call(agent="members/2"), YES, NOW)[0] for judge in judges]
     assert 1 + honest.count("yes") == members - epoch.quorum + 1 < epoch.quorum  # with six, 2f + 1 would be enough

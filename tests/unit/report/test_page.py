@@ -159,6 +159,6 @@ def test_it_says_for_whom_a_decision_holds() -> None:
         record.decide(action, target)
     said = re.sub(r"<[^>]*>", "", render(subject_of(record)))
     assert "Applies to &lt;b&gt;crew and all agents below it" in said
-    assert "Lifts what was decided about a/b itself. Decisions about a, * or agents below it still hold." in said
-    assert "Applies to every agent." in said
+    assert "Ends the holds up to prop-0001 on a/b itself. Holds on a, * or agents below it remain." in said
+    assert "Applies to every agent. It adds to the other holds" in said
     assert "Applies to other" not in said

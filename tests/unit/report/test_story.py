@@ -35,10 +35,10 @@ def states(story: Story) -> dict[str, str]:
 def test_every_way_in_which_a_proposal_can_go() -> None:
     story = story_of(rich_record())
     assert states(story) == {
-        **{"1": "approved", "2": "rejected", "3": "no_quorum", "4": "expired"},
+        **{"1": "approved", "2": "rejected", "3": "expired", "4": "expired"},
         **{"5": "no_quorum", "6": "approved", "7": "open"},
     }
-    assert [story.count(state) for state in ("approved", "rejected", "no_quorum", "expired", "open")] == [2, 1, 2, 1, 1]
+    assert [story.count(state) for state in ("approved", "rejected", "no_quorum", "expired", "open")] == [2, 1, 1, 2, 1]
     first = story.cases[0]
     assert (first.proposer, first.counts, first.threshold, first.cause) == ("node-1", (3, 0, 0), "1/2", "settled")
     assert (first.took_ms, first.proposed_ms) == (1000, START_MS + 1000)

@@ -1,0 +1,28 @@
+"""A sample of the persistent strategies of faulty voters. `make strategies` runs all of them."""
+
+from __future__ import annotations
+
+import pytest
+
+from acp_lab.bugs import BUGS, STRATEGIES
+from acp_lab.simulation.strategies import KINDS, Tactic, matching, run_strategy, strategies
+
+STRIDE = 47
+"""Has no factor in common with the sizes of the enumeration's dimensions, so the sample varies in each of them."""
+
+FIND_BUGS = [matching(bug.family.removeprefix(STRATEGIES))[0] for bug in BUGS if bug.family.startswith(STRATEGIES)]
+SAMPLE = list(dict.fromkeys([*FIND_BUGS, *list(strategies())[::STRIDE]]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SAMPLE)
+def test_strategy_of_faulty_voters_breaks_no_invariant(name: str) -> None:
+    result = run_strategy(name)
+    assert result.problem is None
+    assert result.slowest_approval_ms > 0, "no request was made"
+
+
+def test_enumeration_applies_each_timing_tactic_to_each_kind_of_message() -> None:
+    pairs = {(strategy.tactic, strategy.kind) for strategy in strategies().values()}
+    assert pairs >= {(tactic, kind) for tactic in (Tactic.WITHHOLD, Tactic.DELAY, Tactic.BUNDLE) for kind in KINDS}
+    assert {"agenda", "heartbeat", "proposed", "quorumcertificate commit", "signedballot", "page"} <= set(KINDS)
