@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from acp_lab.bugs import BUGS, STRATEGIES
+from acp_lab.simulation.families import FAMILIES
 from acp_lab.simulation.strategies import KINDS, Tactic, matching, run_strategy, strategies
+from acp_lab.simulation.world import run
 
 STRIDE = 47
 """Has no factor in common with the sizes of the enumeration's dimensions, so the sample varies in each of them."""
@@ -20,6 +22,12 @@ def test_strategy_of_faulty_voters_breaks_no_invariant(name: str) -> None:
     result = run_strategy(name)
     assert result.problem is None
     assert result.slowest_approval_ms > 0, "no request was made"
+
+
+@pytest.mark.slow
+def test_liveness_after_random_faults_holds() -> None:
+    results = {seed: run(FAMILIES["liveness"](seed)) for seed in range(8)}
+    assert {seed: result.violations[0] for seed, result in results.items() if result.failed} == {}
 
 
 def test_enumeration_applies_each_timing_tactic_to_each_kind_of_message() -> None:

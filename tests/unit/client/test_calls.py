@@ -322,6 +322,17 @@ def test_a_write_without_an_answer_says_how_to_find_out(fake: FakeCluster, clien
         assert failure.value.metadata["request_id"] == "mine"
 
 
+@pytest.mark.parametrize(("seen", "expected"), [(7, "7"), (None, "0")])
+def test_release_without_an_answer_reports_the_seen_to_repeat(
+    fake: FakeCluster, client: Client, seen: int | None, expected: str
+) -> None:
+    """A repetition with a newer default would be a second release."""
+    fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
+    with pytest.raises(DeadlineExceededError) as failure:
+        client.propose("release", "agent-7", request_id="mine", seen=seen)
+    assert failure.value.metadata["seen"] == expected
+
+
 def test_waiting_for_a_decision_lasts_as_long_as_the_vote(fake: FakeCluster, client: Client) -> None:
     """Also while no node can be reached."""
 
