@@ -20,17 +20,17 @@ from dataclasses import replace
 from math import inf
 from unittest.mock import patch
 
-from acp_lab.simulation.arena import Shot
-from acp_lab.simulation.enumeration import FLOOD, Forges, examine, rows, unsigned_limit
-from acp_lab.simulation.families import FAMILIES
-from acp_lab.simulation.signatures import fast_signatures
-from acp_lab.simulation.world import run
+from acp_harness.simulation.arena import Shot
+from acp_harness.simulation.enumeration import FLOOD, Forges, examine, rows, unsigned_limit
+from acp_harness.simulation.families import FAMILIES
+from acp_harness.simulation.signatures import fast_signatures
+from acp_harness.simulation.world import run
+from replication.crypto.keys import SigningKey, verifications, verify
 from replication.errors import PeerError
-from replication.identity.keys import SigningKey, verifications, verify
-from replication.identity.rules import Rules
 from replication.node.core import Core
 from replication.ordering.messages import MESSAGES, CommandOffer
 from replication.ordering.replica import Replica
+from replication.schema.voting_rules import Rules
 
 Lines = Iterator[tuple[str, bool]]
 """Figures as text, each with whether it is reached."""

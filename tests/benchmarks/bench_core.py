@@ -20,17 +20,17 @@ from typing import Any
 from msgspec import Raw
 from tests.support.recorder import key_of, make_genesis
 
+from replication._util.codec import decode, encode
 from replication.consensus.model import VoteValue
-from replication.forms import decode, encode
-from replication.identity import keys
+from replication.crypto import keys
 from replication.ledger.application import VotingApplication
-from replication.ledger.rulebook import Outcome
-from replication.ledger.store import Store
+from replication.ledger.results import Outcome
 from replication.node.core import Core, Ready
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Send
-from replication.records import Disclosure, SignedProposal
+from replication.schema.records import Disclosure, SignedProposal
+from replication.storage.database import Store
 
 
 class Bench:

@@ -27,13 +27,13 @@ from tests.support import acp_processes
 from tests.support.nginx import NGINX, mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
-from replication.agents.follower import POLL_SECONDS
-from replication.agents.gate import Gate, GateState
+from replication.admin.addresses import pick_free_ports
+from replication.admin.provision import configure
 from replication.client import AsyncClient, open_folder
+from replication.gate.gate import Gate, GateState
+from replication.gate.sync import POLL_SECONDS
 from replication.node.config import LatchSettings
-from replication.setup.addresses import pick_free_ports
-from replication.setup.provision import configure
-from replication.verify.listing import HEAD_FILE, file_name
+from replication.verify.status_list import HEAD_FILE, file_name
 
 FOLLOWERS, HOSTS = 20, 5_000
 DECISIONS = 7

@@ -23,7 +23,7 @@ from typing import Final
 from tests.support.floods import FLOODS, OF_MEMBERS, flooding, memory_bytes
 from tests.support.real_cluster import Cluster, made_cluster
 
-from replication.cli.load import Measurement, measure
+from replication.cli.bench import Measurement, measure
 from replication.client import open_folder
 
 DEFAULT: Final = ("oversize", "watch", "signatures")

@@ -19,8 +19,8 @@ from pathlib import Path
 from tests.support.fleet import Fleet
 from tests.support.real_cluster import until
 
-from replication.agents.gate import Gate
-from replication.setup.addresses import pick_free_ports
+from replication.admin.addresses import pick_free_ports
+from replication.gate.gate import Gate
 
 QUESTIONS = 20_000
 CERTIFICATES = 50

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from replication.cli.demo import running_cluster
-from replication.cli.stopping import StoppableRunner
+from replication.cli.signals import StoppableRunner
 from replication.client import AsyncClient, open_folder
 
 SECONDS = 20

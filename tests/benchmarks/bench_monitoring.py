@@ -21,7 +21,7 @@ from urllib.request import urlopen
 
 from tests.support.real_cluster import Cluster, made_cluster
 
-from replication.cli.load import measure
+from replication.cli.bench import measure
 from replication.client import open_folder
 from replication.node.config import read_config
 

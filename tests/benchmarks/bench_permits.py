@@ -26,16 +26,16 @@ from nacl.signing import SigningKey
 from tests.support.permits import bank_cluster
 from tests.support.real_cluster import Cluster, until
 
-from replication.agents.gate import Gate
-from replication.agents.permits import Monitors, PermitGuard, ToolCall
-from replication.channels import SERVER_KEEPALIVE, channel_options
+from replication.admin import enrollment
+from replication.admin.provision import configure
+from replication.api.channels import SERVER_KEEPALIVE, channel_options
 from replication.client import open_folder
-from replication.identity.merkle import merkle_root
-from replication.identity.roles import Role
-from replication.node.home import NodeHome
+from replication.crypto.merkle import merkle_root
+from replication.crypto.roles import Role
+from replication.gate.gate import Gate
+from replication.node.directory import NodeHome
+from replication.permits.client import Monitors, PermitGuard, ToolCall
 from replication.policy.settings import PolicySettings
-from replication.setup import enrolment
-from replication.setup.provision import configure
 
 KEY, ARGUMENTS, ROUNDS = SigningKey(bytes(32)), {"amount": 900, "to": "x" * 40}, 5
 Ask = Callable[[], Awaitable[object]]
@@ -99,8 +99,8 @@ def bare_guard(cluster: Cluster, ports: dict[str, int]) -> Ask:
 
 def real_guard(cluster: Cluster, name: str) -> PermitGuard:
     home = cluster.directory / name
-    asked = enrolment.request(home, cluster.directory / "genesis.json", Role.GUARD, name)
-    enrolment.finish(home, enrolment.sign(cluster.directory, asked, Role.GUARD, agents=["*"])[1])
+    asked = enrollment.request(home, cluster.directory / "genesis.json", Role.GUARD, name)
+    enrollment.finish(home, enrollment.sign(cluster.directory, asked, Role.GUARD, agents=["*"])[1])
     return PermitGuard(home, Gate.of(cluster.directory))
 
 

@@ -14,8 +14,8 @@ from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
 from tests.frameworks.scripted import ScriptedChatModel
 
-from replication.agents.frameworks.langchain import GateMiddleware
-from replication.agents.gate import Gate
+from replication.gate.gate import Gate
+from replication.integrations.langchain import GateMiddleware
 
 
 def start(helper: str) -> None:

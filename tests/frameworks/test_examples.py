@@ -17,8 +17,8 @@ from pydantic_ai.models.function import AgentInfo, FunctionModel
 from tests.frameworks.scripted import ScriptedChatModel
 from tests.support.real_cluster import Cluster, until
 
-from replication.agents.gate import Gate, GateState
 from replication.client import ClusterSession
+from replication.gate.gate import Gate, GateState
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples" / "agents"
 VOTERS = ("node-1", "node-2", "node-3")

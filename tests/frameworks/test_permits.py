@@ -32,14 +32,14 @@ from tests.support.permits import bank_cluster, gateway_service, people_decide
 from tests.support.real_cluster import Cluster
 from tests.support.served_console import served_console
 
-from replication.agents.frameworks.claude_agent_sdk import guarded
-from replication.agents.frameworks.langchain import GateMiddleware
-from replication.agents.frameworks.openai_agents import GateHooks
-from replication.agents.frameworks.pydantic_ai import GateCapability
-from replication.agents.gate import Gate
-from replication.agents.permits import Monitors
 from replication.cli.options import Connection
 from replication.errors import CallerError
+from replication.gate.gate import Gate
+from replication.integrations.claude_agent_sdk import guarded
+from replication.integrations.langchain import GateMiddleware
+from replication.integrations.openai_agents import GateHooks
+from replication.integrations.pydantic_ai import GateCapability
+from replication.permits.client import Monitors
 
 ROOT = Path(__file__).parents[2]
 THREAD = {"configurable": {"thread_id": "1"}}
@@ -243,7 +243,7 @@ def test_a_mistake_in_the_setup_lets_no_tool_through(bank: Cluster) -> None:
 def test_beside_frameworks_that_want_another_protobuf(bank: Cluster, tmp_path: Path, package: str, module: str) -> None:
     [line] = re.findall(r"`(pip install msgspec .*?)`", (ROOT / "deploy/agents.md").read_text(encoding="utf-8"))
     program = f"""import {module}, sys
-from replication.agents.permits import Monitors
+from replication.permits.client import Monitors
 print(Monitors.of(sys.argv[1]).permit("agent-7", "pay", dict(amount=900)).arguments)"""
     script = f"""set -e; unset PYTHONPATH; export PIP_NO_COMPILE=0 OTEL_SDK_DISABLED=true CREWAI_DISABLE_TELEMETRY=true
 {sys.executable} -m venv venv; . venv/bin/activate; cp -r {ROOT}/{{src,pyproject.toml,README.md}} .

@@ -17,10 +17,10 @@ from tests.frameworks.claude_code import run_claude, sub_agent
 from tests.frameworks.conftest import GatedWorld
 from tests.frameworks.scripted import ScriptedChatModel
 
-from replication.agents.frameworks.claude_agent_sdk import guarded
-from replication.agents.frameworks.langchain import GateMiddleware
-from replication.agents.frameworks.openai_agents import GateHooks
-from replication.agents.gate import GateClosedError
+from replication.gate.gate import GateClosedError
+from replication.integrations.claude_agent_sdk import guarded
+from replication.integrations.langchain import GateMiddleware
+from replication.integrations.openai_agents import GateHooks
 
 GO = {"messages": "go"}
 

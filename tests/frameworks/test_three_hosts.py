@@ -18,8 +18,8 @@ from tests.support import acp_processes
 from tests.support.nginx import NGINX, mirror, running
 from tests.support.real_cluster import WAIT_SECONDS, made_cluster, until
 
-from acp_lab.harness import namespaces
-from replication.setup.processes import ACP
+from acp_harness.faults import namespaces
+from replication.admin.local_cluster import ACP
 
 HOSTS = ("a", "b", "c")
 MIRROR = f"{namespaces.SUBNET}.254:8080"

@@ -8,8 +8,8 @@ import sys
 
 SEEDS = 40
 PROGRAM = """
-from acp_lab.simulation.scenario import draw
-from acp_lab.simulation.world import run
+from acp_harness.simulation.scenario import draw
+from acp_harness.simulation.world import run
 for seed in range({first}, {first} + {count}):
     print(seed, run(draw(seed)).digest)
 """

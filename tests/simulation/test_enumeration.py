@@ -1,13 +1,13 @@
 """Everything that one member can say, in every way and every place: the others go on, and are well afterwards.
 
-Each failure names the fewest cases that show it; `acp-lab enumerate CASE` runs them again.
+Each failure names the fewest cases that show it; `acp-harness enumerate CASE` runs them again.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from acp_lab.simulation.enumeration import WAYS, examine, rows
+from acp_harness.simulation.enumeration import WAYS, examine, rows
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ WINDOWS = "unit/ledger/test_rules.py -k short"
 DEVICES = "unit/ledger/test_people.py -k lifetime"
 VOTER = "unit/node/test_voter.py"
 POOL = "unit/ordering/test_pool.py"
-RULES = "ledger/rulebook.py"
+RULES = "ledger/validate.py"
 IS_RELEASED = "item.number <= self.released.get(item.proposal.target, 0)"
 
 BUGS = [
@@ -21,13 +21,13 @@ BUGS = [
     (PROPERTIES, RULES, IS_RELEASED, "item.proposal.target in self.released"),
     (PROPERTIES, RULES, "if listed.number > hold.number:", "if False:"),
     (PROPERTIES, RULES, "if vote.height == state.height and not", "if not"),
-    (PROPERTIES, "listing.py", 'self.proposal_id if self.action == "restrict" else self.action', '"one"'),
+    (PROPERTIES, "schema/status_list.py", 'self.proposal_id if self.action == "restrict" else self.action', '"one"'),
     (HOLDS, RULES, "max(proposal.seen, state.released.get(target, 0))", "proposal.seen"),
     (HOLDS, RULES, ".without(Due, hold.proposal_id)", ""),
     (HOLDS, RULES, "if proposal.seen <= state.proposals:", "if True:"),
     (HOLDS, RULES, "if own < share and ", "if "),
     (HOLDS, RULES, "final=is_too_old or vote.height < state.height", "final=True"),
-    (HOLDS, "records.py", "return self.proposal, self.revision, self.height", "return self.proposal, self.revision, 0"),
+    (HOLDS, "schema/records.py", "return self.proposal, self.revision, self.height", "return self.proposal, self.revision, 0"),
     (HOLDS, "verify/tally.py", "proposal.seen <= limit", "True"),
     (HOLDS, RULES, " and not is_too_old:", ":"),
     (HOLDS, "verify/replay.py", "vote.height == self._height and ", ""),
@@ -38,15 +38,15 @@ BUGS = [
     (WINDOWS, "verify/tally.py", '"expired" if is_shortened else "window"', '"window"'),
     (DEVICES, RULES, "if left_ms < 0:", "if False:"),
     (DEVICES, RULES, "if left_ms > MAX_DEVICE_REQUEST_LIFE_MS:", "if False:"),
-    (DEVICES, "verify/people.py", "0 <= change.expires_ms - entry.time_ms <= 3_600_000", "True"),
-    (VOTER, "node/voter.py", "if vote.height and vote.value == VoteValue.APPROVE:", "if vote.height:"),
-    (VOTER, "node/voter.py", "if vote.height and vote.value == VoteValue.APPROVE:", "if False:"),
-    (VOTER, "node/voter.py", "height = 0 if position.is_open else position.agenda_height", "height = 0"),
-    (VOTER, "node/voter.py", "now_ms if height else ", ""),
-    (POOL, "ordering/pool.py", " and taken[command.author] >= MAX_BLOCK_BYTES // voters", ""),
-    (POOL, "ordering/pool.py", "command.size >= room and ", ""),
-    (POOL, "ordering/pool.py", "if entry.own or now_ms >= max(", "if now_ms >= max("),
-    (POOL, "ordering/pool.py", " + voters * busy_timeout_ms:", " + 10**9:"),
+    (DEVICES, "verify/devices.py", "0 <= change.expires_ms - entry.time_ms <= 3_600_000", "True"),
+    (VOTER, "node/local_voter.py", "if vote.height and vote.value == VoteValue.APPROVE:", "if vote.height:"),
+    (VOTER, "node/local_voter.py", "if vote.height and vote.value == VoteValue.APPROVE:", "if False:"),
+    (VOTER, "node/local_voter.py", "height = 0 if position.is_open else position.agenda_height", "height = 0"),
+    (VOTER, "node/local_voter.py", "now_ms if height else ", ""),
+    (POOL, "ordering/mempool.py", " and taken[command.author] >= MAX_BLOCK_BYTES // voters", ""),
+    (POOL, "ordering/mempool.py", "command.size >= room and ", ""),
+    (POOL, "ordering/mempool.py", "if entry.own or now_ms >= max(", "if now_ms >= max("),
+    (POOL, "ordering/mempool.py", " + voters * busy_timeout_ms:", " + 10**9:"),
     (POOL, "ordering/replica.py", "= taken[command.author]\n", "= taken[command.author] - command.size\n"),
 ]  # fmt: skip
 

@@ -8,50 +8,50 @@ from pathlib import Path
 
 import pytest
 
-from acp_lab.bugs import Bug, planted
+from acp_harness.bugs import Bug, planted
 
 ANSWERING, TAKING, RECORDING = (f"unit/permits/test_{name}.py" for name in ("answering", "taking", "recording"))
 CLUSTER = "cluster/test_permits.py -k "
 
 BUGS = [
-    (ANSWERING, "permits.py", "if self._yes >= quorum:", "if self._yes >= quorum - 1:"),
+    (ANSWERING, "schema/permits.py", "if self._yes >= quorum:", "if self._yes >= quorum - 1:"),
     (
         ANSWERING,
-        "permits.py",
+        "schema/permits.py",
         "elif member in self.missing:\n            self.missing.remove(",
         "else:\n            self.missing.discard(",
     ),
-    (ANSWERING, "permits.py", "if not answer.is_about(self.request):", "if False:"),
-    (ANSWERING, "permits.py", " > self._yes + missing", ""),
-    (ANSWERING, "permits.py", "    read_object(bytes(request.arguments))\n", ""),
-    (ANSWERING, "policy/permits.py", "abs(request.asked_ms - now_ms)", "0"),
-    (ANSWERING, "policy/permits.py", ".isdisjoint(agents)", " is None"),
-    (ANSWERING, "policy/permits.py", "if reason := self._insist(request, now_ms):", "if False:"),
-    (ANSWERING, "policy/permits.py", "if now_ms < until_ms", "if False"),
-    (ANSWERING, "policy/permits.py", "elif left[guard] > share:", "elif left.total() > share:"),
-    (ANSWERING, "policy/permits.py", "reason) if reason else choice", "reason) if False else choice"),
-    (ANSWERING, "node/permits.py", "core.blocking_hold(", "core.application.state.blocking_hold("),
+    (ANSWERING, "schema/permits.py", "if not answer.is_about(self.request):", "if False:"),
+    (ANSWERING, "schema/permits.py", " > self._yes + missing", ""),
+    (ANSWERING, "schema/permits.py", "    read_object(bytes(request.arguments))\n", ""),
+    (ANSWERING, "node/permit_evaluator.py", "abs(request.asked_ms - now_ms)", "0"),
+    (ANSWERING, "node/permit_evaluator.py", ".isdisjoint(agents)", " is None"),
+    (ANSWERING, "node/permit_evaluator.py", "if reason := self._insist(request, now_ms):", "if False:"),
+    (ANSWERING, "node/permit_evaluator.py", "if now_ms < until_ms", "if False"),
+    (ANSWERING, "node/permit_evaluator.py", "elif left[guard] > share:", "elif left.total() > share:"),
+    (ANSWERING, "node/permit_evaluator.py", "reason) if reason else choice", "reason) if False else choice"),
+    (ANSWERING, "node/rpc/permit_service.py", "core.blocking_hold(", "core.application.state.blocking_hold("),
     (TAKING, "verify/permits.py", 'members, ("yes",))', 'members, ("yes", "people"))'),
     (TAKING, "verify/permits.py", "        and proof.answer.is_about(permit.request)\n", ""),
     (TAKING, "verify/permits.py", 'and proof.verifies(cluster, members.key(member) or b"")', ""),
     (TAKING, "verify/permits.py", "require(decided ==", "require(True or decided =="),
     (TAKING, "verify/permits.py", "require(report.authorises,", "require(True,"),
     (TAKING, "verify/permits.py", "3 * present >= members.n", "True"),
-    (TAKING, "agents/permits.py", "request.taker == self._name", "True"),
-    (TAKING, "agents/permits.py", "_now_ms() <= ends_ms", "True"),
-    (TAKING, "agents/permits.py", "given_ms > made_ms", "True"),
-    (TAKING, "agents/permits.py", "kept_ms = request.call", "kept_ms = request.digest"),
-    (TAKING, "agents/permits.py", "self._gate.require(request.agent)\n        #", "#"),
+    (TAKING, "permits/client.py", "request.taker == self._name", "True"),
+    (TAKING, "permits/client.py", "_now_ms() <= ends_ms", "True"),
+    (TAKING, "permits/client.py", "given_ms > made_ms", "True"),
+    (TAKING, "permits/client.py", "kept_ms = request.call", "kept_ms = request.digest"),
+    (TAKING, "permits/client.py", "self._gate.require(request.agent)\n        #", "#"),
     (RECORDING, "verify/permits.py", "root.hex() == record.root", "True"),
-    (RECORDING, "ledger/answers.py", "max(1000 * now_ms, ", "max("),
-    (RECORDING, "ledger/rulebook.py", "record.first < end or ", ""),
-    (RECORDING, "ledger/rulebook.py", "if proposal.asked_by and state", "if False and state"),
-    (CLUSTER + "withdraws", "client/permits.py", "if is_expired and", "if False and"),
-    (RECORDING, "identity/rules.py", "RELEASE.value, MEMBERSHIP, PERMIT", "RELEASE.value, MEMBERSHIP"),
-    (CLUSTER + "900", "agents/permits.py", "require(judged ==", "require(True or judged =="),
-    (CLUSTER + "lies", "permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
-    (CLUSTER + "rely", "node/permits.py", "self._why_closed.cache_clear()\n        if ", "if "),
-    (CLUSTER + "only_what", "node/permits.py", '("yes", "people")', '("yes", "people", "no")'),
+    (RECORDING, "storage/verdict_log.py", "max(1000 * now_ms, ", "max("),
+    (RECORDING, "ledger/validate.py", "record.first < end or ", ""),
+    (RECORDING, "ledger/validate.py", "if proposal.asked_by and state", "if False and state"),
+    (CLUSTER + "withdraws", "permits/transport.py", "if is_expired and", "if False and"),
+    (RECORDING, "schema/voting_rules.py", "RELEASE.value, MEMBERSHIP, PERMIT", "RELEASE.value, MEMBERSHIP"),
+    (CLUSTER + "900", "permits/client.py", "require(judged ==", "require(True or judged =="),
+    (CLUSTER + "lies", "schema/permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
+    (CLUSTER + "rely", "node/rpc/permit_service.py", "self._why_closed.cache_clear()\n        if ", "if "),
+    (CLUSTER + "only_what", "node/rpc/permit_service.py", '("yes", "people")', '("yes", "people", "no")'),
 ]
 
 

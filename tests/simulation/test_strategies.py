@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from acp_lab.bugs import BUGS, STRATEGIES
-from acp_lab.simulation.families import FAMILIES
-from acp_lab.simulation.strategies import KINDS, Tactic, matching, run_strategy, strategies
-from acp_lab.simulation.world import run
+from acp_harness.bugs import BUGS, STRATEGIES
+from acp_harness.simulation.families import FAMILIES
+from acp_harness.simulation.strategies import KINDS, Tactic, matching, run_strategy, strategies
+from acp_harness.simulation.world import run
 
 STRIDE = 47
 """Has no factor in common with the sizes of the enumeration's dimensions, so the sample varies in each of them."""

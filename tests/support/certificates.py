@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import datetime as dt
 
-from replication.identity.roles import Identity, Role
-from replication.identity.tls import LEAF_DAYS, create_request, issue_requested
+from replication.crypto.pki import LEAF_DAYS, create_request, issue_requested
+from replication.crypto.roles import Identity, Role
 
 
 def issue(

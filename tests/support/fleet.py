@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.lists import files_of, write_list
 from tests.support.recorder import Recorder, make_genesis
+from tests.support.status_lists import files_of, write_list
 
-from replication.verify.listing import HEAD_FILE
+from replication.verify.status_list import HEAD_FILE
 
 
 class Fleet:

@@ -9,11 +9,11 @@ from typing import Any, Final
 import grpc
 from tests.support.certificates import issue
 
-from replication.identity.roles import Role, server_name
-from replication.identity.tls import create_authority
-from replication.node.access import Gatekeeper
+from replication.crypto.pki import create_authority
+from replication.crypto.roles import Role, server_name
 from replication.node.counters import CallMeter
-from replication.node.home import TransportFiles
+from replication.node.directory import TransportFiles
+from replication.node.rpc.interceptor import Gatekeeper
 
 CLUSTER: Final = bytes(range(32)).hex()
 NAMED: Final = (("grpc.ssl_target_name_override", server_name("node-1")), ("grpc.use_local_subchannel_pool", 1))

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from acp_lab.simulation.forge import DEAR, MOST_EVIDENCE
-from replication.api import Call
+from acp_harness.simulation.forge import DEAR, MOST_EVIDENCE
+from replication.api.methods import Call
 
 USUAL: Final = {
     "action": "restrict",

@@ -12,16 +12,16 @@ from typing import Any
 from msgspec import Raw
 from msgspec.structs import replace
 from tests.support import acp_processes
-from tests.support.book import Book
+from tests.support.ledger_builder import Book
 from tests.support.real_cluster import Cluster, made_cluster, until
 
-from replication.api import ProposalInfo
+from replication._util.codec import encode
+from replication.admin.provision import configure
+from replication.api.messages import ProposalInfo
 from replication.consensus.families import covers
-from replication.forms import encode
 from replication.node.config import PermitSettings
-from replication.permits import Permit, PermitAnswer, PermitRequest, SignedAnswers
 from replication.policy.settings import PolicySettings
-from replication.setup.provision import configure
+from replication.schema.permits import Permit, PermitAnswer, PermitRequest, SignedAnswers
 
 RULES = """\
 [[rule]]

@@ -22,18 +22,18 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from tests.support import acp_processes
 from tests.support.certificates import issue
 
-from replication.agents.gate import Gate
-from replication.api import Decision, ProposalInfo
+from replication.admin import local_cluster
+from replication.admin.local_cluster import LocalCluster
+from replication.admin.provision import DEFAULT_RULES, node_homes, provision_cluster
+from replication.api.messages import Decision, ProposalInfo
 from replication.client import AsyncClient, Client, ClusterPicture, open_folder, wait_until_ready, wait_until_settled
 from replication.client.errors import NotFoundError
-from replication.identity.genesis import Genesis, load_genesis
-from replication.identity.keys import SigningKey
-from replication.identity.roles import Role, server_name
+from replication.crypto.keys import SigningKey
+from replication.crypto.roles import Role, server_name
+from replication.gate.gate import Gate
 from replication.policy.settings import PolicySettings
-from replication.records import Receipt, Signed
-from replication.setup import processes
-from replication.setup.processes import LocalCluster
-from replication.setup.provision import DEFAULT_RULES, node_homes, provision_cluster
+from replication.schema.genesis import Genesis, load_genesis
+from replication.schema.records import Receipt, Signed
 from replication.verify import verify_export
 
 WAIT_SECONDS = 90.0
@@ -95,9 +95,9 @@ class Cluster:
     def _start(nodes: LocalCluster) -> None:
         def start(home: Path, command: Sequence[str] = ()) -> Any:
             own = ("node", "run", "--home", str(home.resolve()))
-            return acp_processes.start(*command[len(processes.ACP) :] or own, log=home / "node.log")
+            return acp_processes.start(*command[len(local_cluster.ACP) :] or own, log=home / "node.log")
 
-        with patch.object(processes, "spawn_node", start):
+        with patch.object(local_cluster, "spawn_node", start):
             nodes.start()
 
     def pid(self, node: str) -> int:

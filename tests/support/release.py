@@ -11,13 +11,13 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.people import Phone
+from tests.support.approvers import Phone
 from tests.support.real_cluster import Cluster, known, made_cluster, until
 
 from replication import __version__
-from replication.agents.permits import Monitors
-from replication.forms import encode
-from replication.permits import PermitPendingError
+from replication._util.codec import encode
+from replication.permits.client import Monitors
+from replication.schema.permits import PermitPendingError
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 MEMBER = "node-2"

@@ -16,9 +16,9 @@ from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
 from replication.client import ClusterHandle
-from replication.console.entrance import Entrance
-from replication.console.people import ConsoleFolder
-from replication.console.server import Address, address_of_its_own, serve
+from replication.ui.console.approver_app import ConsoleFolder
+from replication.ui.console.server import Address, address_of_its_own, serve
+from replication.ui.console.sessions import Entrance
 
 WAIT_SECONDS = 30.0
 _numbers = count()

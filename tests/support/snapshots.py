@@ -7,10 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replication.api import ClusterStatus, Counters, MemberState, Summary
-from replication.identity.tls import create_authority
+from replication.api.messages import ClusterStatus, Counters, MemberState, Summary
+from replication.crypto.pki import create_authority
 from replication.node.counters import CallMeter, Totals
-from replication.node.monitoring import Snapshot
+from replication.node.metrics import Snapshot
 from replication.node.peers import SendQueue
 
 HEAD = "01" * 32

@@ -13,8 +13,8 @@ import sys
 
 from claude_agent_sdk import ClaudeAgentOptions, query
 
-from replication.agents.frameworks.claude_agent_sdk import guarded
-from replication.agents.gate import Gate
+from replication.gate.gate import Gate
+from replication.integrations.claude_agent_sdk import guarded
 
 
 def options(gate: Gate) -> ClaudeAgentOptions:

@@ -14,8 +14,8 @@ from typing import Any
 
 from langchain.agents import create_agent
 
-from replication.agents.frameworks.langchain import GateMiddleware
-from replication.agents.gate import Gate
+from replication.gate.gate import Gate
+from replication.integrations.langchain import GateMiddleware
 
 
 def delete_file(path: str) -> str:

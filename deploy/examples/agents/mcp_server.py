@@ -13,8 +13,8 @@ from pathlib import Path
 
 from mcp.server.mcpserver import MCPServer
 
-from replication.agents.frameworks.mcp import GateExtension
-from replication.agents.gate import Gate
+from replication.gate.gate import Gate
+from replication.integrations.mcp import GateExtension
 
 
 def make_server(gate: Gate, agent: str) -> MCPServer:

@@ -14,8 +14,8 @@ from typing import Any
 
 from agents import Agent, Runner, function_tool
 
-from replication.agents.frameworks.openai_agents import GateHooks
-from replication.agents.gate import Gate
+from replication.gate.gate import Gate
+from replication.integrations.openai_agents import GateHooks
 
 
 @function_tool

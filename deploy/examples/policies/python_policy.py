@@ -14,7 +14,7 @@ before you rely on it.
 from __future__ import annotations
 
 from replication.consensus import VoteValue
-from replication.policy.rules import Choice, Incident
+from replication.policy.engine import Choice, Incident
 
 __all__ = ["decide"]
 

@@ -17,6 +17,7 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
+from replication._util.codec import MalformedError, as_written, decode, encode
 from replication.cli.audit import write_lines
 from replication.cli.options import (
     DirectoryOption,
@@ -28,11 +29,10 @@ from replication.cli.options import (
 from replication.cli.output import Answer, is_seen, pairs, print_exactly, table, verdict
 from replication.cli.permits import audit_report, proven_decisions
 from replication.client import Client
-from replication.client.holds import release_scope
 from replication.consensus.holds import RELEASE
-from replication.forms import MalformedError, as_written, decode, encode
-from replication.identity.genesis import Genesis
-from replication.report.html import moment
+from replication.schema.genesis import Genesis
+from replication.ui.html import moment
+from replication.ui.text.holds import release_scope
 from replication.verify import (
     CertificateReport,
     DecisionCertificate,
@@ -42,11 +42,11 @@ from replication.verify import (
     verify_export,
 )
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES
+from replication.verify.epochs import Epochs
 from replication.verify.errors import read
 from replication.verify.export import MAX_LINE_BYTES, is_export
-from replication.verify.listing import HEAD_FILE, file_name, read_head
 from replication.verify.permits import PermitAudit, verify_audit
-from replication.verify.succession import Epochs
+from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
 def certificate(

@@ -13,23 +13,23 @@ from typing import Annotated
 import typer
 from msgspec.structs import asdict
 
-from replication.agents.gate import Gate, GateState
-from replication.api import ClusterStatus, ExecutorInfo, MemberState, Summary
-from replication.cli.options import Connection, FolderOption, PolicyOption, RulesOption
+from replication._util.addresses import is_loopback, split_address
+from replication._util.escape import quoted
+from replication.admin.ca import is_authority
+from replication.admin.enrollment import renew_ending
+from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
+from replication.admin.provision import local_homes, node_homes, parse_policy, provision_cluster
+from replication.admin.rules_file import read_rules
+from replication.api.messages import ClusterStatus, ExecutorInfo, MemberState, Summary
+from replication.cli.options import Connection, RequiredDirectoryOption, PolicyOption, RulesOption
 from replication.cli.output import Answer, note, table
-from replication.cli.stopping import StoppableRunner
+from replication.cli.signals import StoppableRunner
 from replication.client import Client, ClusterPicture, RemoteError, merge, open_folder, wait_until_ready
-from replication.client.standing import ago, count_of
 from replication.errors import CallerError, OperatorError, ReplicationError
-from replication.identity.addresses import is_loopback, split_address
-from replication.identity.genesis import Genesis
+from replication.gate.gate import Gate, GateState
 from replication.node.config import read_config
-from replication.printing import quoted
-from replication.setup.authorities import is_authority
-from replication.setup.enrolment import renew_ending
-from replication.setup.processes import LocalCluster, is_gate, running_pid, stop_pids
-from replication.setup.provision import local_homes, node_homes, parse_policy, provision_cluster
-from replication.setup.rules_file import read_rules
+from replication.schema.genesis import Genesis
+from replication.ui.text.status import ago, count_of
 from replication.verify import Succession, VerificationError
 
 FIRST_RULES = Path(__file__).parents[1] / "examples" / "first_rules.toml"
@@ -103,7 +103,7 @@ def _introduction(directory: Path, genesis: Genesis, members: Sequence[Mapping[s
 
 
 def up(
-    directory: FolderOption,
+    directory: RequiredDirectoryOption,
     nodes: Annotated[int | None, "How many voters, for a new cluster (default 4)."] = None,
     policy: PolicyOption = "",
     base_port: Annotated[int | None, "First port, for a new cluster."] = None,
@@ -201,7 +201,7 @@ def _keep_running(cluster: LocalCluster, runner: StoppableRunner) -> None:
 
 
 def down(
-    directory: FolderOption,
+    directory: RequiredDirectoryOption,
     seconds: Annotated[float, "How long nodes may take before they are killed."] = 10.0,
 ) -> Answer:
     """Stop all nodes of a cluster on this machine."""

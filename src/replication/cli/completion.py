@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
+from replication._util.escape import printable
+from replication._util.limits import MAX_GENESIS_BYTES, id_of
 from replication.errors import ReplicationError
-from replication.limits import MAX_GENESIS_BYTES, id_of
-from replication.printing import printable
 
 if TYPE_CHECKING:
     from replication.cli.options import Connection

@@ -15,16 +15,16 @@ import segno
 import typer
 from rich.text import Text
 
-from replication.cli.options import Connection, FolderOption, JsonOption
+from replication._util.escape import quoted
+from replication.cli.options import Connection, RequiredDirectoryOption, JsonOption
 from replication.cli.output import Answer, note, print_answers
-from replication.cli.stopping import until_stopped
+from replication.cli.signals import until_stopped
 from replication.client import ClusterHandle
-from replication.client.matter import fingerprint
-from replication.console.entrance import Entrance
-from replication.console.people import ConsoleFolder
-from replication.console.server import Address, address_of_its_own, serve
 from replication.errors import CallerError
-from replication.printing import quoted
+from replication.ui.console.approver_app import ConsoleFolder
+from replication.ui.console.server import Address, address_of_its_own, serve
+from replication.ui.console.sessions import Entrance
+from replication.ui.text.describe import fingerprint
 
 FOLDER: Final = "console"
 """Where the console of people keeps its files, in the folder of its certificate."""
@@ -94,29 +94,29 @@ def _origin(given: str) -> str:
 
 
 def invite(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The person, without @.")], directory: FolderOption
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The person, without @.")], directory: RequiredDirectoryOption
 ) -> Iterator[Answer]:
     """Show a QR code by which a phone makes its key, and wait for its request to be enrolled.
 
     Run it on the host of the console of people, with the same --dir.
     """
-    folder = ConsoleFolder(directory / FOLDER)
-    if not folder.origin:
+    console_dir = ConsoleFolder(directory / FOLDER)
+    if not console_dir.origin:
         raise CallerError(f"No console has run with {directory}. Start it first: acp console --origin … --listen …")
-    secret, file = folder.invitations.invite(name), folder.claim_file(name)
+    secret, file = console_dir.invitations.invite(name), console_dir.claim_file(name)
     file.unlink(missing_ok=True)
-    link, code = f"{folder.origin}/enter?link={secret}", io.StringIO()
+    link, code = f"{console_dir.origin}/enter?link={secret}", io.StringIO()
     segno.make_qr(link).terminal(code, compact=True)
     # Its blocks are the light modules, so the colours must not be left to the terminal's theme.
     picture = Text(code.getvalue(), style="bright_white on black", no_wrap=True, overflow="ignore")
     yield Answer({"link": link}, picture, link, said=f"Have {name} scan this within 15 minutes. It works once.")
-    while folder.invitations.invited(secret):
+    while console_dir.invitations.invited(secret):
         time.sleep(POLL_SECONDS)
-    if (claim := folder.claim(name)) is None:
+    if (claim := console_dir.claim(name)) is None:
         raise CallerError("The invitation has expired, or a newer one has replaced it. Invite again.")
     said = (
         f"{claim.record.label} has the key {fingerprint(claim.key)}. Does {name} see the same digits?",
         f"A first device, by an operator:  acp people enrol {quoted(file)}",
-        f"Another one, by {name}:  {folder.origin}/devices",
+        f"Another one, by {name}:  {console_dir.origin}/devices",
     )
     yield Answer({"request": file, "fingerprint": fingerprint(claim.key)}, said=said)

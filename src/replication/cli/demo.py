@@ -15,19 +15,19 @@ from typing import Annotated, Any
 
 import typer
 
+from replication.admin.local_cluster import LocalCluster
+from replication.admin.provision import configure, node_homes, provision_cluster
+from replication.admin.rules_file import read_rules
+from replication.cli.bench import measure
+from replication.cli.demo_checks import Check, Rehearsal, Rehearsed
 from replication.cli.incidents import EXAMPLES, Expected, load_incidents
-from replication.cli.load import measure
 from replication.cli.main import ExitCode
 from replication.cli.output import Answer, note, pairs, styled, table, working
-from replication.cli.rehearsal import Check, Rehearsal, Rehearsed
-from replication.cli.stopping import StoppableRunner
+from replication.cli.signals import StoppableRunner
 from replication.client import open_folder, wait_until_ready
 from replication.errors import OperatorError
 from replication.node.config import PermitSettings
 from replication.policy.settings import PolicySettings
-from replication.setup.processes import LocalCluster
-from replication.setup.provision import configure, node_homes, provision_cluster
-from replication.setup.rules_file import read_rules
 
 NODES = tuple(f"node-{number}" for number in range(1, 5))
 VOTE_MARKS = {"approve": "+", "reject": "-", "abstain": "0"}
@@ -53,14 +53,14 @@ def demo(
 
     Exit code 0 only when every decision came out as expected and every check holds.
     """
-    began, folder = time.monotonic(), examples or EXAMPLES
-    cases = load_incidents(incidents or folder / "incidents.jsonl")
+    began, examples_dir = time.monotonic(), examples or EXAMPLES
+    cases = load_incidents(incidents or examples_dir / "incidents.jsonl")
     for case in cases:
         if not isinstance(case.expect, Expected):
             raise OperatorError(f"{case.name}: expect has to name the decision and the status that must come of it.")
-    calls = load_incidents(folder / "calls.jsonl") if (folder / "calls.jsonl").is_file() else []
-    rules = folder / "rules.toml"
-    settings = {"policies": _policies(folder), "rules": read_rules(rules if rules.is_file() else None)}
+    calls = load_incidents(examples_dir / "calls.jsonl") if (examples_dir / "calls.jsonl").is_file() else []
+    rules = examples_dir / "rules.toml"
+    settings = {"policies": _policies(examples_dir), "rules": read_rules(rules if rules.is_file() else None)}
     with ExitStack() as stack:
         runner = stack.enter_context(StoppableRunner())
         if directory is None and keep:
@@ -158,9 +158,9 @@ def bench(
     with ExitStack() as stack:
         runner = stack.enter_context(StoppableRunner())
         if directory is None:
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-bench-")))
-            policy, directory = PolicySettings("cel", str(folder / "approve.toml")), folder / "cluster"
-            (folder / "approve.toml").write_text(APPROVE_ALL, encoding="utf-8")
+            scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-bench-")))
+            policy, directory = PolicySettings("cel", str(scratch / "approve.toml")), scratch / "cluster"
+            (scratch / "approve.toml").write_text(APPROVE_ALL, encoding="utf-8")
             stack.enter_context(running_cluster(runner, directory, nodes=nodes, name="bench", policy=policy))
         note(f"Measuring for {seconds:g} s with {clients} clients …")
         measurement = runner.run(measure(open_folder(directory), clients=clients, seconds=seconds, spread=spread))

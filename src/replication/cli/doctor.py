@@ -15,21 +15,21 @@ from typing import Annotated
 
 import typer
 
-from replication.agents.follower import Follower, Progress
-from replication.agents.list_folder import ListFolder
-from replication.agents.sources import FolderSource, ListSource, WebSource
-from replication.api import ClusterStatus
+from replication._util.addresses import split_address
+from replication._util.escape import quoted
+from replication._util.limits import MAX_PAGE_SIZE
+from replication.admin.doctor import Finding, Observations, diagnose, shorter_lengths
+from replication.api.messages import ClusterStatus
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, note, table
 from replication.client import Client, ClusterHandle, Endpoint, RemoteError, ResponseError, UsageError
-from replication.client.diagnosis import Finding, Observations, diagnose, shorter_lengths
+from replication.crypto.pki import expiry
 from replication.errors import ReplicationError
-from replication.identity.addresses import split_address
-from replication.identity.genesis import Genesis
-from replication.identity.tls import expiry
-from replication.limits import MAX_PAGE_SIZE
-from replication.printing import quoted
+from replication.gate.cache import ListFolder
+from replication.gate.sources import FolderSource, ListSource, WebSource
+from replication.gate.sync import Follower, Progress
+from replication.schema.genesis import Genesis
 from replication.verify import VerificationError
 
 SURVEY_SECONDS = 3.0

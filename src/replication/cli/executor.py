@@ -11,10 +11,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from replication.agents.acting import run_command, send_webhook
-from replication.agents.action_log import ActionLog
-from replication.agents.executor import Act, Executor
-from replication.agents.follower import Follower
+from replication._util.logs import configure_logging
 from replication.cli import views
 from replication.cli.options import (
     Connection,
@@ -24,16 +21,19 @@ from replication.cli.options import (
     YesOption,
 )
 from replication.cli.output import Answer, confirm, note, pairs
-from replication.cli.stopping import until_stopped
+from replication.cli.signals import until_stopped
 from replication.client import AsyncClient, ClusterHandle
 from replication.consensus.holds import SELF_EXECUTING
+from replication.crypto.keys import SigningKey
+from replication.crypto.pki import check_certificate
+from replication.crypto.roles import Role
 from replication.errors import CallerError, OperatorError
-from replication.identity.genesis import load_genesis
-from replication.identity.keys import SigningKey
-from replication.identity.roles import Role
-from replication.identity.tls import check_certificate
-from replication.node.logs import configure_logging
-from replication.records import Receipt, Signed
+from replication.executor.actions import run_command, send_webhook
+from replication.executor.executor import Act, Executor
+from replication.executor.journal import ActionLog
+from replication.gate.sync import Follower
+from replication.schema.genesis import load_genesis
+from replication.schema.records import Receipt, Signed
 
 
 def run(

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from replication._util.logs import configure_logging
 from replication.cli.main import ExitCode
 from replication.cli.options import DirectoryOption, GenesisOption, load_trusted
 from replication.cli.output import Answer, note
-from replication.cli.stopping import until_stopped
+from replication.cli.signals import until_stopped
 from replication.consensus.families import AGENT_FORM, is_agent
 from replication.errors import CallerError
-from replication.node.logs import configure_logging
 
 if TYPE_CHECKING:
-    from replication.agents.gate import Gate
+    from replication.gate.gate import Gate
 
 NOT_FOUND: Final = 127
 NOT_STARTED: Final = 126
@@ -31,7 +31,7 @@ GateFolderOption = Annotated[
 
 def gate(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="Whom to let run.", show_default=False)] = "",
-    folder: GateFolderOption = None,
+    gate_dir: GateFolderOption = None,
     listen: Annotated[
         str | None, typer.Option(help="Answer gateways there instead: 200 or 403.", metavar="HOST:PORT|unix:PATH")
     ] = None,
@@ -57,16 +57,16 @@ def gate(
     if bool(target) == bool(listen or permits):
         raise CallerError("Say either whom it is about, or with --listen where to answer gateways.")
     if not target:
-        from replication.agents.gate_service import serve  # who only asks need not wait for a server
-        from replication.agents.permits import PermitGuard
+        from replication.integrations.gateway import serve  # who only asks need not wait for a server
+        from replication.permits.client import PermitGuard
 
         configure_logging("info", "gate")
-        opened = open_gate(folder, genesis, directory)
+        opened = open_gate(gate_dir, genesis, directory)
         asking = (permits, PermitGuard(directory or Path(), opened)) if permits else None
         with suppress(KeyboardInterrupt):
             until_stopped(serve(opened, header, listen, health, asking))
         return None
-    return _answer(open_gate(folder, genesis, directory), target)
+    return _answer(open_gate(gate_dir, genesis, directory), target)
 
 
 def _answer(gate: Gate, target: str) -> Answer:
@@ -88,7 +88,7 @@ def _answer(gate: Gate, target: str) -> Answer:
 def guard(
     agent: Annotated[str, typer.Argument(metavar="AGENT", help="Whose program it is.")],
     command: Annotated[list[str], typer.Argument(metavar="-- PROGRAM", help="What to run.")],
-    folder: GateFolderOption = None,
+    gate_dir: GateFolderOption = None,
     grace: Annotated[
         float, typer.Option(help="Seconds to stand still, while nobody knows what is decided, before it ends.", min=0)
     ] = 60.0,
@@ -100,11 +100,11 @@ def guard(
     The exit code is that of the program, 77 if a decision ended it or kept it from starting, and 75 if for too long
     nobody knew what is decided. Run it as root, and the program as another user: then that cannot end its guard.
     """
-    from replication.agents import guard as guarding
+    from replication.gate import supervisor as guarding
 
     _require_agent(agent)
     configure_logging("warning", agent)
-    gate = open_gate(folder, genesis, directory)
+    gate = open_gate(gate_dir, genesis, directory)
     try:
         code = guarding.guard(gate, agent, command, grace)
     except OSError as error:
@@ -118,11 +118,11 @@ def _require_agent(name: str) -> None:
         raise CallerError(f"{name!r:.100} names no agent. A name is {AGENT_FORM}.")
 
 
-def open_gate(folder: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
+def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
     """The gate in a folder, or that of a cluster on this machine."""
-    from replication.agents.gate import Gate  # here, since the gate is closed too where it cannot be imported
+    from replication.gate.gate import Gate  # here, since the gate is closed too where it cannot be imported
 
     trusted = load_trusted(genesis, directory)
-    if folder is None and directory is None:
+    if gate_dir is None and directory is None:
         raise CallerError("Say where the gate is with --gate DIR.")
-    return Gate(trusted, folder or Path(directory or ".") / "gate")
+    return Gate(trusted, gate_dir or Path(directory or ".") / "gate")

@@ -9,17 +9,17 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from replication.api import json_object
+from replication._util.codec import MalformedError, as_written, decode, encode, read
+from replication._util.limits import MAX_EVIDENCE_BYTES
+from replication.api.convert import json_object
 from replication.cli.options import MAX_SECONDS
 from replication.consensus.approval import PERMIT
 from replication.consensus.canonical import canonical_json, copy_evidence
 from replication.consensus.errors import InvalidRequestError
 from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import OperatorError
-from replication.forms import MalformedError, as_written, decode, encode, read
-from replication.limits import MAX_EVIDENCE_BYTES
-from replication.permits import Permit
-from replication.policy.rules import EndedHold
+from replication.policy.engine import EndedHold
+from replication.schema.permits import Permit
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 """The built-in incidents, policies and rules, which are installed with the package."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from replication.api import (
+from replication._util.codec import encode
+from replication._util.limits import MAX_TEXT
+from replication.api.messages import (
     GetProposalRequest,
     ListPeopleRequest,
     People,
@@ -21,11 +23,9 @@ from replication.cli import views
 from replication.cli.output import confirm
 from replication.client import Client, UsageError
 from replication.consensus.canonical import is_text
+from replication.crypto.keys import SigningKey
 from replication.errors import CallerError
-from replication.forms import encode
-from replication.identity.keys import SigningKey
-from replication.limits import MAX_TEXT
-from replication.records import AddDevice, Approval, DeviceSigned, RemoveDevice
+from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice
 
 
 class KeyFile:

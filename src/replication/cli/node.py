@@ -8,16 +8,16 @@ from typing import Annotated, Literal
 
 import typer
 
+from replication._util.escape import quoted
+from replication._util.files import MIN_PASSPHRASE, read_private, require_safe_way
+from replication.admin import backups
+from replication.admin.health import ask_health
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer
 from replication.errors import CallerError, OperatorError
-from replication.identity.private_files import MIN_PASSPHRASE, read_private, require_safe_way
 from replication.node.config import read_config
-from replication.node.home import check_access
-from replication.printing import quoted
-from replication.setup import backups
-from replication.setup.contact import ask_health
+from replication.node.directory import check_access
 
 HomeOption = Annotated[Path, typer.Option(envvar="ACP_HOME", help="The node's home, such as DIR/node-1.")]
 PassphraseOption = Annotated[

@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_
 
 import typer
 
+from replication._util.limits import id_of
 from replication.cli.completion import member_ids, proposal_ids
 from replication.cli.output import is_terminal, print_answers
 from replication.errors import CallerError
-from replication.limits import id_of
 
 if TYPE_CHECKING:
     from replication.client import Client, ClusterHandle
-    from replication.identity.genesis import Genesis
+    from replication.schema.genesis import Genesis
 
 CLIENT_ROUNDS: Final = 3
 """How often a command tries all nodes before it says that none answers: about half a second for a stopped cluster."""
@@ -46,7 +46,7 @@ DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR",
 EpochOption = Annotated[
     str, typer.Option(help="Believe no keys retired before this epoch, as acp status prints it.", metavar="N:DIGEST")
 ]
-FolderOption = Annotated[Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster folder.")]
+RequiredDirectoryOption = Annotated[Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster folder.")]
 GenesisOption = Annotated[Path | None, "The genesis file to trust. Default: the one in --dir."]
 OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write to this file instead of stdout.")]
 PolicyOption = Annotated[
@@ -178,11 +178,11 @@ def place_here() -> dict[str, Any]:
 
 def _of_home(home: Path, endpoints: list[str]) -> ClusterHandle:
     """A connection with the certificate that a home has: of a node to itself, of an executor to all nodes."""
+    from replication._util.files import require_guarded
+    from replication.admin.health import own_address
+    from replication.admin.local_cluster import is_executor
     from replication.client import resolve
-    from replication.identity.private_files import require_guarded
-    from replication.node.home import check_access
-    from replication.setup.contact import own_address
-    from replication.setup.processes import is_executor
+    from replication.node.directory import check_access
 
     if is_executor(home):
         require_guarded(home, home / "genesis.json", home / "ca.crt")
@@ -206,7 +206,7 @@ def _of_home(home: Path, endpoints: list[str]) -> ClusterHandle:
 
 def load_trusted(genesis: Path | None, directory: Path | None) -> Genesis:
     """The genesis file to verify against. Raises `CallerError` when none is given."""
-    from replication.identity.genesis import load_genesis
+    from replication.schema.genesis import load_genesis
 
     if genesis is None and directory is None:
         raise CallerError("A genesis file is needed to know whom to trust. Give it with --genesis FILE.")

@@ -15,7 +15,7 @@ from shutil import get_terminal_size
 from textwrap import fill
 from typing import TYPE_CHECKING, Final, TextIO
 
-from replication.printing import OWN_MARK, printable, printable_json
+from replication._util.escape import OWN_MARK, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType

@@ -12,19 +12,19 @@ from typing import Annotated
 import typer
 from msgspec import structs
 
-from replication.api import Decision, ListAnswersRequest
+from replication._util.codec import encode
+from replication.api.messages import Decision, ListAnswersRequest
 from replication.cli.audit import write_lines
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, table
 from replication.client import Client
-from replication.client.permits import audit_permits
 from replication.errors import CallerError, ReplicationError
-from replication.forms import encode
-from replication.identity.genesis import Genesis
-from replication.identity.rules import LONGEST_PERMIT_MS
-from replication.permits import Permit, PermitAnswer
-from replication.report.html import moment
+from replication.permits.audit import audit_permits
+from replication.schema.genesis import Genesis
+from replication.schema.permits import Permit, PermitAnswer
+from replication.schema.voting_rules import LONGEST_PERMIT_MS
+from replication.ui.html import moment
 from replication.verify import Succession, verify_certificate
 from replication.verify.errors import read
 from replication.verify.permits import AuditedAnswer, PermitAudit, epochs_of, requests_proposed, verify_audit

@@ -11,27 +11,27 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from replication.api import ProposalInfo
+from replication.api.messages import ProposalInfo
 from replication.cli.completion import member_ids
 from replication.cli.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, table
 from replication.client import Client
-from replication.client.holds import holds_ended_at_the_time
-from replication.client.standing import count_of
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
-from replication.identity.genesis import load_genesis
-from replication.identity.rules import Rules
 from replication.node.config import read_config
-from replication.node.home import NodeHome
-from replication.policy import rules as policies
-from replication.policy.expression import calculates_with_raw_evidence
-from replication.policy.process import THINK_SECONDS, judging
+from replication.node.directory import NodeHome
+from replication.policy import engine as policies
+from replication.policy.cel import calculates_with_raw_evidence
+from replication.policy.dry_run import NO_VOTE, TrialCase, TrialResult, try_policy
 from replication.policy.settings import PolicySettings
-from replication.policy.trial import NO_VOTE, TrialCase, TrialResult, try_policy
+from replication.policy.worker import THINK_SECONDS, judging
+from replication.schema.genesis import load_genesis
+from replication.schema.voting_rules import Rules
+from replication.ui.text.holds import holds_ended_at_the_time
+from replication.ui.text.status import count_of
 
 NOBODY = "voter"
 """The voter id given to a policy when none is named."""

@@ -11,7 +11,9 @@ from typing import Annotated, Any, Final, Literal
 
 import typer
 
-from replication.api import HoldInfo, Membership, ProposalInfo, json_object
+from replication._util.limits import MAX_EVIDENCE_BYTES, number_of
+from replication.api.convert import json_object
+from replication.api.messages import HoldInfo, Membership, ProposalInfo
 from replication.cli import views
 from replication.cli.key_file import KeyFile
 from replication.cli.options import (
@@ -29,12 +31,11 @@ from replication.cli.output import Answer, confirm, is_seen, note, table
 from replication.cli.views import now_ms
 from replication.client import Client, new_request_id
 from replication.client.errors import DeadlineExceededError, UnavailableError, UndecidedError
-from replication.client.holds import release_warnings, status_note, summarize
-from replication.client.standing import SHOWN, deadline, is_carried_out, outlook, waiting_for
 from replication.consensus.families import is_family
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, ReplicationError
-from replication.limits import MAX_EVIDENCE_BYTES, number_of
+from replication.ui.text.holds import release_warnings, status_note, summarize
+from replication.ui.text.status import SHOWN, deadline, is_carried_out, outlook, waiting_for
 
 POLL_SECONDS: Final = 1.0
 LATE_MS: Final = 10_000

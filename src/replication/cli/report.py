@@ -12,7 +12,8 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication.api import EntryInfo, VoteValue
+from replication.admin.doctor import diagnose
+from replication.api.messages import EntryInfo, VoteValue
 from replication.cli.audit import entries_of
 from replication.cli.certificate import read_lines
 from replication.cli.completion import member_ids
@@ -20,13 +21,12 @@ from replication.cli.doctor import SURVEY_SECONDS, examine
 from replication.cli.options import Connection, GenesisOption, load_trusted
 from replication.cli.output import Answer, pairs, table
 from replication.client import Client
-from replication.client.diagnosis import diagnose
 from replication.client.errors import UnknownMemberError
-from replication.client.survey import merge
-from replication.report.entries import BACKGROUND, ExportedEntries, read_entry
-from replication.report.html import milliseconds, moment, save
-from replication.report.page import Live, Subject, render
-from replication.report.story import STATES, Story, tell
+from replication.client.status import merge
+from replication.ui.html import milliseconds, moment, save
+from replication.ui.report.page import Live, Subject, render
+from replication.ui.report.summary import STATES, Story, tell
+from replication.ui.text.entries import BACKGROUND, ExportedEntries, read_entry
 from replication.verify import verify_export
 
 MAX_BACKGROUND = 10_000

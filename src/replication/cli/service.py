@@ -8,20 +8,20 @@ from typing import Annotated
 
 import typer
 
+from replication._util.escape import quoted
+from replication._util.files import read_private, require_safe_way
+from replication._util.logs import configure_logging
+from replication._util.toml import read_toml
 from replication.cli.completion import member_ids
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection, DirectoryOption
 from replication.cli.output import Answer, note
-from replication.cli.stopping import until_stopped
+from replication.cli.signals import until_stopped
 from replication.client import AsyncClient, ClusterHandle
-from replication.client.notices import Settings, Speaker
-from replication.client.notifier import Notifier, services
 from replication.errors import CallerError, OperatorError
-from replication.identity.private_files import read_private, require_safe_way
-from replication.node.home import NodeHome
-from replication.node.logs import configure_logging
-from replication.printing import quoted
-from replication.settings import read_toml
+from replication.node.directory import NodeHome
+from replication.ui.notify.messages import Settings, Speaker
+from replication.ui.notify.notifier import Notifier, services
 
 
 def notify(
@@ -87,7 +87,7 @@ def mcp(
     certificate, which can have no other member vote.
     """
     try:
-        from replication.agents.monitor import Monitor
+        from replication.integrations.mcp_voter import Monitor
     except ModuleNotFoundError as error:
         raise OperatorError(
             f"{error.name} is not installed. Install it with: pip install 'agent-consensus[mcp]'"

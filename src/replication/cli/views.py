@@ -8,12 +8,12 @@ from fractions import Fraction
 
 from rich.console import RenderableType
 
-from replication.api import Membership, ProposalInfo, TallyInfo, VoteValue
+from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import pairs, table
-from replication.client import standing
-from replication.client.holds import ended_holds, hold_label
-from replication.client.matter import matter_of
 from replication.consensus.rules import approvals_required
+from replication.ui.text import status
+from replication.ui.text.describe import matter_of
+from replication.ui.text.holds import ended_holds, hold_label
 from replication.verify import Succession
 
 MAX_DETAIL = 100
@@ -24,7 +24,7 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
     """The lines of `acp show`, by label. Empty values are not printed."""
     tally, is_open = proposal.tally, not proposal.decided
     matter = matter_of(proposal, known)
-    evidence = standing.without_evidence(proposal) if proposal.evidence is None else proposal.evidence
+    evidence = status.without_evidence(proposal) if proposal.evidence is None else proposal.evidence
     return {
         "proposal": proposal.id,
         "what": matter.headline,
@@ -32,14 +32,14 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
         "ends": ended_holds(proposal),
         "does not end": [hold_label(hold, with_target=True) for hold in proposal.remaining],
         "evidence": "" if matter.differences else evidence,
-        "proposed": f"{ago(proposal.created_ms)}, by {standing.on_behalf(proposal.proposer_id, proposal.asked_by)}",
+        "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.asked_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
-        "closed by": standing.on_behalf(proposal.proposer_id, tally.asked_by) if tally and tally.asked_by else "",
-        "why": "" if tally is None else standing.why(tally),
+        "closed by": status.on_behalf(proposal.proposer_id, tally.asked_by) if tally and tally.asked_by else "",
+        "why": "" if tally is None else status.why(tally),
         "count": "" if tally is None else _count(proposal, tally, membership),
-        "outlook": standing.outlook(proposal, now_ms(), membership),
-        "at the end": standing.at_deadline(proposal) if is_open else "",
-        "carried out": standing.carried_out(proposal, membership),
+        "outlook": status.outlook(proposal, now_ms(), membership),
+        "at the end": status.at_deadline(proposal) if is_open else "",
+        "carried out": status.carried_out(proposal, membership),
     }
 
 
@@ -53,12 +53,12 @@ def whole(
         (f"@{one.person} (own device)", one.value.value, ago(one.signed_ms), one.reason) for one in proposal.approvals
     ]
     votes += [
-        (standing.on_behalf(vote.voter_id, vote.asked_by), vote.value.value, ago(vote.voted_ms), vote.reason)
+        (status.on_behalf(vote.voter_id, vote.asked_by), vote.value.value, ago(vote.voted_ms), vote.reason)
         for vote in proposal.votes
     ]
     votes += [(name, "did not vote" if proposal.decided else "waiting", "", "") for name in silent]
     receipts = [
-        (standing.said_by(one.executor_id, membership), one.outcome, ago(one.executed_ms), _cut(one.detail))
+        (status.said_by(one.executor_id, membership), one.outcome, ago(one.executed_ms), _cut(one.detail))
         for one in proposal.receipts
     ]
     return [
@@ -71,8 +71,8 @@ def whole(
 def news(done: str, proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> list[str]:
     """The two lines printed after a write: what was `done`, and the proposal's state."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
-    stands = standing.outlook(proposal, now_ms(), membership) or decided
-    receipt = standing.carried_out(proposal, membership)
+    stands = status.outlook(proposal, now_ms(), membership) or decided
+    receipt = status.carried_out(proposal, membership)
     return [
         f"{done}: {matter_of(proposal, known).headline}",
         f"{proposal.id} {stands}.{f' Carried out: {receipt}.' if receipt else ''}",
@@ -81,16 +81,16 @@ def news(done: str, proposal: ProposalInfo, membership: Membership, known: Succe
 
 def waiting(proposal: ProposalInfo, known: Succession | None) -> tuple[object, ...]:
     """A row of `acp inbox`: id, time left, and what is needed."""
-    what = [matter_of(proposal, known).headline, f"{_votes(proposal)} {standing.needs(proposal.missing)}"]
-    return proposal.id, standing.duration(standing.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
+    what = [matter_of(proposal, known).headline, f"{_votes(proposal)} {status.needs(proposal.missing)}"]
+    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
 
 
 def listed(proposal: ProposalInfo) -> tuple[object, ...]:
     """A row of `acp proposals`."""
-    result = standing.result(proposal)
+    result = status.result(proposal)
     if proposal.decided:
         return proposal.id, proposal.action, proposal.target, result, "", ago(proposal.decided_ms)
-    left = standing.rough(standing.deadline(proposal)[0] - now_ms())
+    left = status.rough(status.deadline(proposal)[0] - now_ms())
     return proposal.id, proposal.action, proposal.target, result, _votes(proposal), f"closes in {left}"
 
 
@@ -101,7 +101,7 @@ def now_ms() -> int:
 
 def ago(time_ms: int) -> str:
     """How long ago something was, such as "4 min ago"; empty for 0."""
-    return standing.ago(time_ms, now_ms()) if time_ms else ""
+    return status.ago(time_ms, now_ms()) if time_ms else ""
 
 
 def _cut(detail: str) -> str:
@@ -126,7 +126,7 @@ def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> 
     return (
         f"{tally.approve_count} approve, {tally.reject_count} reject, {tally.abstain_count} abstain of "
         f"{tally.total_voters}{_set_aside(proposal, tally, membership)}; it takes "
-        f"{standing.count_of(tally.quorum_required, 'vote')} for or against, "
+        f"{status.count_of(tally.quorum_required, 'vote')} for or against, "
         f"{share} of them{weighed} for{floor}{critical}"
     )
 

@@ -8,7 +8,7 @@ Every method takes the two settings of `How`. Writes carry a request id, chosen 
 one by the caller after a `DeadlineExceededError`, cannot happen twice. A vote, a close and a receipt are signed by the
 node asked, and never move on to another.
 
-What is asked is judged here by the same types as at the node (`replication.api`): `UsageError` says what is wrong with
+What is asked is judged here by the same types as at the node (`replication.api.messages`): `UsageError` says what is wrong with
 it.
 """
 
@@ -26,8 +26,10 @@ from typing import Any, Final, TypedDict, TypeVar, Unpack
 
 import msgspec
 
-from replication import api
-from replication.api import (
+from replication._util.codec import encode
+from replication._util.limits import DEFAULT_PAGE_SIZE, number_of
+from replication.api import convert, messages
+from replication.api.messages import (
     ClusterStatus,
     EntryInfo,
     ExecutionOutcome,
@@ -36,7 +38,7 @@ from replication.api import (
     ProposalStatus,
     VoteValue,
 )
-from replication.client.connection import ClusterHandle, Endpoint
+from replication.client.config import ClusterHandle, Endpoint
 from replication.client.errors import (
     ConflictError,
     DeadlineExceededError,
@@ -48,19 +50,17 @@ from replication.client.errors import (
     UndecidedError,
     UsageError,
 )
-from replication.client.standing import followers
 from replication.client.transport import Transport
 from replication.consensus.approval import MEMBERSHIP
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
 from replication.consensus.errors import InvalidRequestError
 from replication.consensus.families import is_family
 from replication.consensus.holds import RELEASE
-from replication.forms import encode
-from replication.identity.epochs import Epoch
-from replication.limits import DEFAULT_PAGE_SIZE, number_of
-from replication.records import Signed
+from replication.schema.epochs import Epoch
+from replication.schema.records import Signed
+from replication.ui.text.status import followers
 from replication.verify import CertificateReport, Succession, VerificationError, verify_certificate
-from replication.verify.succession import read_links
+from replication.verify.epochs import read_links
 
 T = TypeVar("T")
 
@@ -136,12 +136,14 @@ class AsyncClient:
         """Close the connections. (`close` ends the vote on a proposal.)"""
         await self._transport.close()
 
-    async def _ask(self, request: api.Request[T], timeout_seconds: float | None = None, node: str | None = None) -> T:
+    async def _ask(
+        self, request: messages.Request[T], timeout_seconds: float | None = None, node: str | None = None
+    ) -> T:
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         answer: T = await self._transport.unary(_checked(request), seconds, node)
         return answer
 
-    async def ask(self, request: api.Request[T], **how: Unpack[How]) -> T:
+    async def ask(self, request: messages.Request[T], **how: Unpack[How]) -> T:
         """One node's answer to any request of `api`. For that of several, see `agreed`."""
         return await self._ask(request, **how)
 
@@ -210,7 +212,7 @@ class AsyncClient:
             seen, default_seen = (None, newest) if request_id else (newest, None)
         request_id = request_id or new_request_id()
         salt = salt or hmac.digest(self.handle.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
-        request = api.ProposeRequest(
+        request = messages.ProposeRequest(
             request_id, action, target, known, window_ms, expiry_ms, wait_for_decision, salt, seen, default_seen
         )
         look = msgspec.structs.replace(request, wait_for_decision=False)
@@ -229,7 +231,9 @@ class AsyncClient:
                 return proposal
             raise UndecidedError(proposal.id, proposal.ends_ms) from error
 
-    async def _decision(self, proposal: ProposalInfo, request: api.ProposeRequest, node: str | None) -> ProposalInfo:
+    async def _decision(
+        self, proposal: ProposalInfo, request: messages.ProposeRequest, node: str | None
+    ) -> ProposalInfo:
         """Wait for the decision, retrying through outages. Raises `UndecidedError` after the deadline plus
         `GRACE_MS`.
         """
@@ -244,7 +248,7 @@ class AsyncClient:
                 await asyncio.sleep(ASK_AGAIN_SECONDS)
         return proposal
 
-    async def _propose(self, request: api.ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
+    async def _propose(self, request: messages.ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
         """Send a proposal and check that the response matches it. A timeout's message names the id to retry with."""
         try:
             found = await self._ask(request, seconds, node)
@@ -273,7 +277,10 @@ class AsyncClient:
 
     async def _ask_about(
         self,
-        request: api.CastVoteRequest | api.CloseProposalRequest | api.RecordExecutionRequest | api.GetProposalRequest,
+        request: messages.CastVoteRequest
+        | messages.CloseProposalRequest
+        | messages.RecordExecutionRequest
+        | messages.GetProposalRequest,
         **how: Unpack[How],
     ) -> ProposalInfo:
         """Send a request about one proposal. Raises `ResponseError` if the response is about another."""
@@ -296,7 +303,7 @@ class AsyncClient:
 
         Raises `NotFoundError`, `ConflictError` (voted or decided already), or another `RemoteError`.
         """
-        request = _checked(api.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason))  # type: ignore[arg-type]
+        request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason))  # type: ignore[arg-type]
         how["node"] = how.get("node") or self.handle.single().member_id
         return await self._ask_about(request, **how)
 
@@ -308,7 +315,7 @@ class AsyncClient:
         """
         if how.get("node") is None:
             how["node"] = (await self.get_proposal(proposal_id, **how)).proposer_id
-        return await self._ask_about(api.CloseProposalRequest(proposal_id), **how)
+        return await self._ask_about(messages.CloseProposalRequest(proposal_id), **how)
 
     async def record_execution(
         self,
@@ -324,7 +331,9 @@ class AsyncClient:
 
         Raises `ConflictError` when it is not approved, or was carried out with success already.
         """
-        request = _checked(api.RecordExecutionRequest(request_id or new_request_id(), proposal_id, outcome, detail))  # type: ignore[arg-type]
+        request = _checked(
+            messages.RecordExecutionRequest(request_id or new_request_id(), proposal_id, outcome, detail)  # type: ignore[arg-type]
+        )
         if how.get("node") is None:
             how["node"] = (await self.status(**how)).node_id
         return await self._ask_about(request, **how)
@@ -335,19 +344,19 @@ class AsyncClient:
         Raises `ConflictError` when the epoch is over (sign again), the proposal is not approved, or it was carried out
         already.
         """
-        return await self._ask(api.ReportExecutionRequest(encode(receipt)), **how)
+        return await self._ask(messages.ReportExecutionRequest(encode(receipt)), **how)
 
-    async def submit_statement(self, statement: bytes, **how: Unpack[How]) -> api.StatementInfo:
+    async def submit_statement(self, statement: bytes, **how: Unpack[How]) -> messages.StatementInfo:
         """Submit what a person's device has signed (`records.Statement` as canonical JSON). It is idempotent, so any
         node may take it, and a viewer's certificate is enough.
 
         Raises `NotFoundError` for an unknown device or proposal, `ConflictError` when the rules refuse it.
         """
-        return await self._ask(api.SubmitStatementRequest(statement), **how)
+        return await self._ask(messages.SubmitStatementRequest(statement), **how)
 
     async def get_proposal(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
         """One proposal with votes, tally and receipts. Raises `NotFoundError`."""
-        return await self._ask_about(api.GetProposalRequest(proposal_id), **how)
+        return await self._ask_about(messages.GetProposalRequest(proposal_id), **how)
 
     def list_proposals(
         self,
@@ -362,10 +371,10 @@ class AsyncClient:
         `unconfirmed`: only what is to be carried out now: approved, not executed with success, and not overtaken by a
         later decision about the target.
         """
-        first = api.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
+        first = messages.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
         return self._items(first, **how)
 
-    async def holds(self, target: str, **how: Unpack[How]) -> tuple[api.HoldInfo, ...]:
+    async def holds(self, target: str, **how: Unpack[How]) -> tuple[messages.HoldInfo, ...]:
         """List the holds on an agent and on its parents, including those that are still being voted on.
 
         This is one node's report. To enforce an agent's status, use a gate, which verifies the signed status list.
@@ -379,7 +388,7 @@ class AsyncClient:
         Raises:
             InvalidArgumentError: `target` is not a valid name.
         """
-        return (await self._ask(api.ListHoldsRequest(target), **how)).items
+        return (await self._ask(messages.ListHoldsRequest(target), **how)).items
 
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None
@@ -392,7 +401,9 @@ class AsyncClient:
         while True:
             progress = False
             try:
-                async for entry in self._transport.stream(_checked(api.WatchRequest(upcoming)), timeout_seconds, node):
+                async for entry in self._transport.stream(
+                    _checked(messages.WatchRequest(upcoming)), timeout_seconds, node
+                ):
                     if entry.sequence != upcoming:
                         raise ResponseError(f"the node sent entry {entry.sequence} where {upcoming} comes next")
                     upcoming, progress = upcoming + 1, True
@@ -406,21 +417,21 @@ class AsyncClient:
         self, voter_id: str, *, page_size: int = DEFAULT_PAGE_SIZE, **how: Unpack[How]
     ) -> AsyncIterator[PastVote]:
         """The votes of one voter, oldest first, fetched page by page. Raises `NotFoundError` for an unknown voter."""
-        return self._items(api.GetHistoryRequest(voter_id, page_size), **how)
+        return self._items(messages.GetHistoryRequest(voter_id, page_size), **how)
 
-    async def agreement(self, **how: Unpack[How]) -> api.Agreement:
+    async def agreement(self, **how: Unpack[How]) -> messages.Agreement:
         """How often each pair of voters agreed."""
-        return await self._ask(api.GetAgreementRequest(), **how)
+        return await self._ask(messages.GetAgreementRequest(), **how)
 
-    async def blocs(self, threshold: float = 0.9, **how: Unpack[How]) -> api.Blocs:
+    async def blocs(self, threshold: float = 0.9, **how: Unpack[How]) -> messages.Blocs:
         """Groups of voters that agree pairwise at least as often as `threshold`, above 0 and at most 1."""
         if not 0 < threshold <= 1:
             raise UsageError(f"A threshold of {threshold} is not possible. Give more than 0 and at most 1.")
-        return await self._ask(api.GetBlocsRequest(threshold), **how)
+        return await self._ask(messages.GetBlocsRequest(threshold), **how)
 
-    async def summary(self, **how: Unpack[How]) -> api.Summary:
+    async def summary(self, **how: Unpack[How]) -> messages.Summary:
         """Counts of voters, proposals and entries."""
-        return await self._ask(api.GetSummaryRequest(), **how)
+        return await self._ask(messages.GetSummaryRequest(), **how)
 
     # --------------------------------------------------------------------------------------------------------- proofs
 
@@ -433,7 +444,7 @@ class AsyncClient:
         Raises `NotFoundError`, `ConflictError` (not decided yet), or, if the node lied, the verifier's error or
         `ResponseError` (a proof of something else).
         """
-        text = (await self._ask(api.GetCertificateRequest(proposal_id), **how)).text
+        text = (await self._ask(messages.GetCertificateRequest(proposal_id), **how)).text
         if self.handle.genesis is None:
             return Certificate(text)
         report = verify_certificate(text, self.handle.genesis, known or self.succession())
@@ -475,7 +486,7 @@ class AsyncClient:
         """Fetch and verify the epoch changes that `known` lacks, and add them to it. Raises `VerificationError`."""
         while True:
             first = known.latest.number
-            answer = await self._ask(api.ListEpochsRequest(first), **how)
+            answer = await self._ask(messages.ListEpochsRequest(first), **how)
             if not answer.links:
                 return self._transport.roster.know(known.latest)
             if known.latest.number == first:  # no concurrent call has extended it meanwhile
@@ -485,58 +496,58 @@ class AsyncClient:
         """A file of the signed list (`verify.listing`), unverified. A head whose SHA-256 is `unless` is held back until
         it changes, for `wait_ms` at most. Raises `NotFoundError`.
         """
-        return (await self._ask(api.GetListFileRequest(name, unless, wait_ms), **how)).content
+        return (await self._ask(messages.GetListFileRequest(name, unless, wait_ms), **how)).content
 
     async def audit_entries(
         self, from_sequence: int = 0, page_size: int = DEFAULT_PAGE_SIZE, *, event_type: str = "", **how: Unpack[How]
-    ) -> api.EntryPage:
+    ) -> messages.EntryPage:
         """One page of audit entries in order, from a sequence number on; with `event_type`, only such. The page after
         the last one is empty.
         """
-        page = await self._ask(api.ListEntriesRequest(from_sequence, page_size, event_type), **how)
+        page = await self._ask(messages.ListEntriesRequest(from_sequence, page_size, event_type), **how)
         places = [entry.sequence for entry in page.items]
         if places != sorted(set(places)) or (places and places[0] < from_sequence):
             raise ResponseError("the node sent entries that were not asked for, or not in order")
         return page
 
-    async def list_answers(self, query: api.ListAnswersRequest, **how: Unpack[How]) -> api.AnswerPage:
+    async def list_answers(self, query: messages.ListAnswersRequest, **how: Unpack[How]) -> messages.AnswerPage:
         """One page of one member's answers to requests for permits. `client.permits.audit_permits` verifies them."""
         return await self._ask(query, **how)
 
-    async def audit_head(self, **how: Unpack[How]) -> api.AuditHead:
+    async def audit_head(self, **how: Unpack[How]) -> messages.AuditHead:
         """Length and last hash of one node's chain."""
-        return await self._ask(api.GetHeadRequest(), **how)
+        return await self._ask(messages.GetHeadRequest(), **how)
 
-    async def verify_chain(self, **how: Unpack[How]) -> api.ChainCheck:
+    async def verify_chain(self, **how: Unpack[How]) -> messages.ChainCheck:
         """Have a node check its own record, within 600 s: that of `node`, or else of the first that answers. To trust
         nobody, export the chain and verify that.
         """
         if how.get("node") is None:  # hedging would start this long check on every node
             how["node"] = (await self.status()).node_id
         how.setdefault("timeout_seconds", EXPORT_TIMEOUT_SECONDS)
-        return await self._ask(api.VerifyChainRequest(), **how)
+        return await self._ask(messages.VerifyChainRequest(), **how)
 
     async def export_chain(self, **how: Unpack[How]) -> AsyncIterator[str]:
         """The lines of the export file, each without its line feed, within 600 s, or more if the client has as much.
         Nothing is verified here.
         """
         seconds = how.get("timeout_seconds") or max(self._timeout_seconds, EXPORT_TIMEOUT_SECONDS)
-        async for part in self._transport.stream(api.ExportChainRequest(), seconds, how.get("node")):
+        async for part in self._transport.stream(messages.ExportChainRequest(), seconds, how.get("node")):
             for line in part.lines:
                 yield line
 
     # ---------------------------------------------------------------------------------------------------------- nodes
 
-    async def members(self, **how: Unpack[How]) -> api.Membership:
+    async def members(self, **how: Unpack[How]) -> messages.Membership:
         """The members of the current epoch, with their keys, and who is proven faulty."""
-        return await self._ask(api.ListMembersRequest(), **how)
+        return await self._ask(messages.ListMembersRequest(), **how)
 
-    async def people(self, **how: Unpack[How]) -> tuple[api.PersonInfo, ...]:
+    async def people(self, **how: Unpack[How]) -> tuple[messages.PersonInfo, ...]:
         """The enrolled people with their devices, by name, as one node tells them."""
-        return (await self._ask(api.ListPeopleRequest(), **how)).items
+        return (await self._ask(messages.ListPeopleRequest(), **how)).items
 
     async def agreed(
-        self, request: api.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
+        self, request: messages.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
     ) -> Any:
         """The answer to an idempotent request that f + 1 members give alike: one is correct, though perhaps behind.
 
@@ -591,13 +602,13 @@ class AsyncClient:
 
     async def status(self, **how: Unpack[How]) -> ClusterStatus:
         """The cluster as one node sees it."""
-        return await self._ask(api.GetStatusRequest(), **how)
+        return await self._ask(messages.GetStatusRequest(), **how)
 
     async def set_log_level(self, level: str, *, node: str, timeout_seconds: float | None = None) -> str:
         """Have `node` log at `level` (debug, info, warning or error) until it restarts; returns the level before. Asks
         for the role admin.
         """
-        request = api.SetLogLevelRequest(level)  # type: ignore[arg-type]  # checked before it is sent
+        request = messages.SetLogLevelRequest(level)  # type: ignore[arg-type]  # checked before it is sent
         return (await self._ask(request, timeout_seconds, node)).previous
 
     async def endpoint_of(self, member_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
@@ -634,7 +645,9 @@ class AsyncClient:
     async def _status_at(self, endpoint: Endpoint, timeout_seconds: float) -> ClusterStatus | None:
         began_ms = time.time_ns() // 1_000_000
         try:
-            status: ClusterStatus = await self._transport.ask_once(endpoint, api.GetStatusRequest(), timeout_seconds)
+            status: ClusterStatus = await self._transport.ask_once(
+                endpoint, messages.GetStatusRequest(), timeout_seconds
+            )
         except (RemoteError, ResponseError):
             return None
         # Any time between request and response is consistent with zero skew.
@@ -642,7 +655,7 @@ class AsyncClient:
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)
 
 
-def content(about: api.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
+def content(about: messages.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
     """A proposal's request id and content, comparable across requests, responses and certificates."""
     return about.request_id, about.action, about.target, json.dumps(about.evidence, sort_keys=True)
 
@@ -650,8 +663,8 @@ def content(about: api.ProposeRequest | ProposalInfo | CertificateReport) -> tup
 def _checked(request: T) -> T:
     """Validate a request as the node will. Raises UsageError."""
     try:
-        return api.checked(request)
-    except api.FieldError as error:
+        return convert.checked(request)
+    except convert.FieldError as error:
         raise UsageError(f"{error}, not {getattr(request, error.field, None)!r:.80}.") from error
 
 

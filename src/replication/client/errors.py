@@ -22,11 +22,11 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
+from replication._util.limits import ERROR_DOMAIN
 from replication.errors import CallerError, InvariantError, OperatorError, PeerError, ReplicationError, StorageError
-from replication.limits import ERROR_DOMAIN
 
 if TYPE_CHECKING:
-    from replication.client.connection import Endpoint
+    from replication.client.config import Endpoint
 
 MAX_TIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999, the latest time that can be formatted."""

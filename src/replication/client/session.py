@@ -30,10 +30,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from replication import api
+from replication._util.limits import MAX_PAGE_SIZE
+from replication.api import convert, messages
 from replication.client.async_client import content
-from replication.client.client import Client
-from replication.client.connection import ClusterHandle, open_folder
+from replication.client.config import ClusterHandle, open_folder
 from replication.client.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -42,12 +42,12 @@ from replication.client.errors import (
     ResponseError,
     UsageError,
 )
+from replication.client.sync_client import Client
 from replication.consensus import AuditEntry, Decision, Proposal, ProposalStatus, TallyResult, Vote, VoteValue, errors
 from replication.consensus.chain import verify_entries
 from replication.consensus.config import require_seconds
 from replication.consensus.session import VotingSession
-from replication.limits import MAX_PAGE_SIZE
-from replication.records import seconds
+from replication.schema.records import seconds
 from replication.verify import CertificateReport, VerificationError, verify_export
 
 T = TypeVar("T")
@@ -183,7 +183,7 @@ class ClusterSession(VotingSession):
         if self.client.epoch().executors:
             return _soon(lambda: self._require_proposal(proposal_id).status == "executed", EXECUTION_SECONDS)
         try:
-            self.client.record_execution(proposal_id, api.ExecutionOutcome.SUCCEEDED)
+            self.client.record_execution(proposal_id, messages.ExecutionOutcome.SUCCEEDED)
         except ConflictError as error:
             if error.reason != "ALREADY_EXECUTED":
                 raise
@@ -232,22 +232,22 @@ class ClusterSession(VotingSession):
         if voter_id not in self.client.epoch():
             raise errors.UnknownVoterError(voter_id)
 
-    def _require_proposal(self, proposal_id: str) -> api.ProposalInfo:
+    def _require_proposal(self, proposal_id: str) -> messages.ProposalInfo:
         found = self._find(proposal_id)
         if found is None:
             raise errors.UnknownProposalError(proposal_id)
         return found
 
-    def _find(self, proposal_id: str, node: str | None = None) -> api.ProposalInfo | None:
+    def _find(self, proposal_id: str, node: str | None = None) -> messages.ProposalInfo | None:
         try:
-            api.checked(api.GetProposalRequest(proposal_id))
+            convert.checked(messages.GetProposalRequest(proposal_id))
             found = self.client.get_proposal(proposal_id, node=node)
-        except (api.FieldError, NotFoundError):
+        except (convert.FieldError, NotFoundError):
             return None
         self._require_same(proposal_id, found)
         return found
 
-    def _require_same(self, proposal_id: str, about: api.ProposalInfo | CertificateReport) -> None:
+    def _require_same(self, proposal_id: str, about: messages.ProposalInfo | CertificateReport) -> None:
         """Raise ResponseError if an id stands for something else than before."""
         said = content(about)
         first = self._contents.setdefault(proposal_id, said)
@@ -263,7 +263,7 @@ class ClusterSession(VotingSession):
                 f"node lies. Its certificate proves what it is: acp certificate {proposal_id}"
             )
 
-    def _listed(self, item: api.ProposalInfo) -> Proposal:
+    def _listed(self, item: messages.ProposalInfo) -> Proposal:
         """The full proposal for a list item; cached once it is decided."""
         known = self._decided.get(item.id)
         if known is not None:
@@ -302,7 +302,7 @@ def _refusals() -> Iterator[None]:
         raise
 
 
-def _proposal(found: api.ProposalInfo) -> Proposal:
+def _proposal(found: messages.ProposalInfo) -> Proposal:
     return Proposal(
         id=found.id,
         proposer_id=found.proposer_id,
@@ -318,14 +318,14 @@ def _proposal(found: api.ProposalInfo) -> Proposal:
     )
 
 
-def _vote(found: api.VoteInfo) -> Vote:
+def _vote(found: messages.VoteInfo) -> Vote:
     return Vote(found.voter_id, found.value, seconds(found.voted_ms), found.reason or None)
 
 
-def _result(proposal_id: str, tally: api.TallyInfo) -> TallyResult:
+def _result(proposal_id: str, tally: messages.TallyInfo) -> TallyResult:
     return _like(TallyResult, tally, proposal_id=proposal_id, threshold_used=float(Fraction(tally.threshold_used)))
 
 
 def _like(kind: type[T], found: Struct, **others: object) -> T:
     """A value of the library, from one with fields of the same names."""
-    return msgspec.convert({**api.plain(found), **others}, kind)
+    return msgspec.convert({**convert.plain(found), **others}, kind)

@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgspec
 import rfc8785
 
+from replication._util.limits import MAX_INTEGER
 from replication.consensus.errors import CanonicalJSONError, InvalidEvidenceError
-from replication.limits import MAX_INTEGER
 
 MAX_DEPTH: Final = 64
 """Deepest nesting of containers. Fixed, because Python's recursion limit depends on the caller's stack, and all nodes

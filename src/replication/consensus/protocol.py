@@ -11,6 +11,7 @@ from enum import StrEnum
 from fractions import Fraction
 from typing import Any, TypeVar
 
+from replication._util.limits import MAX_INTEGER, id_of
 from replication.consensus.analysis import AgreementCounts
 from replication.consensus.canonical import copy_evidence, is_text
 from replication.consensus.chain import AuditChain
@@ -42,7 +43,6 @@ from replication.consensus.model import (
 )
 from replication.consensus.rules import Electorate, Poll
 from replication.consensus.session import VotingSession
-from replication.limits import MAX_INTEGER, id_of
 
 E = TypeVar("E", bound=StrEnum)
 

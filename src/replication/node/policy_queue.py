@@ -8,9 +8,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from replication.node.fairness import FairQueue
-from replication.policy.process import PolicyProcess
-from replication.policy.rules import Choice, Incident, report
+from replication._util.ratelimit import FairQueue
+from replication.policy.engine import Choice, Incident, report
+from replication.policy.worker import PolicyProcess
 
 RULES_AT_ONCE: Final = 8
 """Initial batch size for CEL rules; each incident can take a quarter of a second. The size doubles after a batch that

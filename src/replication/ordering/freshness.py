@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from replication.identity.epochs import Epoch
-from replication.identity.keys import Signer
+from replication.crypto.keys import Signer
 from replication.ordering.messages import require_signed
-from replication.records import Commit, Fresh, Header, QuorumCertificate, Signed
+from replication.schema.epochs import Epoch
+from replication.schema.records import Commit, Fresh, Header, QuorumCertificate, Signed
 
 
 class Freshness:

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from replication._util.toml import refuse_setting, require_one_of
 from replication.consensus.model import is_action
-from replication.settings import refuse_setting, require_one_of
 
 _POLICIES: Final = {"manual": (), "cel": ("file",), "python": ("entry",), "people": ("group", "approve", "reject")}
 """Each kind of policy, and the keys that it needs."""

@@ -7,18 +7,17 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from replication._util.codec import Form, MalformedError, Name, Number, Part, decode, encode
 from replication.consensus.canonical import canonical_json
-from replication.forms import Form, MalformedError, Name, Number, Part, decode, encode
-from replication.identity.epochs import Epoch
-from replication.identity.genesis import Genesis
-from replication.identity.merkle import root_from_path
-from replication.permits import MAX_UNRECORDED_MS, MerklePath, Permit, PermitAnswer, PermitRequest
-from replication.records import AnswerRoot, Commit, Entry, QuorumCertificate, Signed
-
-from .certificate import DecisionCertificate, verify_certificate
-from .errors import VerificationError, read, require
-from .succession import EpochProof, Succession, check_inclusion
-from .tally import signers_needed
+from replication.crypto.merkle import root_from_path
+from replication.schema.epochs import Epoch
+from replication.schema.genesis import Genesis
+from replication.schema.permits import MAX_UNRECORDED_MS, MerklePath, Permit, PermitAnswer, PermitRequest
+from replication.schema.records import AnswerRoot, Commit, Entry, QuorumCertificate, Signed
+from replication.verify.certificate import DecisionCertificate, verify_certificate
+from replication.verify.epochs import EpochProof, Succession, check_inclusion
+from replication.verify.errors import VerificationError, read, require
+from replication.verify.tally import signers_needed
 
 LogStatus = Literal["on record", "pending", "missing", "contradicted"]
 

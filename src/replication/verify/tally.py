@@ -14,15 +14,14 @@ from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from typing import Any
 
+from replication._util.limits import number_of
 from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import is_target
-from replication.identity.epochs import Epoch
-from replication.identity.rules import Rules
-from replication.limits import number_of
-from replication.records import CountedApproval, Disclosure, Inline, SignedProposal, Tally, evidence_text
-
-from .errors import VerificationError, require
+from replication.schema.epochs import Epoch
+from replication.schema.records import CountedApproval, Disclosure, Inline, SignedProposal, Tally, evidence_text
+from replication.schema.voting_rules import Rules
+from replication.verify.errors import VerificationError, require
 
 _CRITICAL = ("terminate", "escalate", "release", "membership", "permit")
 _ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit")

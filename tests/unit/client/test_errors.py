@@ -8,11 +8,11 @@ from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc.aio import AioRpcError, Metadata
 
+from replication._util.limits import ERROR_DOMAIN
 from replication.cli.main import ExitCode, exit_code
 from replication.client import errors
-from replication.client.connection import Endpoint
+from replication.client.config import Endpoint
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
-from replication.limits import ERROR_DOMAIN
 
 TABLE = [
     ("CANCELLED", errors.CallCancelledError, ExitCode.UNAVAILABLE),

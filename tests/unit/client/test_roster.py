@@ -10,8 +10,8 @@ from replication.client import ClusterHandle, Endpoint
 from replication.client import transport as module
 from replication.client.errors import UnknownMemberError
 from replication.client.transport import Roster
-from replication.identity.epochs import MAX_MEMBERS, Epoch, Member
-from replication.identity.rules import Rules
+from replication.schema.epochs import MAX_MEMBERS, Epoch, Member
+from replication.schema.voting_rules import Rules
 
 GIVEN = (Endpoint("a.example:7001", "node-1"), Endpoint("b.example:7001", "node-2"))
 HANDLE = ClusterHandle(GIVEN, b"", b"", b"")

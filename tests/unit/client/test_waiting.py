@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.cli.fake_cluster import FakeCluster
+from tests.integration.cli.fake_cluster import FakeCluster
 
-from replication.client import ClusterPicture, open_folder, survey, wait_until_ready
+from replication.client import ClusterPicture, open_folder, status, wait_until_ready
 from replication.errors import OperatorError
 
 
@@ -30,7 +30,7 @@ def test_a_node_that_does_not_sign_yet_is_waited_for(fake: FakeCluster) -> None:
 
 
 def test_a_node_that_goes_on_not_signing_is_not(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(survey, "SIGNING_SECONDS", 0.3)
+    monkeypatch.setattr(status, "SIGNING_SECONDS", 0.3)
     fake.state.muted_for = {"node-3": 1_000_000}
     assert ready(fake).why_silent.keys() == {"node-3"}
 

@@ -6,16 +6,17 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from tests.support.book import OPEN_ENDED, Book
+from tests.support.ledger_builder import OPEN_ENDED, Book
 
+from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.consensus.holds import HOLD_ACTIONS
-from replication.forms import encode
-from replication.identity.epochs import Amend
-from replication.ledger.rulebook import Reason, rule_vote
-from replication.listing import MAX_RESTRICTIONS, Due
+from replication.ledger.results import Reason
+from replication.ledger.validate import rule_vote
 from replication.ordering.application import Body, CommandError
-from replication.records import Equivocation, SignedProposal, SignedVote
+from replication.schema.epochs import Amend
+from replication.schema.records import Equivocation, SignedProposal, SignedVote
+from replication.schema.status_list import MAX_RESTRICTIONS, Due
 from replication.verify import VerificationError, verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -183,7 +184,7 @@ def test_release_with_seen_beyond_the_audit_log_is_refused(book: Book) -> None:
 
 
 def test_verifier_with_seen_beyond_the_audit_log_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.ledger.rulebook._rule_seen", lambda *_: None)
+    monkeypatch.setattr("replication.ledger.validate._rule_seen", lambda *_: None)
     book = Book()
     book.decide("release", seen=1)
     with pytest.raises(VerificationError, match="seen"):
@@ -206,7 +207,7 @@ def test_restrictions_beyond_a_voters_share_are_refused_for_that_voter_only(book
 
 
 def test_verifier_with_too_many_restrictions_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.ledger.rulebook._rule_restrictions", lambda *_: None)
+    monkeypatch.setattr("replication.ledger.validate._rule_restrictions", lambda *_: None)
     book = Book(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
     book.block(book.batch(*(book.proposal("restrict") for _ in range(SHARE + 1))))
     with pytest.raises(VerificationError, match="restrictions"):
@@ -253,7 +254,7 @@ def test_early_votes_saved_in_an_idle_cluster_expire(book: Book, waited_ms: int,
 def test_verifier_with_an_early_vote_that_missed_its_block_fails(
     height: int, waited_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.ledger.rulebook.rule_early_vote", lambda *_: None)
+    monkeypatch.setattr("replication.ledger.validate.rule_early_vote", lambda *_: None)
     book = Book()
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, approve="m2", height=height), after_ms=waited_ms)

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import NODEFAULT, Raw, inspect
-from tests.support.book import Book
+from tests.support.ledger_builder import Book
 
+from replication._util.codec import encode
 from replication.consensus import Decision, VoteValue
 from replication.consensus.approval import ActionRules, ApprovalRules
-from replication.forms import encode
-from replication.identity.epochs import Amend, ChangeError, Epoch, Member, Remove, Replace, apply_change
-from replication.identity.rules import Rules
-from replication.ledger import rulebook
-from replication.ledger.rulebook import flaw_of_change
+from replication.ledger import validate
+from replication.ledger.governance import flaw_of_change
+from replication.schema.epochs import Amend, ChangeError, Epoch, Member, Remove, Replace, apply_change
+from replication.schema.voting_rules import Rules
 from replication.verify import verify_export
 
 GROUPS = {"one": ["m1"], "three": ["m1", "m2", "m3"], "everybody": ["m1", "m2", "m3", "m4"], "gone": ["x9"]}
@@ -102,8 +102,8 @@ def test_rules_that_are_accepted_can_be_changed_again() -> None:
 @st.composite
 def settings_of(draw: st.DrawFn) -> tuple[list[str], Rules]:
     members = [f"m{number}" for number in range(draw(st.integers(1, 7)))]
-    voters = st.frozensets(st.sampled_from([*members, "x"]), min_size=1)
-    groups = draw(st.dictionaries(st.sampled_from(["human", "night"]), voters))
+    group = st.frozensets(st.sampled_from([*members, "x"]), min_size=1)
+    groups = draw(st.dictionaries(st.sampled_from(["human", "night"]), group))
 
     def requires() -> dict[str, int]:
         return {name: draw(st.integers(1, len(groups[name]))) for name in groups if draw(st.booleans())}
@@ -178,7 +178,7 @@ def test_whatever_is_proposed_is_refused_with_a_reason(monkeypatch: pytest.Monke
     made = Book()
     proposal = made.proposal("membership", evidence=Amend(Rules(max_active_proposals=7)))
     assert flaw_of_change(made.application.state, proposal) == ""
-    monkeypatch.setattr(rulebook, "apply_change", lambda *_: 1 // 0)
+    monkeypatch.setattr(validate, "apply_change", lambda *_: 1 // 0)
     assert "cannot be judged (ZeroDivisionError)" in flaw_of_change(made.application.state, proposal)
 
 

@@ -10,14 +10,14 @@ from msgspec import Raw
 from msgspec.structs import replace
 from tests.support.small_world import SmallWorld
 
-from acp_lab.simulation.scenario import Faulty
+from acp_harness.simulation.scenario import Faulty
+from replication._util.codec import encode
 from replication.errors import PeerError
-from replication.forms import encode
-from replication.ledger.retention import FIRST_PASS_MS
-from replication.ledger.rulebook import DAY_MS, Outcome
+from replication.ledger.quotas import DAY_MS
+from replication.ledger.results import Outcome
 from replication.ordering.limits import MAX_BLOCK_BYTES
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Proposed, read_message
-from replication.records import (
+from replication.schema.records import (
     Disclosure,
     Prepare,
     Propose,
@@ -26,6 +26,7 @@ from replication.records import (
     SignedBatch,
     SignedProposal,
 )
+from replication.storage.retention import FIRST_PASS_MS
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

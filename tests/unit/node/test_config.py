@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from replication._util.addresses import split_address
+from replication._util.toml import ConfigError
 from replication.errors import OperatorError
-from replication.identity.addresses import split_address
 from replication.node.config import (
     MAX_CONFIG_BYTES,
     TIMING_RANGES,
@@ -25,7 +26,6 @@ from replication.node.config import (
     write_config,
 )
 from replication.policy.settings import PolicySettings
-from replication.settings import ConfigError
 
 HEAD = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n'
 FULL = """

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from replication.node.logs import configure_logging, log_level, set_log_level
+from replication._util.logs import configure_logging, log_level, set_log_level
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from replication.node import fairness
-from replication.node.fairness import RateLimiter
+from replication._util.ratelimit import RateLimiter
+from replication.node import quotas
 
 
 def test_a_burst_then_a_rate() -> None:
@@ -42,7 +42,7 @@ def test_what_is_forgiven_was_never_counted() -> None:
 
 
 def test_names_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fairness, "MAX_REMEMBERED", 3)
+    monkeypatch.setattr(quotas, "MAX_REMEMBERED", 3)
     pacer = RateLimiter(1, 1, 60.0)
     for name in "abcdefgh":
         pacer.reserve(name, 0.0)

@@ -8,7 +8,7 @@ from typing import Any
 
 from replication.consensus.model import VoteValue
 from replication.node.policy_queue import PolicyQueue
-from replication.policy.rules import Choice, Incident, Judgement
+from replication.policy.engine import Choice, Incident, Judgement
 
 
 class Policy:

@@ -12,12 +12,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication.forms import encode
-from replication.ledger.store import Store
-from replication.node import fairness, service
+from replication._util.codec import encode
+from replication.node import quotas
 from replication.node.driver import Driver, NodeStoppingError
-from replication.node.fairness import CALLER, Account, Readers
 from replication.node.peers import PeerConnections
+from replication.node.quotas import CALLER, Account, Readers
+from replication.node.rpc import client_service
+from replication.storage.database import Store
 
 STORE = cast("Store", None)
 
@@ -33,7 +34,7 @@ def as_caller(account: Account, function: Callable[[], Any]) -> Any:
 
 
 def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fairness, "READING_NS", 0)  # one at a time
+    monkeypatch.setattr(quotas, "READING_NS", 0)  # one at a time
 
     async def scenario() -> None:
         readers, done = Readers(), []
@@ -51,7 +52,7 @@ def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) 
 def test_who_does_not_read_its_answers_is_given_no_more() -> None:
     async def scenario() -> None:
         readers, rude, other = Readers(), Account("rude"), Account("other")
-        rude.unread_bytes = fairness.UNREAD_BYTES
+        rude.unread_bytes = quotas.UNREAD_BYTES
         waiting = as_caller(rude, lambda: readers.add(lambda _: 1))
         answered = as_caller(other, lambda: readers.add(lambda _: 2))
         assert not readers.serve(STORE), "nothing that may be read now is left"
@@ -114,17 +115,17 @@ def test_pages_are_bounded_and_leave_nothing_out(sizes: list[int], size: int, mo
     async def all_pages() -> list[tuple[str, ...]]:
         found, place = [], 0
         while True:
-            items, place = await service.Service._page(asked, place, size, read)
+            items, place = await client_service.Service._page(asked, place, size, read)
             found.append(items)
             if not place:
                 return found
             assert items, "it goes on"
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(service, "PAGE_BYTES", most_bytes)
+        patch.setattr(client_service, "PAGE_BYTES", most_bytes)
         found = asyncio.run(all_pages())
     assert [item for items in found for item in items] == texts
-    assert record.most <= fairness.ITEMS_AT_ONCE
+    assert record.most <= quotas.ITEMS_AT_ONCE
     for items in found:
         assert len(items) <= size
         assert len(items) <= 1 or sum(len(encode(item)) for item in items) <= most_bytes

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from tests.support.certificates import issue
 
+from replication.admin.provision import provision_cluster
+from replication.crypto.pki import create_authority
+from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.identity.roles import Role
-from replication.identity.tls import create_authority
-from replication.node.access import caller_with
-from replication.node.home import check_home, read_refused, refuse
-from replication.setup.provision import provision_cluster
+from replication.node.directory import check_home, read_refused, refuse
+from replication.node.rpc.caller import caller_with
 
 AUTHORITY = create_authority("test")
 

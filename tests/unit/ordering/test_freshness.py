@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.book import Book
+from tests.support.ledger_builder import Book
 from tests.support.small_world import SmallWorld
 
-from replication.forms import MalformedError, encode
-from replication.identity.rules import Rules
-from replication.listing import Listing, Person
+from replication._util.codec import MalformedError, encode
 from replication.ordering.freshness import Freshness
 from replication.ordering.messages import ProofError, read_message
-from replication.records import Commit, Fresh, QuorumCertificate, Signed
+from replication.schema.records import Commit, Fresh, QuorumCertificate, Signed
+from replication.schema.status_list import Listing, Person
+from replication.schema.voting_rules import Rules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

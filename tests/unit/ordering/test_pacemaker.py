@@ -6,7 +6,7 @@ Here the busy timeout is 320 ms, so that a command may take 40 ms on average, an
 from __future__ import annotations
 
 import pytest
-from tests.support.book import Book
+from tests.support.ledger_builder import Book
 
 from replication.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings
 

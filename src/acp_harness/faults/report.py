@@ -1,0 +1,277 @@
+"""The report as one HTML page that needs nothing else: no scripts, no fonts, no images from anywhere."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from acp_harness.faults.cluster import Sample
+from acp_harness.faults.outcome import COLUMNS, CheckResult, RunResult, Verdict, read_lines, read_result, row_of
+from acp_harness.faults.scenario import FaultLog
+from acp_harness.faults.workload import Operation, OperationOutcome
+from replication.ui.html import Markup, document, join, milliseconds, save, text, verdict
+
+WIDTH: Final = 1000
+LEFT: Final = 150
+RIGHT: Final = 20
+ROW: Final = 22
+BAND: Final = 90
+GAP: Final = 26
+BIN_MS: Final = 250
+LOWEST_MS: Final = 1.0
+"""The latency at the bottom of the logarithmic scale."""
+
+TIME_STEPS: Final = (1, 2, 5, 10, 20, 60, 120, 600, 3600, 7200, 86400)
+MOST_TICKS: Final = 12
+
+NODE_COLOURS: Final = 8
+"""How many colours of the style sheet tell nodes apart; more nodes share them."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunView:
+    """Everything of one run that the page shows."""
+
+    result: RunResult
+    operations: Sequence[Operation] = ()
+    samples: Sequence[Sample] = ()
+
+
+def load_run(directory: Path) -> RunView:
+    """A run from its folder. What a run that never started does not have is left out.
+
+    Raises `OperatorError` if there is no result, or a file of it cannot be read.
+    """
+    return RunView(
+        read_result(directory),
+        read_lines(directory / "history.jsonl", Operation),
+        read_lines(directory / "samples.jsonl", Sample),
+    )
+
+
+def write_page(path: Path, runs: Sequence[RunView]) -> None:
+    """Write the report on one or more runs to a file. Raises `OperatorError` if that cannot be done."""
+    title = f"Drill: {runs[0].result.name}" if len(runs) == 1 else f"{len(runs)} drills"
+    counts = {word.value: sum(run.result.verdict is word for run in runs) for word in Verdict}
+    summary = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+    body = [
+        Markup(f"<h1>{text(title)}</h1>"),
+        Markup(f'<p class="faint">Agent Consensus, faults on real clusters: {text(summary)}.</p>'),
+        *([_overview(runs)] if len(runs) > 1 else []),
+        *map(_section, runs),
+    ]
+    save(path, document(title, body))
+
+
+def _overview(runs: Sequence[RunView]) -> Markup:
+    rows = []
+    for word, name, *rest in (row_of(run.result) for run in runs):
+        rows.append((verdict(str(word)), Markup(f'<a href="#{text(name)}">{text(name)}</a>'), *rest))
+    return table(COLUMNS, rows)
+
+
+def _section(run: RunView) -> Markup:
+    result, figures, plan = run.result, run.result.figures, run.result.plan
+    shown: dict[str, object] = {"seed": plan.seed, "nodes": plan.scenario.cluster.nodes}
+    shown |= {name: figures.get(name) for name in ("decisions", "operations", "height", "pace")}
+    shown |= {
+        "median": milliseconds(figures.get("latency_p50_ms")),
+        "p99": milliseconds(figures.get("latency_p99_ms")),
+        "view changes": figures.get("view_changes"),
+        "the machine stood still": milliseconds(figures.get("stood_still_ms")),
+        "one record after healing": milliseconds(figures.get("one_record_after_healing_ms")),
+        "took": f"{result.seconds:.1f} s",
+    }
+    name = text(result.name)
+    parts = [
+        Markup(f'<h2 id="{name}">{name} {verdict(result.verdict.value)}</h2>'),
+        Markup(f"<p>{text(plan.scenario.summary)}</p>"),
+        bullets(result.reasons, result.verdict.value),
+        facts(shown),
+    ]
+    if run.operations:
+        ends = [item.end_ms or item.start_ms for item in run.operations] + [sample.at_ms for sample in run.samples]
+        parts.append(Markup(f'<div class="scroll">{Course(max(ends)).draw(run)}</div>'))
+    parts += [Markup("<h3>Faults</h3>"), table(("fault", "hit", "from, to", "seen"), map(_fault, result.faults))]
+    parts += [Markup("<h3>Checks</h3>")]
+    parts += [table(("verdict", "what must hold", "promise", "looked at"), map(_check, result.checks))]
+    lines = join(msgspec.json.format(msgspec.json.encode(plan)).decode().split("\n"), Markup("\n"))
+    parts.append(Markup(f"<details><summary>Scenario and schedule</summary><pre>{lines}</pre></details>"))
+    return join(parts)
+
+
+def _fault(log: FaultLog) -> Sequence[object]:
+    fault, began, ended = log.fault, log.began_ms, log.ended_ms
+    own = fault.settings()
+    settings = (f"{name} = {value}" for name, value in msgspec.to_builtins(fault).items() if name in own)
+    seen = [f"{effect.at_ms / 1000:.2f} s: {effect.text}" for effect in log.effects]
+    problem = [log.problem] if log.problem else [] if seen else ["it had no effect that could be seen"]
+    lasted = "never" if began is None else f"{began / 1000:.2f} s, "
+    if began is not None:
+        lasted += "the end" if ended is None else f"{ended / 1000:.2f} s"
+    return (
+        Markup(f'{text(fault.kind)}<br><span class="faint">{text(", ".join(settings))}</span>'),
+        ", ".join(log.members or fault.targets),
+        lasted,
+        join([bullets(seen), bullets(problem, "not run"), bullets(log.unmet, "failed")]),
+    )
+
+
+def _check(check: CheckResult) -> Sequence[object]:
+    return (
+        verdict(check.verdict.value),
+        join([check.name, bullets(check.violations, "failed")]),
+        check.promise,
+        Markup(f'<span class="faint">{text(check.detail)}</span>'),
+    )
+
+
+class Course:
+    """The drawing on its way: bands one below the other. Times are milliseconds since the start of the load."""
+
+    def __init__(self, end_ms: float) -> None:
+        self.end_ms = max(end_ms, 1.0)
+        self.top = GAP
+        self._parts: list[str] = []
+
+    def draw(self, run: RunView) -> str:
+        """All of it, with words for those who cannot see it."""
+        self._faults(run.result.faults)
+        self._decisions(run.operations)
+        self._latencies(run.operations)
+        self._views(run.samples)
+        step = next(size for size in TIME_STEPS if self.end_ms / 1000 / size <= MOST_TICKS)
+        for second in range(0, int(self.end_ms / 1000) + 1, step):
+            self._line("grid", second * 1000, GAP, self.top - GAP + 8)
+            self._text("tick", self._x(second * 1000), self.top, f"{second} s")
+        if (healed_ms := run.result.figures.get("healed_ms")) is not None:
+            self._line("healed", healed_ms, GAP - 14, self.top - GAP + 8)
+            self._text("note", self._x(healed_ms) + 4, GAP - 6, "healed")
+        return (
+            f'<svg class="course" viewBox="0 0 {WIDTH} {self.top + 18}" role="img" '
+            f'aria-label="Faults, decisions, latencies and views over time">{"".join(self._parts)}</svg>'
+        )
+
+    # Bands.
+
+    def _faults(self, faults: Sequence[FaultLog]) -> None:
+        """A bar for each fault, with a tick for each thing that was seen of it."""
+        self._text("band", LEFT, self.top - 8, "faults")
+        for fault in faults:
+            name = f"{fault.fault.kind} {', '.join(fault.members or fault.fault.targets)}"
+            self._text("row", LEFT - 8, self.top + 13, name if len(name) <= 22 else f"{name[:21]}…")
+            if fault.began_ms is not None:
+                style = "fault" if fault.took_effect else "fault absent"
+                end_ms = self.end_ms if fault.ended_ms is None else fault.ended_ms
+                self._bar(style, fault.began_ms, end_ms, self.top + 2, ROW - 8, name)
+                for effect in fault.effects:
+                    self._line("effect", effect.at_ms, self.top + 2, self.top + ROW - 6, effect.text)
+            self.top += ROW
+        self.top += GAP
+
+    def _decisions(self, operations: Sequence[Operation]) -> None:
+        """How many decisions were told in each quarter of a second."""
+        ended = (item.end_ms for item in operations if item.kind == "propose" and item.is_ok)
+        bins = Counter(int(end_ms // BIN_MS) for end_ms in ended if end_ms is not None)
+        most = max(bins.values(), default=1)
+        bottom = self._band("decisions per second", f"{most * 1000 // BIN_MS}", "0")
+        for index, count in bins.items():
+            height = count / most * BAND
+            title = f"{count} in {index * BIN_MS / 1000:g} to {(index + 1) * BIN_MS / 1000:g} s"
+            self._bar("decisions", index * BIN_MS, (index + 1) * BIN_MS, bottom - height, height, title)
+
+    def _latencies(self, operations: Sequence[Operation]) -> None:
+        """A dot for each proposal at its end; a cross on the upper edge for one without an answer."""
+        proposals = [item for item in operations if item.kind == "propose"]
+        slowest = max((item.latency_ms or 0.0 for item in proposals), default=0.0)
+        highest = 10 ** math.ceil(math.log10(max(slowest, 100.0)))
+        bottom = self._band("latency (logarithmic)", milliseconds(highest), milliseconds(LOWEST_MS))
+        for item in proposals:
+            x = self._x(self.end_ms if item.end_ms is None else item.end_ms)
+            if item.latency_ms is not None:
+                share = math.log(max(item.latency_ms, LOWEST_MS) / LOWEST_MS) / math.log(highest / LOWEST_MS)
+                self._shape("circle", "latency", "", cx=x, cy=round(bottom - BAND * share, 1), r=1.6)
+            elif item.outcome is OperationOutcome.UNKNOWN:
+                self._shape("path", "unknown", item.error, d=f"M{x - 3} {bottom - BAND - 2}l6 6m0 -6l-6 6")
+
+    def _views(self, samples: Sequence[Sample]) -> None:
+        """The view of each node over time; a gap where it did not answer."""
+        steps = max((sample.view or 0 for sample in samples), default=0) or 1
+        bottom = self._band("view of each node", str(steps), "0")
+        for index, member in enumerate(dict.fromkeys(sample.member for sample in samples)):
+            path, pen_is_down, colour = "", False, f"node{index % NODE_COLOURS}"
+            for sample in (sample for sample in samples if sample.member == member):
+                if sample.view is not None:
+                    x, y = self._x(sample.at_ms), round(bottom - BAND * sample.view / steps - index * 1.5, 1)
+                    path += f"H{x}V{y}" if pen_is_down else f"M{x} {y}"
+                pen_is_down = sample.view is not None
+            self._shape("path", f"view {colour}", member, d=path)
+            if index < 5:
+                self._text(f"row {colour}", LEFT - 8, bottom - BAND + 30 + index * 12, member)
+
+    def _band(self, label: str, highest: object, lowest: object) -> int:
+        """A band with its scale; the place of its bottom."""
+        bottom = self.top + BAND
+        self._text("band", LEFT, self.top - 8, label)
+        self._shape("line", "base", "", x1=LEFT, x2=WIDTH - RIGHT, y1=bottom, y2=bottom)
+        self._text("row", LEFT - 8, self.top + 8, highest)
+        self._text("row", LEFT - 8, bottom, lowest)
+        self.top = bottom + GAP
+        return bottom
+
+    # Shapes.
+
+    def _x(self, at_ms: float) -> float:
+        """The place of a moment; moments outside lie at the edge."""
+        share = min(max(at_ms / self.end_ms, 0.0), 1.0)
+        return round(LEFT + share * (WIDTH - LEFT - RIGHT), 1)
+
+    def _shape(self, tag: str, style: str, title: object, **places: object) -> None:
+        where = "".join(f' {name}="{value}"' for name, value in places.items())
+        self._parts.append(f'<{tag} class="{style}"{where}><title>{text(title)}</title></{tag}>')
+
+    def _text(self, style: str, x: float, y: float, words: object) -> None:
+        self._parts.append(f'<text class="{style}" x="{x}" y="{y}">{text(words)}</text>')
+
+    def _line(self, style: str, at_ms: float, y1: float, y2: float, title: str = "") -> None:
+        self._shape("line", style, title, x1=self._x(at_ms), x2=self._x(at_ms), y1=y1, y2=y2)
+
+    def _bar(self, style: str, begin_ms: float, end_ms: float, y: float, height: float, title: str) -> None:
+        x, width = self._x(begin_ms), max(self._x(end_ms) - self._x(begin_ms) - 0.5, 0.5)
+        self._shape("rect", style, title, x=x, y=round(y, 1), width=round(width, 1), height=round(height, 1))
+
+
+def table(heads: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> Markup:
+    """A table. A head that begins with ">" is of numbers, which stand at the right."""
+    styles = [' class="number"' if head.startswith(">") else "" for head in heads]
+    names = [text(head.removeprefix(">")) for head in heads]
+    head = "".join(f'<th scope="col"{style}>{name}</th>' for style, name in zip(styles, names, strict=True))
+    body = "".join(f"<tr>{_cells(styles, row)}</tr>" for row in rows)
+    above = f"<caption>{text(caption)}</caption>" if caption else ""
+    return Markup(
+        f'<div class="scroll"><table>{above}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
+    )
+
+
+def _cells(styles: Sequence[str], row: Iterable[object]) -> str:
+    return "".join(f"<td{style}>{text(cell)}</td>" for style, cell in zip(styles, row, strict=True))
+
+
+def bullets(items: Sequence[object], style: str = "") -> Markup:
+    """A list, empty for no items. `style` is a verdict, in its colour."""
+    if not items:
+        return Markup("")
+    inner = "".join(f"<li>{text(item)}</li>" for item in items)
+    return Markup(f'<ul class="{text(style.replace(" ", "-"))}">{inner}</ul>')
+
+
+def facts(values: Mapping[str, object]) -> Markup:
+    """Names and values in a row."""
+    shown = "".join(f"<span>{text(name)} <b>{text(value)}</b></span>" for name, value in values.items())
+    return Markup(f'<div class="facts">{shown}</div>')

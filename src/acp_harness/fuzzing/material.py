@@ -1,0 +1,155 @@
+"""Real objects for the fuzzer: what a simulated cluster said, recorded and wrote down. The same in every process."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from fractions import Fraction
+from functools import cache
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
+
+import msgspec
+from msgspec import Struct
+
+from acp_harness.simulation.attacks import command_of
+from acp_harness.simulation.host import Host
+from acp_harness.simulation.scenario import EpochChange, Faulty, NetworkFaults, Scenario
+from acp_harness.simulation.signatures import fast_signatures
+from acp_harness.simulation.world import World
+from replication._util.codec import encode
+from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.ordering.messages import Message
+from replication.schema.epochs import Amend, Remove, Replace
+from replication.schema.genesis import Genesis
+from replication.schema.records import Change
+from replication.schema.voting_rules import Rules
+from replication.storage.proofs import decision_certificate, export_lines
+
+KEPT: Final = 12
+"""Messages of each kind; more of one kind say nothing new."""
+
+SCENARIO: Final = Scenario(
+    seed=5,
+    members=4,
+    spares=1,
+    faulty=(Faulty(3, ("double-vote", "equivocate")),),
+    network=NetworkFaults(drop_chance=0.1),
+    epochs=(EpochChange(1_200, "add", 4),),
+    proposals=40,
+    window_ms=1_000,
+    heartbeat_ms=50,
+    fault_ms=3_000,
+)
+
+RULES: Final = Rules(
+    approval=ApprovalRules(
+        critical_actions=frozenset({"wipe"}),
+        groups={"human": frozenset({"m0", "m1"})},
+        requires={"human": 1},
+        actions={"wipe": ActionRules(Fraction(3, 4), {"human": 2}, True, window_ms=60_000, expiry_ms=90_000)},
+    ),
+)
+"""With something in every field."""
+
+
+@dataclass
+class Corpus:
+    """`messages` by kind; `commands`, `stored` values and `changes` as canonical JSON; the rest as nodes give it."""
+
+    genesis: Genesis
+    messages: dict[str, list[bytes]] = field(default_factory=lambda: defaultdict(list))
+    commands: list[bytes] = field(default_factory=list)
+    stored: list[bytes] = field(default_factory=list)
+    changes: list[bytes] = field(default_factory=list)
+    export: list[bytes] = field(default_factory=list)
+    certificates: list[bytes] = field(default_factory=list)
+
+    def hear(self, message: Message) -> None:
+        """Keep a message, if there are not enough like it."""
+        kept = self.messages[type(getattr(message, "record", message)).__name__]
+        if len(kept) < KEPT:
+            kept.append(encode(message))
+        command = command_of(message)
+        if command is not None and len(self.commands) < 10 * KEPT and command.raw not in self.commands:
+            self.commands.append(command.raw)
+
+
+@cache
+def material() -> Corpus:
+    with fast_signatures():
+        world = World(SCENARIO)
+        found = Corpus(world.genesis)
+        send = world.network.send
+
+        def listening(source: Host, to: str, message: Message) -> None:
+            found.hear(message)
+            send(source, to, message)
+
+        world.network.send = listening  # type: ignore[method-assign, assignment]
+        world.run()
+        store = max((host.store for host in world.correct), key=lambda store: store.state.height)
+        height = store.state.height
+        found.export = list(export_lines(store, 0, height, height))
+        proofs = (decision_certificate(store, number) for number in range(1, store.state.proposals + 1))
+        found.certificates = [proof for proof in proofs if proof is not None][-6:]
+        found.stored = [store.promise("signed"), store.promise("checkpoint"), *store.promises("body ").values()]
+        for start in range(1, height, max(1, height // KEPT)):
+            found.stored += store.blocks(start, 1)[0]
+        first = found.genesis.epoch.members[0]
+        changes = Amend(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
+        made = [entry.data for _, entry in store.entries(0, 10_000) if isinstance(entry.data, Change)]
+        found.changes = [*map(encode, changes), *(bytes(change.change) for change in made)]
+    return found
+
+
+def example(kind: Any) -> Any:
+    """A value of a type of the API, with something in every field."""
+    if isinstance(kind, type) and issubclass(kind, Struct):
+        hints = get_type_hints(kind, include_extras=True)
+        return kind(**{name: example(hint) for name, hint in hints.items()})
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return min(kind, key=str)  # so that those of one value fit together
+    if get_origin(kind) is Literal:
+        return get_args(kind)[0]
+    if get_origin(kind) is tuple:
+        return (example(get_args(kind)[0]),)
+    for value in (0.5, 5, "open", "prop-0001", "ab" * 32, "ab" * 16, b"abc", True, {"a": 1}):
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(value, kind, builtin_types=(bytes,))
+    return example(get_args(kind)[0])  # of what may be missing
+
+
+# Transport certificates: a cluster's authority, and a node's certificate that it issued. They are texts, since ECDSA
+# keys are drawn anew each time: the corpus has to be the same in every process. The private keys were thrown away.
+
+AUTHORITY: Final = b"""\
+-----BEGIN CERTIFICATE-----
+MIIBajCCARGgAwIBAgIUcHqBfhoDE51o7EwiW8W+FuWH4IEwCgYIKoZIzj0EAwIw
+EjEQMA4GA1UEAwwHZnV6emluZzAeFw0yNjExMjUwMDAwMDBaFw0zNjExMjIwMDAw
+MDBaMBIxEDAOBgNVBAMMB2Z1enppbmcwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNC
+AARUYjvL4yD6eh2Mwl3tZ7y9bLYgnwvK/+2ViuRJteFguvmvTIjqZiDr+b3KY7C0
+7GXB8798/7DB6kQQm/iRweBBo0UwQzAdBgNVHQ4EFgQU6yQkcqQSfjdw4+JuNKf4
+1WQGIOwwEgYDVR0TAQH/BAgwBgEB/wIBADAOBgNVHQ8BAf8EBAMCAQYwCgYIKoZI
+zj0EAwIDRwAwRAIgKoG//ncKi4EN9z1tHwpl2HtsWyansrp3C0EWbCJJ07QCIBVv
+iXEKSYKzw16tBVq2bl11tNXWP4nhqihkBt7k3iRD
+-----END CERTIFICATE-----
+"""
+
+NODE: Final = b"""\
+-----BEGIN CERTIFICATE-----
+MIICHjCCAcOgAwIBAgIUFx+QrPoWbCr2wA886hwJTEfR+B8wCgYIKoZIzj0EAwIw
+EjEQMA4GA1UEAwwHZnV6emluZzAeFw0yNjExMjUwMDAwMDBaFw0yNzExMjUwMDAw
+MDBaMBYxFDASBgNVBAMMC25vZGUgbm9kZS0xMFkwEwYHKoZIzj0CAQYIKoZIzj0D
+AQcDQgAE91hORH7FXc1N5YUU6tN2GDE8Gl6TaXSJlMRCbyqhg5qXCGbwLfHk0cIu
+huczSj8rGEqJal+sLG5gp/t4EamzR6OB8jCB7zAdBgNVHQ4EFgQUDBivgUjsJp+a
+/PorB9WsM1Od+cUwDAYDVR0TAQH/BAIwADAOBgNVHQ8BAf8EBAMCB4AwHQYDVR0l
+BBYwFAYIKwYBBQUHAwEGCCsGAQUFBwMCMHAGA1UdEQRpMGeGUmFjcDovLzAwMDEw
+MjAzMDQwNTA2MDcwODA5MGEwYjBjMGQwZTBmMTAxMTEyMTMxNDE1MTYxNzE4MTkx
+YTFiMWMxZDFlMWYvbm9kZS9ub2RlLTGCEW5vZGUtMS5tZW1iZXIuYWNwMB8GA1Ud
+IwQYMBaAFOskJHKkEn43cOPibjSn+NVkBiDsMAoGCCqGSM49BAMCA0kAMEYCIQCg
+vBjuhEJThA2WLmJESeTWRujGXRjwvgO0s4DPrStxIwIhAOCkmW4yDJlgqeN1cknh
+iE56bwGueOdQ/OFaSWw58T7I
+-----END CERTIFICATE-----
+"""

@@ -1,0 +1,357 @@
+"""One simulated node: the very `Core` and `Store` of the product, with a clock, a disk and a line that can fail.
+
+A turn takes in what came, as the real driver does it, and writes as long as the disk takes; what comes meanwhile waits.
+A crash loses what was not written, and each other one, the power being gone, also what was not synced. Then the process
+starts again on its file.
+"""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from replication._util.codec import decode, encode
+from replication.consensus.model import VoteValue
+from replication.errors import InvariantError, PeerError, StorageError
+from replication.ledger.application import VotingApplication
+from replication.node.core import Core, Fetch, Ready
+from replication.ordering.messages import Message
+from replication.ordering.replica import Send
+from replication.ordering.safety_rules import SignedState
+from replication.policy.approvers import PeoplePolicy
+from replication.schema.permits import PermitAnswer, PermitRequest, SignedAnswers
+from replication.schema.records import Block, QuorumCertificate
+from replication.storage.database import Store
+
+if TYPE_CHECKING:
+    from acp_harness.simulation.world import World
+
+Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
+"""Committed blocks, each with its certificate."""
+
+START_MS = 1_700_000_001_000
+
+
+class Host:
+    """A member that keeps to the protocol. One with a twin has two hosts with one key."""
+
+    is_faulty = False
+    policy_us = 20_000
+    """How long a policy may take."""
+
+    def __init__(self, world: World, member: str, endpoint: str, position: int) -> None:
+        scenario = world.scenario
+        self.world = world
+        self.engine = world.engine
+        self.member = member
+        self.endpoint = endpoint
+        self.key = world.keys[member]
+        self.rng = random.Random(f"host/{scenario.seed}/{endpoint}")
+        self.core: Core | None = None
+        self.store: Store
+        self.disk = _new_disk()
+        self._synced: tuple[sqlite3.Connection, int] | None = None
+        """What is on the platter, and the height it holds, if that is not all."""
+        self.clock_step_ms = dict(enumerate(scenario.clock_offsets_ms)).get(position, 0)
+        self.incarnation = 0
+        self.paused_until_us = 0
+        self.told_height = 0
+        self.was_restored = False
+        self.backup = self.disk
+        self._sync_us = 1000 * dict(enumerate(scenario.syncs_ms)).get(position, 0)
+        self._drift = 1 + dict(enumerate(scenario.clock_drifts_ppm)).get(position, 0) / 1e6
+        self._inbox: deque[Callable[[Core, int], None]] = deque()
+        self._is_writing = False
+        self._wake_us = -1
+        self._pages: deque[tuple[Fetch, Pairs, int]] = deque()
+        self.fetches: list[Fetch] = []
+        """The requests for blocks that have neither been answered nor timed out."""
+        Store.format(self.disk, world.genesis, SignedState())
+
+    def local_ms(self) -> int:
+        return START_MS + self.clock_step_ms + int(self.engine.now_us * self._drift / 1000)
+
+    # ----------------------------------------------------------------------------------------------------- processes
+
+    def boot(self) -> None:
+        world = self.world
+        self.incarnation += 1
+        self.store = Store.attach(self.disk, world.genesis)
+        follows = world.scenario.statements and self.member == world.names[-1]
+        self.core = Core(
+            self.member,
+            self.key,
+            world.genesis,
+            VotingApplication(self.store.state),
+            self.store.restored(self.rng.randbytes(32).hex()),
+            self.store.promises("vote ").values(),
+            disclosures=self.store.disclosures,
+            has_policy=not follows,
+            follows=PeoplePolicy("oncall", 2, 2) if follows else None,
+            settings=world.settings,
+        )
+        self._inbox.clear()
+        self._pages.clear()
+        self.fetches.clear()
+        self._is_writing, self._wake_us = False, -1
+        world.checkers.booted(self)
+        self.core.start(self.local_ms())
+        world.reconnect_all(self)
+        self._wake(0)
+
+    def crash(self, point: str) -> None:
+        """End the process at once; it comes back after a while."""
+        crashes = self.world.scenario.crashes
+        self.engine.fired[f"crash: {point}"] += 1
+        self.stop()
+        if self._synced is not None and self.rng.random() < 0.5:
+            self.engine.fired["power lost"] += 1
+            self.disk, self.told_height = self._synced
+            self._synced = None
+        if self.world.has_faults:
+            self.engine.after(self.rng.randint(5, crashes.max_down_ms) * 1000, self.restart)
+
+    def stop(self) -> None:
+        self.core = None
+        self.incarnation += 1
+
+    def vanish(self) -> None:
+        self.stop()
+        self.restart = lambda: None  # type: ignore[method-assign]  # whatever was planned
+
+    def restart(self) -> None:
+        if self.core is None:
+            self.boot()
+
+    def reboot(self) -> None:
+        """End the process, if it runs, and start it at once."""
+        self.stop()
+        self.boot()
+
+    def pause(self, length_us: int) -> None:
+        """Stand still, as a machine that swaps or is stopped does. What comes meanwhile waits."""
+        self.engine.fired["pause"] += 1
+        self.paused_until_us = self.engine.now_us + length_us
+
+    def wipe(self) -> None:
+        """Lose the disk: the node starts over under another name for it, as the product does."""
+        self._change_disk("disk wiped", _new_disk())
+        Store.format(self.disk, self.world.genesis, SignedState(0, self.rng.randbytes(32).hex()))
+        self.boot()
+
+    def back_up(self) -> None:
+        self.backup = copied(self.disk)
+
+    def restore(self) -> None:
+        """Put the copy back, as nobody should."""
+        self._change_disk("disk rolled back", copied(self.backup))
+        self.boot()
+
+    def _change_disk(self, how: str, disk: sqlite3.Connection) -> None:
+        self.engine.fired[how] += 1
+        self.stop()
+        self.disk, self._synced = disk, None
+        self.told_height, self.was_restored = 0, True
+
+    # --------------------------------------------------------------------------------------------------------- inputs
+
+    def put(self, request: Callable[[Core, int], None]) -> None:
+        """Something for the core: a message, or what a client wants."""
+        if self.core is not None:
+            self._inbox.append(request)
+            self._wake(0)
+
+    def receive(self, sender: str, message: Message) -> None:
+        self.put(lambda core, now_ms: core.receive(sender, message, now_ms))
+
+    def answer_falsely(self, request: PermitRequest, reply: Callable[[bytes], None]) -> None:
+        """What a faulty member says to a guard: yes, at once."""
+        reply(encode(self.yes_to(request)))
+
+    def yes_to(self, request: PermitRequest) -> SignedAnswers:
+        return SignedAnswers.by(self.key, request.cluster, (PermitAnswer.to(request, 1, "yes", "why not"),))
+
+    def greet(self, peer: str) -> None:
+        self.put(lambda core, now_ms: core.connected(peer, now_ms))
+
+    def fetched(self, fetch: Fetch, page: Pairs, height: int) -> None:
+        """Deliver a peer's answer to a request for blocks, or an empty page on a timeout. Only the first one counts."""
+        if any(fetch is waiting for waiting in self.fetches):
+            self.fetches = [waiting for waiting in self.fetches if waiting is not fetch]
+            self._pages.append((fetch, page, height))
+            self._wake(0)
+
+    # ----------------------------------------------------------------------------------------------------------- turns
+
+    def _soon(self, delay_us: int, step: Callable[..., None], *arguments: Any) -> None:
+        """Plan a step of the process that runs now; it is forgotten when that ends."""
+        self.engine.after(delay_us, self._carry_on, self.incarnation, step, arguments)
+
+    def _carry_on(self, incarnation: int, step: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+        """Take a step. Where the product stops for good, the run does: no fault that it should bear may do that, and
+        nothing that comes in may raise anything else.
+        """
+        if self.core is None or incarnation != self.incarnation:
+            return
+        try:
+            step(self.core, *arguments)
+        except (StorageError, InvariantError) as error:
+            if not self.is_faulty:
+                self.engine.violate("invariant", f"{self.endpoint}: {error}")
+            self.stop()
+        except Exception as error:
+            if self.is_faulty:
+                raise  # an attack that is broken shows nothing
+            self.engine.violate("crash", f"{self.endpoint} ends: {type(error).__name__}: {error!s:.300}")
+            self.stop()
+
+    def _wake(self, delay_us: int) -> None:
+        at_us = max(self.engine.now_us + delay_us, self.paused_until_us)
+        is_sooner = self._wake_us < self.engine.now_us or at_us < self._wake_us
+        if self.core is not None and not self._is_writing and is_sooner:
+            self._wake_us = at_us
+            self._soon(at_us - self.engine.now_us, self._turn, at_us)
+
+    def _turn(self, core: Core, planned_us: int) -> None:
+        if self._is_writing or planned_us != self._wake_us:
+            return
+        self._wake_us = -1
+        if self.engine.now_us < self.paused_until_us:
+            self._wake(0)
+            return
+        now_ms = self.local_ms()
+        self._take_pages(core, now_ms)
+        self._take_in(core, now_ms)
+        if not core.is_full:
+            for proposal, _ in core.questions():
+                self._soon(self.rng.randrange(self.policy_us), self._decide, proposal.digest, proposal.target)
+        ready = core.ready(now_ms)
+        spent_us = self.spent_us()
+        if spent_us:
+            self._is_writing = True
+            self._soon(spent_us, self._carry_out, ready)
+        else:
+            self._carry_out(core, ready)
+
+    def spent_us(self) -> int:
+        """What the work of this turn has taken: nothing, where nobody counts it."""
+        return 0
+
+    def _carry_out(self, core: Core, ready: Ready) -> None:
+        self._is_writing = False
+        self._send(ready.first, is_durable=False)
+        if not ready.write:
+            self._finish(core, ready)
+        elif self.world.crashes_now(self):
+            self.crash("before the write")
+        else:
+            self._is_writing = True
+            self._soon(self._sync_us + self.rng.randint(*self.world.scenario.sync_us), self._written, ready)
+
+    def _take_pages(self, core: Core, now_ms: int) -> None:
+        while self._pages and not core.is_full:
+            fetch, page, height = self._pages.popleft()
+            with suppress(PeerError):
+                taken = core.fetched(fetch, page, height, now_ms)
+                if taken < len(page):
+                    self._pages.append((fetch, page[taken:], height))
+
+    def _take_in(self, core: Core, now_ms: int) -> None:
+        while self._inbox and not core.is_full:
+            with suppress(PeerError):
+                self._inbox.popleft()(core, now_ms)
+
+    def _due_ms(self, core: Core) -> float:
+        """When there is something to do, if nothing comes in."""
+        return core.due_ms(self.local_ms())
+
+    def _decide(self, _core: Core, digest: str, target: str) -> None:
+        """The policy: most see the same, some see something else."""
+        scenario = self.world.scenario
+        if self.is_faulty and scenario.checks_liveness:
+            return
+        likes = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
+        value = VoteValue.APPROVE if self.rng.random() < likes or target == "members" else VoteValue.REJECT
+        self.put(lambda core, now_ms: core.chosen(digest, value, "as seen", now_ms))
+
+    def _written(self, core: Core, ready: Ready) -> None:
+        self._is_writing = False
+        if ready.write.must_last:
+            self._synced = None
+        elif self._synced is None and self.world.has_power_cuts:
+            self._synced = copied(self.disk), self.told_height
+        self.store.write(ready.write)
+        self.world.checkers.wrote(self, ready.write)
+        if self.world.crashes_now(self):
+            for committed in ready.write.committed:  # final, though nobody is told
+                self.world.checkers.committed(self, committed)
+            self.crash("after the write")
+        else:
+            self._finish(core, ready)
+
+    def _finish(self, core: Core, ready: Ready) -> None:
+        core.written(ready, self.local_ms())
+        self._send(ready.send, is_durable=True)
+        for committed in ready.write.committed:
+            self.told_height = committed.block.height
+            self.world.checkers.committed(self, committed)
+        if ready.write.committed and not self.is_faulty:
+            self.world.guard.committed(self)
+        for ticket, answer in ready.answers:
+            ticket(self, answer)
+        for fetch in ready.fetches:
+            self.fetches.append(fetch)
+            self.world.fetch(self, fetch)
+        if self._inbox or self._pages:
+            self._wake(0)
+        else:
+            due_ms = self._due_ms(core) - self.local_ms()
+            self._wake(max(0, int(due_ms * 1000 / self._drift)) + (10 if due_ms > 0 else 0))
+
+    def _send(self, sends: list[Send], *, is_durable: bool) -> None:
+        for send in sends:
+            self.world.checkers.said(self, send.message, is_durable=is_durable)
+            targets = [send.to] if send.to is not None else [name for name in self.world.names if name != self.member]
+            for target in targets:
+                self.send(target, send.message)
+
+    def send(self, to: str, message: Message) -> None:
+        self.world.send(self, to, message)
+
+    # --------------------------------------------------------------------------------------------------------- serving
+
+    def answer_fetch(self, requester: str, fetch: Fetch, reply: Callable[[Pairs, int], None]) -> None:
+        """Answer a peer's request for blocks through `reply`. A faulty voter may do so later, or never."""
+        reply(*self.serve(fetch.height))
+
+    def serve(self, from_height: int) -> tuple[Pairs, int]:
+        """Blocks for a peer, as they come off the wire, and one's own height."""
+        if self.core is None or self._is_writing:
+            return [], 0
+        pairs = self.store.blocks(from_height, 20_000)
+        return [
+            (decode(block, Block), decode(proof, QuorumCertificate)) for block, proof in pairs
+        ], self.store.state.height
+
+
+def _new_disk() -> sqlite3.Connection:
+    return sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+
+
+def copied(disk: sqlite3.Connection) -> sqlite3.Connection:
+    """Another disk with the same on it."""
+    copy = _new_disk()
+    disk.backup(copy)
+    return copy
+
+
+def over_the_wire(message: Any) -> Message | None:
+    """A message as its receiver reads it; None for one that is no legal message."""
+    try:
+        return decode(encode(message), Message)  # type: ignore[arg-type]  # a union is no type
+    except PeerError:
+        return None

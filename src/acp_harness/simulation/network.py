@@ -1,0 +1,77 @@
+"""The simulated network: delay, loss, duplication, reordering, partitions and resets, for each directed link."""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING
+
+from replication.ordering.messages import Message
+
+if TYPE_CHECKING:
+    from acp_harness.simulation.host import Host
+    from acp_harness.simulation.world import World
+
+
+class Network:
+    """Carries messages between hosts. A member has one; one with a twin has two."""
+
+    def __init__(self, world: World) -> None:
+        self.blocked: set[tuple[str, str]] = set()
+        """Members of whom the first cannot reach the second."""
+        self.calm: frozenset[str] = frozenset()
+        """The members among whom the network is healed; they are `alone` if nobody else is left."""
+        self.alone = False
+        self.sides: dict[tuple[str, str], bool] = {}
+        """Whether hosts are on one side, by their endpoints: a twin talks with those on its side only."""
+        self._world = world
+        self._engine = world.engine
+        self._faults = world.scenario.network
+        self._rng = random.Random(f"network/{world.scenario.seed}")
+        self._last_us: dict[tuple[str, str], int] = {}
+        self._ways_us = {name: 1000 * way_ms for name, way_ms in zip(world.names, world.scenario.ways_ms, strict=False)}
+
+    def send(self, source: Host, member: str, message: Message) -> None:
+        for target in self._world.by_member.get(member, ()):
+            if target is not source and self.sides.get((source.endpoint, target.endpoint), True):
+                self._carry(source, target, message)
+
+    def can_talk(self, source: str, target: str) -> bool:
+        """Whether two members can reach each other now, in this direction."""
+        if source in self.calm and target in self.calm:
+            return True
+        return not (self.calm and self.alone) and (source, target) not in self.blocked
+
+    def delay_us(self, sender: str, member: str) -> int | None:
+        """How long something takes now; None when it is lost."""
+        faults, rng, fired = self._faults, self._rng, self._engine.fired
+        if not self.can_talk(sender, member):
+            fired["network: partition"] += 1
+            return None
+        way_us = self._ways_us.get(sender, 0) + self._ways_us.get(member, 0)
+        if sender in self.calm and member in self.calm:
+            return way_us + rng.randint(100, 2_000)
+        if faults.drop_chance and rng.random() < faults.drop_chance:
+            fired["network: drop"] += 1
+            return None
+        delay = rng.randint(faults.min_delay_us, faults.max_delay_us)
+        if faults.slow_chance and rng.random() < faults.slow_chance:
+            fired["network: slow"] += 1
+            delay += rng.randrange(faults.slow_us)
+        return way_us + delay
+
+    def _carry(self, source: Host, target: Host, message: Message) -> None:
+        engine, faults, sender = self._engine, self._faults, source.member
+        delay = self.delay_us(sender, target.member)
+        if delay is None:
+            self._world.lost(sender, target.member)
+            return
+        arrival = engine.now_us + delay
+        if faults.fifo or sender in self.calm:
+            link = (source.endpoint, target.endpoint)
+            arrival = self._last_us[link] = max(arrival, self._last_us.get(link, 0))
+        elif delay > faults.max_delay_us and not self._ways_us:
+            engine.fired["network: reorder"] += 1
+        engine.after(arrival - engine.now_us, self._world.deliver, sender, target, message)
+        if faults.duplicate_chance and not self.calm and self._rng.random() < faults.duplicate_chance:
+            engine.fired["network: duplicate"] += 1
+            engine.after(arrival - engine.now_us + delay, self._world.deliver, sender, target, message)

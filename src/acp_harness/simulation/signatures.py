@@ -1,0 +1,66 @@
+"""Cheap signatures for simulations: Ed25519 would be most of the cost of a run.
+
+A signature is SHA-256 over the member's secret and the message. Whoever verifies knows the secrets, which no real
+scheme allows, but inside one process it is as good: an adversary without the key object cannot make one, and every bit
+of the message counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from hashlib import sha256
+from types import ModuleType
+from typing import Any, Final
+
+from replication.crypto.keys import verifications
+from replication.ledger import devices
+from replication.schema import epochs, genesis, permits, records
+from replication.verify import devices as judge
+
+_SCHEME: Final = b"signatures of a simulation"
+
+
+@lru_cache(maxsize=4096)
+def _secret(public_key: bytes) -> bytes:
+    return sha256(_SCHEME + public_key).digest()
+
+
+class FastKey:
+    """A private key of the cheap scheme."""
+
+    def __init__(self, seed: str) -> None:
+        self.public_key = sha256(f"public {seed}".encode()).digest()
+
+    def sign(self, message: bytes) -> bytes:
+        return sha256(_secret(self.public_key) + message).digest() * 2
+
+
+def fast_verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
+    verifications.count += 1
+    return sha256(_secret(public_key) + message).digest() * 2 == signature
+
+
+_REPLACED: Final[tuple[tuple[ModuleType, str, Any], ...]] = (
+    (records, "verify", fast_verify),
+    (permits, "verify", fast_verify),
+    (epochs, "verify", fast_verify),
+    (epochs, "admit_public_key", lambda _key: None),
+    (devices, "admit_public_key", lambda _key: None),
+    (judge, "admit_public_key", lambda _key: None),
+    (genesis, "check_authority", lambda _pem: None),
+)
+
+
+@contextmanager
+def fast_signatures() -> Iterator[None]:
+    """Use the cheap scheme for the time of a simulation."""
+    originals = [getattr(module, name) for module, name, _ in _REPLACED]
+    for module, name, cheap in _REPLACED:
+        setattr(module, name, cheap)
+    try:
+        yield
+    finally:
+        for (module, name, _), original in zip(_REPLACED, originals, strict=True):
+            setattr(module, name, original)

@@ -1,0 +1,356 @@
+"""Twins: every canonical scenario of four members, one of which has a twin, over a few rounds.
+
+The method is that of Bano and others, "Twins: BFT Systems Made Robust" (OPODIS 2021): a faulty member is two correct
+processes with one key; each round has a coordinator and a partition of the five processes into at most two blocks,
+within which everything is delivered and across which nothing is. Two twins in different blocks equivocate without
+anyone having written an attack. Scenarios that differ only by the names of the correct members, or by which twin is
+which, are the same: of 64³ there remain 25,740 with three rounds.
+
+A round here: first the prepare certificates of the round before are delivered within the blocks, and what follows from
+them, but no commit certificate. Then all processes give up the view; each hears the timeouts of its own block first, so
+that different blocks form different timeout certificates. The coordinator of the round (both twins, when it is the
+faulty member) opens its view and proposes, and the members of its block prepare. So each partition comes between the
+two phases of a view, and a coordinator may be alone with what it has committed. After the last round its certificates
+are delivered too.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import combinations, permutations
+from typing import Any, Final
+
+from acp_harness.simulation.checkers import own_statement
+from acp_harness.simulation.runner import RunsSummary, spread
+from acp_harness.simulation.scenario import Scenario
+from acp_harness.simulation.signatures import FastKey, fast_signatures
+from acp_harness.simulation.world import found
+from replication._util.codec import encode
+from replication.errors import InvariantError, PeerError
+from replication.ledger.application import VotingApplication
+from replication.ledger.apply import evolve
+from replication.ledger.state import EmptyHistory, State
+from replication.ordering.equivocation import contradict
+from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, LastSigned, Message, TimeoutMessage
+from replication.ordering.replica import Output, Replica, Restored
+from replication.ordering.safety_rules import SignedState
+from replication.schema.genesis import Genesis
+from replication.schema.records import (
+    NO_EVIDENCE,
+    Block,
+    Commit,
+    QuorumCertificate,
+    Signed,
+    SignedBatch,
+    SignedProposal,
+)
+from replication.storage.database import founding_entry, founding_header
+
+MEMBERS: Final = 4
+PROCESSES: Final = MEMBERS + 1
+"""Processes 0 and 4 are the twins; 1, 2 and 3 are correct. (Of `run_rounds` with two twins: also 1 and 5.)"""
+
+CANONICAL: Final = 25_740
+"""How many scenarios of three rounds there are, by Burnside's lemma; the enumeration must come to the same."""
+
+START_MS: Final = 1_700_000_001_000
+SHARE: Final = 500
+
+
+@dataclass(frozen=True, order=True)
+class TwinsRound:
+    """Who coordinates, and which processes, in their order, are in the block of process 0."""
+
+    coordinator: int
+    with_first: tuple[int, ...]
+
+    def __str__(self) -> str:
+        return f"coordinator {self.coordinator}, {self.with_first} apart from the others"
+
+
+# ----------------------------------------------------------------------------------------------- scenarios and symmetry
+
+_Symmetry = tuple[int, ...]
+
+
+def _all_rounds() -> list[TwinsRound]:
+    blocks = [(0, *rest) for size in range(PROCESSES) for rest in combinations(range(1, PROCESSES), size)]
+    return sorted(TwinsRound(coordinator, block) for coordinator in range(MEMBERS) for block in blocks)
+
+
+def _symmetries() -> list[_Symmetry]:
+    """Renamings of processes under which a scenario stays the same: correct ones, and the twins."""
+    return [
+        (twins[0], *correct, twins[1])
+        for correct in permutations(range(1, MEMBERS))
+        for twins in permutations((0, MEMBERS))
+    ]
+
+
+def _renamed(item: TwinsRound, symmetry: _Symmetry) -> TwinsRound:
+    block = {symmetry[process] for process in item.with_first}
+    if 0 not in block:
+        block = set(range(PROCESSES)) - block
+    return TwinsRound(symmetry[item.coordinator] if item.coordinator else 0, tuple(sorted(block)))
+
+
+def _representatives(symmetries: Sequence[_Symmetry]) -> list[tuple[TwinsRound, list[_Symmetry]]]:
+    """One round of each orbit, with the symmetries that leave it as it is."""
+    found_ = []
+    for item in _all_rounds():
+        images = [(_renamed(item, symmetry), symmetry) for symmetry in symmetries]
+        if all(item <= image for image, _ in images):
+            found_.append((item, [symmetry for image, symmetry in images if image == item]))
+    return found_
+
+
+def canonical_scenarios(length: int = 3) -> Iterator[tuple[TwinsRound, ...]]:
+    """Every scenario of so many rounds, but for renamings that change nothing."""
+    prefixes: list[tuple[tuple[TwinsRound, ...], list[_Symmetry]]] = [((), _symmetries())]
+    for _ in range(length):
+        prefixes = [
+            ((*rounds, item), rest) for rounds, symmetries in prefixes for item, rest in _representatives(symmetries)
+        ]
+    return (rounds for rounds, _ in prefixes)
+
+
+# -------------------------------------------------------------------------------------------------------------- running
+
+
+@dataclass
+class _TwinProcess:
+    """One process: a replica, what it has committed, and what it has said lately."""
+
+    index: int
+    member: str
+    replica: Replica[Any]
+    is_twin: bool
+    blocks: list[tuple[Block, QuorumCertificate]] = field(default_factory=list)
+    said: list[Signed] = field(default_factory=list)
+
+
+@cache
+def _people() -> tuple[Genesis, dict[str, FastKey]]:
+    keys = {f"m{place}": FastKey(f"twins/{place}") for place in range(MEMBERS)}
+    return found(Scenario(0, MEMBERS), keys), keys
+
+
+class _Cluster:
+    """All processes, before the first round or between two."""
+
+    def __init__(self, twins: int, lines: list[str] | None = None) -> None:
+        self.genesis, self.keys = _people()
+        self.lines, self.failures, self.view = lines, list[str](), 0
+        self.processes = [self._process(index, is_twin=index % MEMBERS < twins) for index in range(MEMBERS + twins)]
+        self._queue: deque[tuple[int, str | None, Message]] = deque()
+        self._held: list[tuple[int, str | None, Message]] = []
+        self._holds = True
+        self._block_of: dict[int, list[int]] = {}
+
+    def _process(self, index: int, *, is_twin: bool) -> _TwinProcess:
+        """A process after a start without faults: it has heard from everyone."""
+        member, state = f"m{index % MEMBERS}", State(self.genesis, EmptyHistory(), self.genesis.epoch)
+        evolve(state, founding_entry(self.genesis))
+        restored = Restored(founding_header(self.genesis), None, SignedState())
+        replica: Replica[Any] = Replica(
+            member, self.genesis.cluster, self.keys[member], VotingApplication(state), restored
+        )
+        replica.start(START_MS)
+        for peer in self.keys:
+            if peer != member:
+                replica.receive(peer, LastSigned(), START_MS)
+        replica.take()
+        if is_twin:
+            replica._signer.silence = lambda _reason: None  # type: ignore[method-assign, assignment]
+        return _TwinProcess(index, member, replica, is_twin)
+
+    # One round.
+
+    def play(self, item: TwinsRound, *, is_first: bool) -> None:
+        """Finish the round before under this round's partition, change the view, and let everyone prepare."""
+        near = list(item.with_first)
+        far = [index for index in range(len(self.processes)) if index not in near]
+        self._block_of = {index: block for block in (near, far) for index in block}
+        self._note(f"ROUND after view {self.view}: {item}")
+        self.finish()
+        if not is_first or item.coordinator:
+            self._change_view(item)
+        for index in self._coordinators(item):
+            process = self.processes[index]
+            if self.view == 0:
+                member, name = process.member, f"r{index}"
+                proposal = SignedProposal(member, name, "quarantine", "agent-7", NO_EVIDENCE, 0, 0, START_MS)
+                batch = SignedBatch.by(member, self.keys[member], self.genesis.cluster, 0, (proposal,))
+                command = process.replica._application.admit(encode(batch))
+                process.replica.submit(command, START_MS - 100)
+                process.replica.tick(START_MS - 100)  # the agenda, early enough for the block to wait for no ballots
+                self._carry_out(process)
+            for _ in range(3):
+                self._do(process, process.replica.tick)
+                self._settle()
+                if process.replica._view.floor is not None or self.failures:
+                    break
+
+    def finish(self) -> None:
+        """Deliver the prepare certificates of the round before, and the answers to them."""
+        self._queue.extend(self._held)
+        self._held.clear()
+        self._holds = False
+        self._settle()
+        self._holds = True
+        self._held.clear()
+
+    def _coordinators(self, item: TwinsRound) -> range:
+        """The processes that coordinate a round: both twins, when its member has one."""
+        return range(item.coordinator, len(self.processes), MEMBERS)
+
+    def _change_view(self, item: TwinsRound) -> None:
+        """All give up the view, and go on to the next one that this round's member coordinates.
+
+        Views in between are left without anything happening in them: nobody remembers them. The processes beside the
+        coordinator wait for its opening; all others enter by the timeouts they hear.
+        """
+        ending = self.view + 1
+        while ending % MEMBERS != item.coordinator:
+            ending += 1
+        self.view = ending
+        reports: list[tuple[int, TimeoutMessage]] = []
+        for process in self.processes:
+            process.replica._view.number = ending - 1
+            sent = self._do(process, partial(_give_up, process.replica)).send
+            reports += [(process.index, send.message) for send in sent if isinstance(send.message, TimeoutMessage)]
+        self._queue.clear()
+        coordinators = self._coordinators(item)
+        for process in self.processes:
+            if process.index in coordinators or not any(process.index in self._block_of[one] for one in coordinators):
+                self._enter(process, reports)
+        self._queue.clear()
+
+    def _enter(self, process: _TwinProcess, reports: list[tuple[int, TimeoutMessage]]) -> None:
+        """Hear timeouts, those of one's own block first, until they are enough."""
+        near = self._block_of[process.index]
+        for index, message in sorted(reports, key=lambda report: report[0] not in near):
+            if process.replica.view == self.view:
+                return  # the rest comes too late to change anything
+            if self.processes[index].member != process.member:
+                self._deliver(process, self.processes[index].member, message, range(len(self.processes)))
+
+    # Delivery.
+
+    def _settle(self) -> None:
+        while self._queue and not self.failures:
+            source, to, message = self._queue.popleft()
+            sender = self.processes[source].member
+            for index in self._block_of[source]:
+                process = self.processes[index]
+                if index != source and process.member != sender and to in (None, process.member):
+                    self._deliver(process, sender, message, self._block_of[index])
+
+    def _deliver(self, process: _TwinProcess, sender: str, message: Message, near: Sequence[int]) -> None:
+        self._note(f"{sender}>{process.index} {type(message).__name__}")
+        replica = process.replica
+        if self._do(process, replica.receive, sender, message).behind:
+            for index in near:
+                for block, certificate in self.processes[index].blocks[replica.height :]:
+                    self._do(process, replica.receive_committed, "peer", block, certificate)
+        if replica._view.deferred is not None:
+            self._do(process, replica.tick)
+
+    def _do(self, process: _TwinProcess, work: Callable[..., None], *arguments: object) -> Output[Any]:
+        """Have a replica do something now, and carry out what comes of it."""
+        try:
+            work(*arguments, START_MS + 1_000 * self.view + process.index)
+        except PeerError as error:
+            self._note(f"  refused: {error}")
+        except InvariantError as error:
+            self._fail(process, f"invariant: {error}")
+        return self._carry_out(process)
+
+    def _carry_out(self, process: _TwinProcess) -> Output[Any]:
+        """What is committed is compared, what is said is judged, what is sent is queued."""
+        out = process.replica.take()
+        process.replica.saved(process.replica.sign_state)
+        for committed in out.committed:
+            self._note(f"  {process.index} COMMITS {committed.block.height} {committed.block.hash[:8]}")
+            process.blocks.append((committed.block, committed.certificate))
+            self._compare(process)
+        for send in out.send:
+            message = send.message
+            if not process.is_twin:
+                self._judge(process, message)
+            is_certificate = isinstance(message, QuorumCertificate)
+            is_final = is_certificate and isinstance(message.record, Commit)  # type: ignore[union-attr]
+            if not is_final and not isinstance(
+                message, Agenda | Heartbeat | CommandOffer | TimeoutMessage | LastSigned
+            ):
+                queue = self._held if is_certificate and self._holds else self._queue
+                queue.append((process.index, send.to, message))
+        return out
+
+    def _compare(self, process: _TwinProcess) -> None:
+        height = len(process.blocks)
+        for other in self.processes:
+            is_comparable = not (process.is_twin or other.is_twin) and len(other.blocks) >= height
+            if is_comparable and other.blocks[height - 1][0].hash != process.blocks[-1][0].hash:
+                self._fail(process, f"agreement: {other.index} has committed another block {height}")
+
+    def _judge(self, process: _TwinProcess, message: Message) -> None:
+        """A correct process never contradicts itself."""
+        said = own_statement(message, process.member)
+        if said is not None:
+            for earlier in process.said:
+                if contradict(earlier, said):
+                    self._fail(process, f"one signature: {earlier.record} and {said.record}")
+            process.said.append(said)
+
+    def _fail(self, process: _TwinProcess, what: str) -> None:
+        self._note(f"FAILURE at process {process.index}: {what}")
+        self.failures.append(f"process {process.index}, view {self.view}: {what}")
+
+    def _note(self, line: str) -> None:
+        if self.lines is not None:
+            self.lines.append(line)
+
+
+def _give_up(replica: Replica[Any], now_ms: int) -> None:
+    replica._now_ms = now_ms
+    replica._time_out()
+
+
+def _play(rounds: Sequence[TwinsRound], twins: int = 1, lines: list[str] | None = None) -> _Cluster:
+    cluster = _Cluster(twins, lines)
+    for number, item in enumerate(rounds):
+        if not cluster.failures:
+            cluster.play(item, is_first=number == 0)
+    if not cluster.failures:
+        cluster.finish()
+    return cluster
+
+
+def run_scenarios(scenarios: Sequence[tuple[TwinsRound, ...]]) -> RunsSummary:
+    summary = RunsSummary()
+    with fast_signatures():
+        for rounds in scenarios:
+            cluster = _play(rounds)
+            summary.runs["scenarios"] += 1
+            blocks = sum(len(process.blocks) for process in cluster.processes if not process.is_twin)
+            summary.totals["blocks committed"] += blocks
+            if cluster.failures:
+                summary.failures["; ".join(map(str, rounds))] = cluster.failures[0]
+    return summary
+
+
+def run_all(workers: int) -> Iterator[RunsSummary]:
+    scenarios = list(canonical_scenarios())
+    shares = [scenarios[start : start + SHARE] for start in range(0, len(scenarios), SHARE)]
+    return spread(run_scenarios, shares, workers)
+
+
+def run_rounds(rounds: Sequence[TwinsRound], twins: int = 1) -> tuple[list[str], list[str]]:
+    """Run one scenario; its failures and its trace. More than one twin is more than four members can bear."""
+    lines: list[str] = []
+    with fast_signatures():
+        return _play(rounds, twins, lines).failures, lines

@@ -1,0 +1,471 @@
+"""One simulated cluster: first a phase with faults, then a quorum is healed and must make progress."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+
+from acp_harness.simulation.approvers import Team, needing
+from acp_harness.simulation.attacks import FaultyHost
+from acp_harness.simulation.checkers import Checkers, describe
+from acp_harness.simulation.coalition import Cabal
+from acp_harness.simulation.engine import Engine, Violation
+from acp_harness.simulation.host import START_MS, Host, Pairs, over_the_wire
+from acp_harness.simulation.liveness import FRESH_INTERVAL_MS, MAX_LIST_AGE_MS, LivenessChecker
+from acp_harness.simulation.network import Network
+from acp_harness.simulation.permits import SimulatedGuard
+from acp_harness.simulation.scenario import EpochChange, Healing, Scenario, TimedPartition, quorum_of
+from acp_harness.simulation.signatures import FastKey, fast_signatures
+from replication._util.codec import encode
+from replication.consensus.approval import MEMBERSHIP, NOTHING_MORE, ActionRules
+from replication.consensus.holds import RELEASE
+from replication.consensus.model import VoteValue
+from replication.ledger.admission import split_evidence
+from replication.ledger.results import Outcome
+from replication.node.core import Core, Fetch
+from replication.ordering.messages import Message
+from replication.ordering.pacemaker import ReplicaSettings
+from replication.schema.epochs import Add, Member, Remove, Replace, prove_possession
+from replication.schema.genesis import Founders, Genesis, build_genesis, parse_genesis
+from replication.schema.records import SignedProposal
+from replication.schema.voting_rules import Rules
+
+ROUND_MS: Final = 400
+ACTIONS: Final = ("quarantine", "restrict", "release", "terminate")
+
+
+@dataclass(frozen=True)
+class SimulationResult:
+    """What came of a run. `progress_ms` is how long the healed quorum took, `views` how many views it went through."""
+
+    violations: tuple[Violation, ...]
+    fired: Counter[str]
+    digest: str
+    height: int
+    events: int
+    progress_ms: int = 0
+    views: int = 0
+    lines: tuple[str, ...] = field(default=(), repr=False)
+
+    @property
+    def failed(self) -> bool:
+        return bool(self.violations)
+
+
+def run(scenario: Scenario, *, readable: bool = False) -> SimulationResult:
+    with fast_signatures():
+        return World(scenario, readable=readable).run()
+
+
+def found(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
+    """The cluster of a scenario: its spares are not in it yet."""
+    nonce = "ab" * 32
+    members = tuple(
+        Member(name, key.public_key, prove_possession(key, name, nonce), address=f"10.0.0.{place + 1}:7001")
+        for place, (name, key) in enumerate(keys.items())
+    )
+    approval = needing(2) if scenario.statements else NOTHING_MORE
+    # For a quarantine the scenario's window is the full one, so that it closes. Other proposals expire at its end.
+    actions = {**approval.actions, "quarantine": ActionRules(window_ms=scenario.window_ms)}
+    rules = Rules(max_active_proposals=200, approval=replace(approval, actions=actions))
+    if scenario.checks_liveness:
+        rules = replace(rules, max_list_age_ms=MAX_LIST_AGE_MS, fresh_interval_ms=FRESH_INTERVAL_MS)
+    founders = Founders("simulated", START_MS - 1_000, nonce, members[: scenario.members], rules, "no authority")
+    return parse_genesis(build_genesis(founders))
+
+
+class World:
+    """Hosts, network, clients and checkers of one run."""
+
+    def __init__(self, scenario: Scenario, *, readable: bool = False) -> None:
+        self.scenario = scenario
+        self.engine = Engine(readable)
+        self.rng = random.Random(f"world/{scenario.seed}")
+        self.has_faults = True
+        self.names = [f"m{place}" for place in range(scenario.members + scenario.spares)]
+        self.keys = {name: FastKey(f"{scenario.seed}/{name}") for name in self.names}
+        self.genesis = found(scenario, self.keys)
+        beat = scenario.heartbeat_ms
+        self.settings = ReplicaSettings(
+            repeat_ms=beat,
+            heartbeat_ms=beat,
+            idle_timeout_ms=4 * beat,
+            busy_timeout_ms=8 * beat,
+            max_backoff=scenario.max_backoff,
+        )
+        self.guilty = frozenset(self.names[item.position] for item in scenario.faulty)
+        self.cabal = Cabal(self)
+        self.checkers = Checkers(self)
+        self.guard = SimulatedGuard(self)
+        self.hosts = self._make_hosts()
+        self.by_member = {name: [host for host in self.hosts.values() if host.member == name] for name in self.names}
+        self.network = Network(self)
+        self.waiting: set[int] = set()
+        """Requests of clients at correct members."""
+        self._asked = 0
+        self._connecting: set[tuple[str, str]] = set()
+
+    def _make_hosts(self) -> dict[str, Host]:
+        hosts: dict[str, Host] = {}
+        faulty = {item.position: item.attacks for item in self.scenario.faulty}
+        for position, name in enumerate(self.names):
+            attacks = faulty.get(position)
+            if attacks is None:
+                hosts[name] = Host(self, name, name, position)
+                continue
+            for endpoint in (name, f"{name}-twin") if "twins" in attacks else (name,):
+                hosts[endpoint] = FaultyHost(self, name, endpoint, position, attacks)
+        return hosts
+
+    @property
+    def correct(self) -> list[Host]:
+        """Hosts of members that keep to the protocol."""
+        return [host for host in self.hosts.values() if not host.is_faulty]
+
+    # ------------------------------------------------------------------------------------------------------- running
+
+    def run(self) -> SimulationResult:
+        scenario, engine = self.scenario, self.engine
+        self._plan()
+        for host in self.hosts.values():
+            engine.after(self.rng.randrange(5_000), host.boot)
+        engine.run(scenario.fault_ms * 1000, max_events=scenario.max_events)
+        self.has_faults = False
+        progress_ms = views = 0
+        if scenario.healing is not None and not engine.violations:
+            progress_ms, views = self._heal(scenario.healing)
+        if scenario.checks_liveness and not engine.violations:
+            LivenessChecker(self, self.correct).run()
+        if scenario.paced and not engine.violations:
+            progress_ms, views = self._keep_pace()
+        if not engine.violations:
+            self.checkers.finish()
+        for host in self.correct:
+            engine.note(f"end {host.endpoint} {host.told_height}")
+        return SimulationResult(
+            violations=tuple(engine.violations),
+            fired=engine.fired,
+            digest=engine.trace.hexdigest(),
+            height=len(self.checkers.chain),
+            events=engine.events,
+            progress_ms=progress_ms,
+            views=views,
+            lines=tuple(engine.lines),
+        )
+
+    def _plan(self) -> None:
+        scenario, engine, hosts = self.scenario, self.engine, list(self.hosts.values())
+        for partition in scenario.partitions:
+            engine.after(partition.start_ms * 1000, self._split, partition)
+        for at_ms, position, step_ms in scenario.clock_steps:
+            engine.after(at_ms * 1000, self._step_clock, position, step_ms)
+        for at_ms in scenario.crashes.all_at_ms:
+            for host in hosts:
+                engine.after(at_ms * 1000, self._crash, host)
+        for at_ms, position, length_ms in scenario.crashes.pauses:
+            engine.after(at_ms * 1000, self.hosts[self.names[position]].pause, length_ms * 1000)
+        for at_ms, position in scenario.wipes:
+            engine.after(at_ms * 1000, self.hosts[self.names[position]].wipe)
+        for backup_ms, restore_ms, position in scenario.restores:
+            engine.after(backup_ms * 1000, self.hosts[self.names[position]].back_up)
+            engine.after(restore_ms * 1000, self.hosts[self.names[position]].restore)
+        for _ in range(scenario.proposals):
+            engine.after(self.rng.randrange(scenario.fault_ms * 1000), self._client)  # type: ignore[arg-type]  # returns a number
+        for change in scenario.epochs:
+            engine.after(change.at_ms * 1000, self._change_members, change, 5)
+        Team(self).plan()
+        self.guard.plan()
+
+    @property
+    def has_power_cuts(self) -> bool:
+        """Whether it matters what of a disk is on its platter."""
+        return True
+
+    def crashes_now(self, host: Host) -> bool:
+        """Whether a process dies at this point of its work."""
+        chance = self.scenario.crashes.chance
+        return self.has_faults and chance > 0 and host.rng.random() < chance
+
+    def _split(self, partition: TimedPartition) -> None:
+        pairs = [(self.names[a], self.names[b]) for a, b in partition.blocked]
+        if partition.kind == "coordinator":
+            pairs = self._around_coordinator()
+        self.engine.note(f"{self.engine.now_us} PARTITION {partition.kind} {pairs}")
+        self.engine.fired[f"partition: {partition.kind}"] += 1
+        self.network.blocked.update(pairs)
+        self.engine.after(1000 * (partition.end_ms - partition.start_ms), self._join, partition.kind, pairs)
+
+    def _around_coordinator(self) -> list[tuple[str, str]]:
+        """The coordinator of the highest view that a correct member is in, cut off from everyone."""
+        replicas = [host.core.replica for host in self.correct if host.core is not None]
+        one = max(((replica.view, replica.coordinator) for replica in replicas), default=(0, ""))[1]
+        others = [name for name in self.names if name != one] if one else []
+        return [(one, other) for other in others] + [(other, one) for other in others]
+
+    def _join(self, kind: str, pairs: list[tuple[str, str]]) -> None:
+        """Overlapping partitions end together; what counts is that links come and go."""
+        self.engine.note(f"{self.engine.now_us} PARTITION OVER {kind}")
+        self.network.blocked.difference_update(pairs)
+        for source, target in pairs:
+            self.lost(source, target)
+
+    def _step_clock(self, position: int, step_ms: int) -> None:
+        self.engine.fired["clock step"] += 1
+        for host in self.by_member[self.names[position]]:
+            host.clock_step_ms += step_ms
+
+    def _crash(self, host: Host) -> None:
+        if host.core is not None and self.has_faults:
+            host.crash("all at once")
+
+    # ------------------------------------------------------------------------------------------------------- clients
+
+    def _client(self, among: tuple[str, ...] = ()) -> int | None:
+        """A client's proposal at some member that is up, or now and then another wish."""
+        up = [name for name in among or self.names if any(host.core for host in self.by_member[name])]
+        if not up:
+            return None
+        host = self.by_member[self.rng.choice(up)][0]
+        if host.core is None or host.member not in host.core.application.epoch:
+            return None
+        if self.rng.random() < 0.2:
+            self._vote_by_hand(host)
+        action = self.rng.choice(ACTIONS)
+        return self.ask(host, action, f"agent-{self.rng.randrange(30)}", b'{"score":0.97}')
+
+    def _vote_by_hand(self, host: Host) -> None:
+        """A person votes on something open, whatever the policy thinks."""
+        if host.core is None or not host.core.application.state.open:
+            return
+        item = self.rng.choice(list(host.core.application.state.open.values()))
+        value = self.rng.choice(list(VoteValue))
+        host.put(lambda core, now_ms: core.vote(lambda *_: None, item.proposal.digest, value, "by hand", now_ms))
+
+    def ask(self, host: Host, action: str, target: str, evidence: bytes) -> int:
+        """A client asks for something at a member; the number of its request."""
+        self._asked += 1
+        number, window_ms = self._asked, self.scenario.window_ms
+        signed, disclosure = split_evidence(action, evidence, f"{number:032x}")
+        seen = host.store.state.proposals if action == RELEASE else 0
+        proposal = SignedProposal(
+            host.member, f"r{number}", action, target, signed, window_ms, 0, max(0, host.local_ms()), seen=seen
+        )
+        if not host.is_faulty:
+            self.waiting.add(number)
+
+        def submit(core: Core, _now_ms: int) -> None:
+            core.propose(partial(self._answered, number), proposal, disclosure)
+
+        host.put(submit)
+        return number
+
+    def _answered(self, number: int, host: Host, answer: Outcome | Exception) -> None:
+        """Whatever was acknowledged has to stay."""
+        self.waiting.discard(number)
+        if isinstance(answer, Outcome) and answer.accepted:
+            self.checkers.acknowledged(host, answer)
+
+    def _change_members(self, change: EpochChange, attempts: int) -> None:
+        """Somebody proposes it; the policies approve, and a newcomer joins by itself."""
+        able = [host for host in self.correct if host.core is not None and host.member in host.core.application.epoch]
+        if not able or any(item.proposal.action == MEMBERSHIP for item in able[0].core.application.state.open.values()):  # type: ignore[union-attr]
+            if attempts:
+                self.engine.after(200_000, self._change_members, change, attempts - 1)
+            return
+        host, name = self.rng.choice(able), self.names[change.position]
+        epoch = host.core.application.epoch  # type: ignore[union-attr]  # `able` is up
+        member = epoch.get(name)
+        if change.kind == "add":
+            key = self.keys[name]
+            possession = prove_possession(key, name, self.genesis.nonce)
+            body: Any = Add(Member(name, key.public_key, possession, address=f"10.0.0.{change.position + 1}:7001"))
+        elif change.kind == "remove" or member is None:
+            body = Remove(name)
+        else:
+            body = Replace(name, Member(name, member.public_key, member.possession, member.weight + 1, member.address))
+        self.engine.fired[f"epoch: {change.kind}"] += 1
+        self.ask(host, MEMBERSHIP, "members", encode(body))
+
+    # -------------------------------------------------------------------------------------------------------- messages
+
+    def send(self, host: Host, to: str, message: Message) -> None:
+        """Give a message to the network, and to the faulty members if they listen to it."""
+        if self.scenario.wiretap:
+            self.cabal.observe(message)
+        sent = over_the_wire(message) if host.is_faulty else message
+        if sent is not None:
+            self.network.send(host, to, sent)
+
+    def deliver(self, sender: str, host: Host, message: Message) -> None:
+        if host.core is not None:
+            self.engine.note(f"{self.engine.now_us} {sender}>{host.endpoint} {describe(message)}")
+            host.receive(sender, message)
+
+    def fetch(self, host: Host, fetch: Fetch) -> None:
+        self.engine.after(1000 * fetch.patience_ms, host.fetched, fetch, [], 0)
+        delay = self.network.delay_us(host.member, fetch.peer)
+        if delay is not None and fetch.peer in self.by_member:
+            peer, reply = self.by_member[fetch.peer][0], partial(self._carry_page, host, fetch)
+            self.engine.after(delay, peer.answer_fetch, host.member, fetch, reply)
+
+    def _carry_page(self, host: Host, fetch: Fetch, page: Pairs, height: int) -> None:
+        delay = self.network.delay_us(fetch.peer, host.member)
+        if delay is not None:
+            self.engine.fired["fetch answered"] += 1
+            self.engine.after(delay, host.fetched, fetch, page, height)
+
+    # Connections: a greeting on both sides each time that one is made.
+
+    def reconnect_all(self, host: Host) -> None:
+        for other in self.hosts.values():
+            if other.member != host.member:
+                self._plan_connection(host, other, 1_000)
+
+    def lost(self, source: str, target: str) -> None:
+        """Something between two members was lost, so the stream between them breaks and is made again."""
+        for host in self.by_member[source]:
+            for other in self.by_member.get(target, ()):
+                self._plan_connection(host, other, 150_000)
+
+    def _plan_connection(self, host: Host, other: Host, delay_us: int) -> None:
+        low, high = sorted((host.endpoint, other.endpoint))
+        if (low, high) not in self._connecting:
+            self._connecting.add((low, high))
+            self.engine.after(self.rng.randint(delay_us, 4 * delay_us), self._connect, low, high)
+
+    def _connect(self, low: str, high: str) -> None:
+        self._connecting.discard((low, high))
+        host, other = self.hosts[low], self.hosts[high]
+        if host.core is None or other.core is None:
+            return
+        one, two = host.member, other.member
+        if self.network.can_talk(one, two) and self.network.can_talk(two, one):
+            host.greet(two)
+            other.greet(one)
+        elif not self.network.calm:
+            self._plan_connection(host, other, 100_000)
+
+    # -------------------------------------------------------------------------------------------------------- healing
+
+    def _heal(self, healing: Healing) -> tuple[int, int]:
+        """Heal a quorum and demand progress. Returns how long it took in milliseconds, and how many views."""
+        engine, names = self.engine, self._healed(healing)
+        self.network.calm, self.network.alone = frozenset(names), healing.others == "gone"
+        engine.note(f"{engine.now_us} HEAL {names}, others {healing.others}")
+        hosts = [self.hosts[name] for name in names]
+        for host in self.hosts.values():
+            if self.network.alone and host not in hosts:
+                host.vanish()
+        for host in hosts:
+            host.paused_until_us = 0
+            host.restart()
+            self.reconnect_all(host)
+        self.waiting.clear()
+        began_us, goal = engine.now_us, len(self.checkers.chain) + healing.decisions
+        first_view = max(host.core.replica.view for host in hosts if host.core is not None)
+        returning = [self.hosts[self.names[position]] for position in healing.returning]
+        asked = {number for name in names if (number := self._client((name,))) is not None}
+        self._keep_asking(tuple(names), goal)
+
+        def is_reached() -> bool:
+            if len(self.checkers.chain) < goal or any(host.told_height < goal for host in hosts):
+                return False
+            if any(host.core is None or host.core.replica.why_silent for host in returning):
+                return False
+            return not asked & self.waiting
+
+        limit_ms = self._progress_limit_ms()
+        limit_events = engine.events + 20 * self.scenario.max_events
+        in_budget = engine.run(began_us + limit_ms * 1000, max_events=limit_events, stop=is_reached)
+        if not engine.violations and not is_reached():
+            budget = "" if in_budget else " (out of events)"
+            engine.violate(
+                "progress",
+                f"goal {goal} was not reached in {limit_ms} ms{budget}; "
+                f"{len(asked & self.waiting)} requests wait; {states(hosts)}",
+            )
+        last_view = max((host.core.replica.view for host in hosts if host.core is not None), default=0)
+        return (engine.now_us - began_us) // 1000, max(0, last_view - first_view)
+
+    # ----------------------------------------------------------------------------------------------------------- pace
+
+    def _keep_pace(self) -> tuple[int, int]:
+        """Nobody is faulty: every proposal is decided, as fast as lines and disks allow, and coordinators stop
+        changing. Returns how long that took in milliseconds, and how many views.
+        """
+        engine, scenario = self.engine, self.scenario
+        # Two round trips and the syncs between them, with the slowest.
+        block_ms = 8 * max(scenario.ways_ms) + 6 * max(scenario.syncs_ms) + 100
+        began_us, views = engine.now_us, list[int]()
+        while not engine.violations and (len(views) < 3 or views[-3] != views[-1]):
+            self._decide_all(block_ms, 6 * block_ms if views else 20_000 + 12 * block_ms)
+            views.append(max(host.core.replica.view for host in self.correct if host.core is not None))
+            if len(views) > 7:
+                engine.violate("pace", f"coordinators go on changing: {views}")
+        return (engine.now_us - began_us) // 1000, views[-1]
+
+    def _decide_all(self, every_ms: int, last_ms: int) -> None:
+        """Clients ask for one thing after the other. `last_ms` after the last one all is decided everywhere, and a
+        quorum knows that it is one.
+        """
+        engine, hosts, count = self.engine, self.correct, self.scenario.paced
+        goal = self._asked + count
+        for number in range(count):
+            request = hosts[number % len(hosts)], "quarantine", f"agent-{self._asked + number}", b"{}"
+            engine.after(1000 * number * every_ms, self.ask, *request)  # type: ignore[arg-type]  # returns a number
+
+        def is_done() -> bool:
+            return all(host.store.state.proposals == goal and not host.store.state.open for host in hosts)
+
+        limit_events = engine.events + self.scenario.max_events
+        engine.run(engine.now_us + 1000 * (count * every_ms + last_ms), max_events=limit_events, stop=is_done)
+        able = [host.member for host in hosts if host.core is not None and host.core.can_decide(host.local_ms())]
+        if not engine.violations and (not is_done() or len(able) < quorum_of(len(hosts))):
+            engine.violate("pace", f"{goal} proposals should be decided, and only {able} say they can: {states(hosts)}")
+
+    # -------------------------------------------------------------------------------------------------------- healing
+
+    def _healed(self, healing: Healing) -> list[str]:
+        """Exactly a commit quorum of the newest epoch; but all correct members while some have not reached that epoch,
+        or another is about to begin, since then quorums of both epochs are needed. And those that have to return.
+        """
+        epoch = self.checkers.epoch
+        members = [self.names[position] for position in healing.quorum if self.names[position] in epoch]
+        chosen = members[: quorum_of(epoch.n)]
+        is_behind = any(self.hosts[name].store.state.epoch.number != epoch.number for name in chosen)
+        if self.scenario.epochs or self.scenario.checks_liveness or is_behind:
+            chosen = [host.endpoint for host in self.correct]
+        return list(dict.fromkeys([*chosen, *(self.names[position] for position in healing.returning)]))
+
+    def _progress_limit_ms(self) -> int:
+        """A bounded number of view timeouts: each of the n coordinators fails twice, at the longest patience."""
+        longest = self.settings.busy_timeout_ms << self.settings.max_backoff
+        return 2 * (len(self.names) + 2) * (longest + ROUND_MS) + 10 * ROUND_MS
+
+    def _keep_asking(self, names: tuple[str, ...], goal: int, seen: int = -1, asked_us: int = 0) -> None:
+        """Clients of the healed members ask for something after each block, and again when nothing happens."""
+        height, now_us = len(self.checkers.chain), self.engine.now_us
+        if height >= goal:
+            return
+        if height != seen or now_us - asked_us > 500_000:
+            self._client(names)
+            asked_us = now_us
+        self.engine.after(20_000, self._keep_asking, names, goal, height, asked_us)
+
+
+def states(hosts: Iterable[Host]) -> str:
+    """How some members are, for whoever looks for the reason of a failure."""
+    found = []
+    for host in hosts:
+        if host.core is None:
+            found.append(f"{host.endpoint} down")
+            continue
+        replica = host.core.replica
+        place = f"h{replica.height} v{replica.view} e{replica.epoch.number} pending {replica.pending_count}"
+        late, silent = " timed out" * replica.timed_out, f" silent: {replica.why_silent}" if replica.why_silent else ""
+        found.append(f"{host.endpoint} {place}{late}{silent}")
+    return ", ".join(found)

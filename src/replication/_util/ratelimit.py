@@ -1,0 +1,129 @@
+"""TODO: describe this module (split from node/quotas.py)."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+if TYPE_CHECKING:
+    pass
+
+
+# ---------------------------------------------------------------------------------------------------------- rate limits
+
+MAX_REMEMBERED: Final = 4096
+"""Names that a `RateLimiter` tracks. Those within their rate are evicted first."""
+
+
+class RateLimiter:
+    """A rate limiter per name (the generic cell rate algorithm, ITU-T I.371).
+
+    `per_second` is the sustained rate and `burst` the amount allowed at once. `longest_seconds` caps both the delay and
+    the debt that a name can build up.
+    """
+
+    def __init__(self, per_second: float, burst: int, longest_seconds: float = 0.0) -> None:
+        self._interval = 1 / per_second
+        self._credit = burst / per_second
+        self._longest = longest_seconds
+        self._due: dict[str, float] = {}
+
+    def reserve(self, name: str, now: float, count: float = 1) -> float:
+        """Charge `count` to `name` and return the seconds that it must wait. `now` is monotonic, in seconds."""
+        earliest = now - self._credit
+        due = min(max(self._due.get(name, earliest), earliest) + count * self._interval, now + self._longest)
+        if name not in self._due and len(self._due) >= MAX_REMEMBERED:
+            self._forget(now)
+        self._due[name] = due
+        return max(0.0, due - now)
+
+    def try_acquire(self, name: str, now: float, count: float = 1) -> bool:
+        """Charge `count` to `name` if that needs no wait; return whether it was charged."""
+        if name in self._due and self._due[name] + count * self._interval > now:
+            return False
+        self.reserve(name, now, count)
+        return True
+
+    def forgive(self, name: str) -> None:
+        """Refund one unit to `name`."""
+        if name in self._due:
+            self._due[name] -= self._interval
+
+    def _forget(self, now: float) -> None:
+        for name in [name for name, due in self._due.items() if due <= now]:
+            del self._due[name]
+        while len(self._due) >= MAX_REMEMBERED:
+            del self._due[next(iter(self._due))]
+
+
+# -------------------------------------------------------------------------------------------------------- fair queueing
+
+Owner = TypeVar("Owner", bound=Hashable)
+Item = TypeVar("Item")
+
+_REMEMBERED: Final = 256
+"""Number of idle owners above which obsolete costs are pruned."""
+
+
+class FairQueue(Generic[Owner, Item]):
+    """A fair queue: FIFO per owner, serving the owner with the least accumulated cost, round-robin among equals.
+
+    Costs are reported after the work by `charge`, in any one unit. An idle owner resumes at the current virtual time,
+    so it cannot save up credit. (Start-time fair queueing: Goyal, Vin and Cheng, SIGCOMM 1996.)
+    """
+
+    def __init__(self) -> None:
+        self._waiting: OrderedDict[Owner, deque[Item]] = OrderedDict()
+        self._cost: dict[Owner, float] = {}
+        self._level = 0.0
+        """Virtual time: the accumulated cost of the owner served last."""
+
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
+    def __iter__(self) -> Iterator[Owner]:
+        return iter(self._waiting)
+
+    def add(self, owner: Owner, item: Item) -> None:
+        """Append an item to its owner's queue."""
+        self._queue_of(owner).append(item)
+
+    def put_back(self, taken: Iterable[tuple[Owner, Item]]) -> None:
+        """Return unprocessed items to the front of their queues."""
+        for owner, item in reversed(list(taken)):
+            self._queue_of(owner).appendleft(item)
+            self._waiting.move_to_end(owner, last=False)
+
+    def take(self, may: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
+        """Remove and return the next item among the owners that `may` accepts; None if there is none."""
+        owner = min(filter(may, self._waiting), key=self._cost.__getitem__, default=None)
+        if owner is None:
+            return None
+        self._level = max(self._level, self._cost[owner])
+        items = self._waiting[owner]
+        item = items.popleft()
+        if items:
+            self._waiting.move_to_end(owner)
+        else:
+            del self._waiting[owner]
+        return owner, item
+
+    def charge(self, owner: Owner, cost: float) -> None:
+        """Add the cost of finished work to its owner."""
+        self._cost[owner] = max(self._cost.get(owner, 0.0), self._level) + cost
+
+    def clear(self) -> list[Item]:
+        """Remove and return all items."""
+        items = [item for waiting in self._waiting.values() for item in waiting]
+        self._waiting.clear()
+        return items
+
+    def _queue_of(self, owner: Owner) -> deque[Item]:
+        if owner not in self._waiting:
+            self._waiting[owner] = deque()
+            self._cost[owner] = max(self._cost.get(owner, 0.0), self._level)
+            if len(self._cost) > len(self._waiting) + _REMEMBERED:
+                level, waiting = self._level, self._waiting
+                self._cost = {who: cost for who, cost in self._cost.items() if cost > level or who in waiting}
+        return self._waiting[owner]

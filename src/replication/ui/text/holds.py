@@ -1,0 +1,120 @@
+"""The wording of holds and releases, shared by the CLI, the console, notifications and the MCP server. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from replication._util.escape import quoted
+from replication._util.limits import id_of, number_of
+from replication.api.messages import HoldInfo, ProposalInfo
+from replication.consensus.holds import HOLD_ACTIONS, RELEASE
+
+MAX_NAMED: Final = 3
+"""Holds that a one-line summary names. Larger numbers are summarized by action."""
+
+_STATUSES: Final = {"terminate": "terminated", "quarantine": "quarantined", "restrict": "restricted"}
+
+
+def hold_label(hold: HoldInfo, *, with_target: bool = False) -> str:
+    """Return a hold in a few words, such as "quarantine prop-0003 (pending)"."""
+    label = f"{hold.action} {hold.proposal_id}{' (pending)' if hold.pending else ''}"
+    return f"{label} on {hold.target}" if with_target else label
+
+
+def summarize(holds: Sequence[HoldInfo]) -> str:
+    """Return one line that names a few holds, or counts many, with the strictest first."""
+    ordered = sorted(holds, key=lambda hold: HOLD_ACTIONS.index(hold.action))
+    if len(ordered) <= MAX_NAMED:
+        return ", ".join(map(hold_label, ordered)) or "no holds"
+    counts = Counter(hold.action for hold in ordered)
+    return f"{len(ordered)} holds ({', '.join(f'{count} {action}' for action, count in counts.items())})"
+
+
+def release_scope(seen: int) -> str:
+    """Return which holds a release with this `seen` ends, for a reader who has only the release itself."""
+    return f"the holds up to {id_of(seen)}" if seen else "no holds"
+
+
+def ended_holds(proposal: ProposalInfo) -> list[str]:
+    """Return one line for each hold that an open release would end, or the scope of a decided release."""
+    if proposal.action != RELEASE:
+        return []
+    if proposal.decided:
+        return [release_scope(proposal.seen)] if proposal.approved else []
+    return list(map(hold_label, proposal.ends)) or ["no holds"]
+
+
+def release_warnings(
+    release: ProposalInfo, holds: Sequence[HoldInfo], *, is_default: bool, may_repeat: bool
+) -> list[str]:
+    """Return warnings about a release that ends fewer holds than its caller probably expects.
+
+    Args:
+        release: The release that the cluster returned for the request.
+        holds: The holds on its exact target before the request.
+        is_default: Whether the caller left `seen` to the default, which covers all holds.
+        may_repeat: Whether the caller chose the request id, so that the release may be an earlier one.
+    """
+    spared = [hold for hold in holds if number_of(hold.proposal_id) > release.seen]
+    if is_default and spared:
+        return [
+            f"Warning: {release.proposer_id} proposed {release.id} earlier with this request id, and it does not end "
+            f"{summarize(spared)}. To end that, propose a release with a new request id."
+        ]
+    if len(spared) == len(holds) and not (may_repeat and release.approved and release.seen):
+        return [f"Warning: this release ends no holds. {release.target} itself has {summarize(holds)}."]
+    return []
+
+
+def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
+    """Return sentences about the status of the target of an approved release or restriction.
+
+    Args:
+        approved: The release or restriction.
+        holds: The current holds on its target and on the target's parents.
+    """
+    target, in_force = approved.target, [hold for hold in holds if not hold.pending]
+    if not in_force:
+        return [f"{target} is active."]
+    strictest = min(in_force, key=lambda hold: HOLD_ACTIONS.index(hold.action))
+    if approved.action == strictest.action == "restrict":
+        return [f"{target} has {len(in_force)} restrictions, which all apply."] if len(in_force) > 1 else []
+    label = hold_label(strictest, with_target=strictest.target != target)
+    lines = [f"{target} is {_STATUSES[strictest.action]}, by {label}."]
+    blocking = [hold for hold in in_force if hold.action != "restrict"]
+    is_older = all(hold.target == target and number_of(hold.proposal_id) < number_of(approved.id) for hold in blocking)
+    if approved.action == "restrict" and is_older:
+        command = f"acp propose release {quoted(target)} --keep {approved.id}"
+        older = [
+            hold for hold in holds if hold.target == target and number_of(hold.proposal_id) < number_of(approved.id)
+        ]
+        lines.append(f"To end {summarize(older)} and let it run under this restriction: {command}")
+    return lines
+
+
+def holds_ended_at_the_time(release: ProposalInfo, proposals: Sequence[ProposalInfo]) -> list[HoldInfo]:
+    """Reconstruct the holds that a release would have ended when it was committed.
+
+    Args:
+        release: A release, open or decided.
+        proposals: All proposals on its target, in order.
+    """
+
+    def was_decided(proposal: ProposalInfo) -> bool:
+        return proposal.decided and proposal.decided_ms <= release.created_ms
+
+    earlier = [other for other in proposals if other.id != release.id]
+    released = max((other.seen for other in earlier if other.approved and was_decided(other)), default=0)
+    holds: dict[str, HoldInfo] = {}
+    for other in earlier:
+        if other.action not in HOLD_ACTIONS or number_of(other.id) <= released:
+            continue
+        is_pending = not was_decided(other)
+        if is_pending or other.approved:
+            # The status list keeps only the newest quarantine and the newest terminate.
+            slot = other.id if is_pending or other.action == "restrict" else other.action
+            holds[slot] = HoldInfo(other.id, other.action, other.target, is_pending)  # type: ignore[arg-type]  # checked above
+    ended = (hold for hold in holds.values() if number_of(hold.proposal_id) <= release.seen)
+    return sorted(ended, key=lambda hold: number_of(hold.proposal_id))

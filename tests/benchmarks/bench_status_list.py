@@ -1,0 +1,96 @@
+"""What 100,000 latches cost a node, a follower and a gate: `python -m tests.benchmarks.bench_status_list [LATCHES]`.
+
+Each latch is decided by signed votes and kept by a real ledger, in memory and without ordering. The list goes through
+a real nginx to a real follower. Times are those of a processor.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests.benchmarks.bench_fleet import follow
+from tests.benchmarks.bench_gate import processor_seconds
+from tests.support.ledger_builder import Book
+from tests.support.nginx import NGINX, mirror
+from tests.support.real_cluster import until
+from tests.support.recorder import Recorder, make_genesis
+from tests.support.status_lists import files_of, write_list
+
+from replication.admin.addresses import pick_free_ports
+from replication.gate.gate import Gate, GateState
+from replication.ordering.safety_rules import SignedState
+from replication.schema.records import SignedVote
+from replication.storage.database import Store
+
+BATCH = 50
+
+
+def milliseconds(work: Callable[[int], object], times: int = 1) -> float:
+    began = time.process_time()
+    for number in range(times):
+        work(number)
+    return 1000 * (time.process_time() - began) / times
+
+
+def measure_node(latches: int) -> Book:
+    """Fill a ledger, and print what a decision and a start cost before and after."""
+    genesis = make_genesis(max_active_proposals=100 * BATCH, record_mib_per_day=2**20, max_list_age_ms=3_600_000)
+    connection = sqlite3.connect(":memory:", isolation_level=None)
+    Store.format(connection, genesis, SignedState())
+    book = Book(genesis=genesis, keys=Recorder(genesis).book.keys, store=Store.attach(connection, genesis))
+
+    def report(count: int) -> None:
+        block = milliseconds(lambda number: book.decide(target=f"one-{number}", by="node-1"), 50)
+        start = milliseconds(lambda _: Store.attach(connection, genesis))
+        print(f"{count:,} latches: {block:.1f} ms to sign and keep a decision, {start:,.0f} ms to open the ledger")
+
+    report(0)
+    for first in range(0, latches, BATCH):
+        proposals = [book.proposal(target=f"agent-{first + number}", by="node-1") for number in range(BATCH)]
+        votes = [SignedVote(proposal.digest, "approve") for proposal in proposals]
+        book.block(book.batch(*proposals), *(book.ballot(voter, *votes) for voter in book.epoch.ids[:3]))
+        book.committed.clear()
+    assert sum(bucket.count for bucket in book.store.state.listing.buckets) >= latches
+    report(latches)
+    return book
+
+
+def measure_host(book: Book, folder: Path, stack: ExitStack) -> None:
+    (folder / "genesis.json").write_bytes(book.genesis.raw)
+    write_list(files := files_of(book), folder / "list")
+    (port,) = pick_free_ports(1)
+    stack.enter_context(mirror(folder / "list", f"127.0.0.1:{port}"))
+    pid = follow(stack, folder, port, folder / "gate")
+    used, (memory,) = processor_seconds(pid), re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    size = sum(map(len, files.values()))
+    print(f"  a new follower: {size / 1e6:.1f} MB fetched, {used:.1f} s, {int(memory) / 1024:.0f} MiB of memory")
+
+    gate = Gate.of(folder)
+    first, later = (milliseconds(lambda _: gate.require("crew/researcher/2"), times) for times in (1, 20_000))
+    print(f"  a gate, three levels deep: {first:.1f} ms the first question, then {1000 * later:.1f} us")
+
+    book.decide(target="crew", by="node-1")
+    write_list(new := dict(files_of(book).items() - files.items()), folder / "list")
+    until(lambda: gate.check("crew/researcher/2").state is GateState.QUARANTINED, "the gate is closed")
+    size, used = sum(map(len, new.values())), processor_seconds(pid) - used
+    print(f"  one more latch: {size / 1e3:.0f} kB and {1000 * used:.0f} ms for each follower")
+
+
+def main() -> None:
+    book = measure_node(int(sys.argv[1]) if sys.argv[1:] else 100_000)
+    if NGINX is None:
+        print("NOT RUN: the follower needs nginx")
+        return
+    with TemporaryDirectory(prefix="bench-latches-") as folder, ExitStack() as stack:
+        measure_host(book, Path(folder), stack)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,183 @@
+"""Holds and releases on real nodes, through the command line, the client, a policy and the console."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from tests.e2e.conftest import MakeCluster
+from tests.support.real_cluster import APPROVE_ALL, Cluster, known, made_cluster, until
+from tests.support.served_console import served_console
+
+from replication.api.messages import Decision, ProposalInfo
+from replication.cli.main import ExitCode
+from replication.client import AsyncClient, open_folder
+from replication.client.errors import InvalidArgumentError, RemoteError
+from replication.policy.settings import PolicySettings
+
+pytestmark = pytest.mark.cluster
+
+POLICY = """
+[[rule]]
+when = 'action == "release" && ends.exists(hold, hold.action == "terminate")'
+vote = "reject"
+reason = "a terminated agent stays terminated"
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Four voters that approve everything except the release of a terminated agent."""
+    directory = tmp_path_factory.mktemp("holds")
+    (directory / "policy.toml").write_text(POLICY + APPROVE_ALL)
+    with made_cluster(directory / "cluster", policy=PolicySettings("cel", str(directory / "policy.toml"))) as running:
+        yield running
+
+
+def test_release_with_keep_moves_an_agent_from_quarantined_to_restricted(cluster: Cluster) -> None:
+    gate = cluster.keep_gate()
+    cluster.decide("mover")
+    cluster.settle()
+    restricted = cluster.acp("propose", "restrict", "mover", "--evidence", '{"deny": "shell"}', "--wait")
+    cluster.settle()
+    with cluster.client() as client:
+        _, restriction = client.holds("mover")
+    assert f"acp propose release mover --keep {restriction.proposal_id}" in restricted.out + restricted.err
+    until(lambda: len(gate.check("mover").holds) == 2)
+    assert gate.check("mover").state == "quarantined"
+
+    assert cluster.acp("propose", "release", "mover", "--keep", restriction.proposal_id, "--wait").code == ExitCode.OK
+    until(lambda: gate.check("mover").state == "restricted")
+    assert gate.require("mover").restrictions == ({"deny": "shell"},)
+
+
+def test_policy_with_a_release_sees_the_holds_that_it_would_end(cluster: Cluster) -> None:
+    quarantine = cluster.decide("ended")
+    cluster.decide("ended", "terminate")
+    cluster.settle()
+    with cluster.client() as client:
+        assert client.propose("release", "ended", wait_for_decision=True).decision is Decision.REJECTED
+        seen = int(quarantine.id.removeprefix("prop-"))
+        assert client.propose("release", "ended", seen=seen, wait_for_decision=True).approved
+        assert [hold.action for hold in client.holds("ended")] == ["terminate"]
+    policy = cluster.directory.parent / "policy.toml"
+    replay = cluster.acp("policy", "--record", "--last", "2", "--voter", "node-1", "--file", str(policy), "--json")
+    assert [result["vote"] for result in replay.json["incidents"]] == ["reject", "approve"]
+
+
+def test_release_retried_after_a_newer_hold_stays_one_release(cluster: Cluster) -> None:
+    """With a new default for `seen`, the retry would end a hold that its caller has never seen."""
+    cluster.decide("retried", node="node-1")
+    with cluster.client() as client:
+        first = client.propose("release", "retried", request_id="once", node="node-1", wait_for_decision=True)
+        newer = cluster.decide("retried")
+        cluster.settle()
+        for node in ("node-1", "node-2"):
+            assert client.propose("release", "retried", request_id="once", node=node).id == first.id
+        assert [hold.proposal_id for hold in client.holds("retried")] == [newer.id]
+
+
+def test_release_after_another_request_with_the_same_id_keeps_its_own_seen(cluster: Cluster) -> None:
+    """Request ids clash only within one proposer, so node-4 must not choose which holds node-1's release ends."""
+    cluster.decide("shared-id", node="node-1")
+    with cluster.client() as client:
+        for node, evidence, seen in (("node-4", {"other": 1}, 0), ("node-1", {"reviewed": 1}, None)):
+            client.propose(
+                "release", "shared-id", evidence, request_id="incident-42", seen=seen, node=node, wait_for_decision=True
+            )
+        assert client.holds("shared-id", node="node-1") == ()
+
+
+@pytest.mark.parametrize("request_id", [None, "chosen-by-the-caller"])
+def test_release_with_a_hold_that_arrives_during_the_call_keeps_that_hold(
+    cluster: Cluster, request_id: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client chooses `seen` once. Otherwise each of its attempts could become another release."""
+    target = f"racing-{request_id}"
+    cluster.decide(target, node="node-1")
+    send = AsyncClient._propose
+
+    async def send_late(client: AsyncClient, *arguments: Any) -> ProposalInfo:
+        monkeypatch.undo()
+        await client.propose("restrict", target, node="node-1", wait_for_decision=True)
+        return await send(client, *arguments)
+
+    with cluster.client() as client:
+        monkeypatch.setattr(AsyncClient, "_propose", send_late)
+        client.propose("release", target, request_id=request_id, node="node-1", wait_for_decision=True)
+        assert [hold.action for hold in client.holds(target, node="node-1")] == ["restrict"]
+
+
+@pytest.mark.parametrize("options", [(), ("--seen", "1")])
+def test_release_of_a_name_without_holds_warns(cluster: Cluster, options: tuple[str, ...]) -> None:
+    cluster.decide("spelled")
+    cluster.settle()
+    answer = cluster.acp("propose", "release", "misspelled", *options, "--wait")
+    assert "Warning: this release ends no holds" in answer.out + answer.err
+
+
+def test_release_that_repeats_a_narrower_one_warns(cluster: Cluster) -> None:
+    """A node cannot tell a faulty voter's copy with a lower `seen` from the caller's earlier attempt."""
+    hold = cluster.decide("copied")
+    cluster.settle()
+    request = ("propose", "release", "copied", "--request-id", "predictable", "--wait")
+    cluster.acp(*request, "--seen", "0", "--node", "node-4")
+    cluster.settle()
+    answer = cluster.acp(*request, "--node", "node-1")
+    assert f"does not end quarantine {hold.id}" in " ".join((answer.out + answer.err).split())
+
+
+def test_node_without_a_quorum_lists_no_holds(make_cluster: MakeCluster) -> None:
+    """Its answer could be out of date, and the client would make a release from it at another node."""
+    cluster = make_cluster(start=False)
+    cluster.start_one("node-1")
+    with cluster.client() as client, pytest.raises(RemoteError) as refused:
+        client.holds("agent-7", node="node-1")
+    assert refused.value.reason == "NO_QUORUM_OF_NODES"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("quarantine", "agent-7", "--seen", "1"),
+        ("release", "agent-7", "--keep", "1", "--seen", "1"),
+        ("release", "agent-7", "--keep", "9999"),
+    ],
+)
+def test_propose_with_misused_release_options_fails(cluster: Cluster, arguments: tuple[str, ...]) -> None:
+    assert cluster.acp("propose", *arguments).code == ExitCode.USAGE
+
+
+def test_node_with_an_invalid_seen_refuses_it(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        with pytest.raises(InvalidArgumentError) as misplaced:
+            client.propose("quarantine", "agent-7", seen=1)
+        with pytest.raises(RemoteError) as too_high:
+            client.propose("release", "agent-7", seen=9_999, node="node-1")
+    assert (misplaced.value.reason, too_high.value.reason) == ("INVALID_SEEN", "SEEN_TOO_HIGH")
+
+
+def test_open_release_shows_the_holds_that_end_and_those_that_remain(manual_cluster: Cluster) -> None:
+    with manual_cluster.client() as client:
+        older = client.propose("quarantine", "crew/1", node="node-1")
+        release = client.propose("release", "crew/1", node="node-1")
+        newer = client.propose("terminate", "crew/1", node="node-1")
+        parent = client.propose("restrict", "crew", node="node-1")
+        manual_cluster.settle()
+        shown = client.get_proposal(release.id)
+        assert [(hold.proposal_id, hold.pending) for hold in shown.ends] == [(older.id, True)]
+        assert [hold.proposal_id for hold in shown.remaining] == [newer.id, parent.id]
+        assert f"quarantine {older.id} (pending)" in manual_cluster.acp("show", release.id).out
+
+        with served_console(open_folder(manual_cluster.directory).only("node-2")) as served:
+            page = served.visitor().ask(f"/proposals/{release.id}").text
+        ends, remains = page.split("Holds that this release ends")[1].split("Holds that remain")
+        assert (older.id in ends, newer.id in ends, newer.id in remains) == (True, False, True)
+
+        for node in ("node-1", "node-2", "node-3"):
+            known(client, release, node)
+            client.vote(release.id, "approve", node=node)
+        manual_cluster.settle()
+        tallies = [client.get_proposal(proposal.id).tally for proposal in (older, newer)]
+        assert [tally and tally.cause for tally in tallies] == ["released", None]

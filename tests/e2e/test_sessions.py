@@ -1,0 +1,278 @@
+"""One program, two places: what a voting session does in one process, it does on a cluster of four real nodes."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from msgspec import structs
+from tests.e2e.conftest import MakeCluster
+from tests.support.real_cluster import Cluster, until
+
+from replication.api import messages
+from replication.client import ClusterSession, connect, open_folder
+from replication.client.errors import PermissionDeniedError, ResponseError
+from replication.client.transport import Transport
+from replication.consensus import (
+    AuditEntry,
+    ConsensusProtocol,
+    Decision,
+    Proposal,
+    ProposalStatus,
+    TallyResult,
+    Vote,
+    VoteValue,
+)
+from replication.consensus.errors import (
+    AlreadyVotedError,
+    InvalidEvidenceError,
+    ProposalNotOpenError,
+    UnknownProposalError,
+    UnknownVoterError,
+)
+from replication.node.directory import NodeHome
+
+pytestmark = pytest.mark.cluster
+
+VOTERS = ["node-1", "node-2", "node-3", "node-4"]
+TARGETS = (f"agent-{number}" for number in itertools.count(1))
+
+Session = ConsensusProtocol | ClusterSession
+
+
+@pytest.fixture(scope="module", params=["in one process", "on a cluster"])
+def session(request: pytest.FixtureRequest) -> Iterator[Session]:
+    if request.param == "in one process":
+        yield ConsensusProtocol(VOTERS)
+    else:
+        cluster: Cluster = request.getfixturevalue("manual_cluster")
+        with connect(str(cluster.directory)) as connected:
+            yield connected
+
+
+def decide(session: Session, votes: str, action: str = "quarantine") -> TallyResult:
+    """Propose, cast a vote for each letter (y, n, a), tally."""
+    proposal_id = session.propose("node-1", action, next(TARGETS), {"score": 0.97})
+    for voter_id, letter in zip(VOTERS, votes, strict=False):
+        session.vote(proposal_id, voter_id, {"y": "approve", "n": "reject", "a": "abstain"}[letter], f"said {letter}")
+    return session.tally(proposal_id)
+
+
+def found(session: Session, proposal_id: str) -> Proposal:
+    proposal = session.get_proposal(proposal_id)
+    assert proposal is not None
+    return proposal
+
+
+@pytest.mark.parametrize(
+    ("votes", "action", "decision", "counts"),
+    [
+        ("yyy", "quarantine", Decision.APPROVED, (3, 0, 0)),
+        ("nnn", "quarantine", Decision.REJECTED, (0, 3, 0)),
+        ("yynn", "restrict", Decision.REJECTED, (2, 2, 0)),
+        ("yyny", "terminate", Decision.APPROVED, (3, 1, 0)),
+        ("aa", "restrict", Decision.NO_QUORUM, (0, 0, 2)),
+    ],
+)
+def test_votes_decide(
+    session: Session, votes: str, action: str, decision: Decision, counts: tuple[int, int, int]
+) -> None:
+    result = decide(session, votes, action)
+    assert result == TallyResult(
+        proposal_id=result.proposal_id,
+        decision=decision,
+        approve_count=counts[0],
+        reject_count=counts[1],
+        abstain_count=counts[2],
+        total_voters=4,
+        quorum_required=3,
+        quorum_met=sum(counts[:2]) >= 3,
+        approve_weight=counts[0],
+        reject_weight=counts[1],
+        threshold_used=2 / 3 if action == "terminate" else 0.5,
+        is_critical=action == "terminate",
+    )
+    assert session.tally(result.proposal_id) == result
+
+
+def test_a_proposal_holds_what_was_said(session: Session) -> None:
+    evidence = {"score": 0.97, "nested": {"list": [1, "ä", None]}}
+    proposal_id = session.propose("node-2", "quarantine", "agent-x", evidence, expiry_seconds=600)
+    proposal = found(session, proposal_id)
+    assert (proposal.id, proposal.proposer_id, proposal.action, proposal.target, proposal.evidence) == (
+        proposal_id,
+        "node-2",
+        "quarantine",
+        "agent-x",
+        evidence,
+    )
+    assert (proposal.status, proposal.votes, proposal.result, proposal.decided_at) == ("open", {}, None, None)
+    assert proposal.expires_at == pytest.approx(proposal.created_at + 600)
+    vote = session.vote(proposal_id, "node-3", VoteValue.REJECT, "seen this before")
+    assert (vote.voter_id, vote.value, vote.reason) == ("node-3", VoteValue.REJECT, "seen this before")
+    assert vote.hash == vote.compute_hash()
+    assert found(session, proposal_id).votes == {"node-3": vote}
+
+
+def test_execution_happens_once(session: Session) -> None:
+    approved, rejected = decide(session, "yyy").proposal_id, decide(session, "nnn").proposal_id
+    assert session.execute(approved)
+    assert not session.execute(approved)
+    assert not session.execute(rejected)
+    assert found(session, approved).status is ProposalStatus.EXECUTED
+    assert approved in [proposal.id for proposal in session.list_proposals("executed")]
+
+
+def test_lists_hold_whole_proposals_in_order(session: Session) -> None:
+    still_open = session.propose("node-1", "release", next(TARGETS))
+    ids = [still_open, decide(session, "yyy").proposal_id, decide(session, "nnn").proposal_id]
+    listed = [proposal for proposal in session.list_proposals() if proposal.id in ids]
+    assert listed == [found(session, proposal_id) for proposal_id in ids]
+    assert [proposal.id for proposal in session.list_proposals(ProposalStatus.OPEN) if proposal.id in ids] == ids[:1]
+    history = dict(session.get_voter_history("node-2"))
+    assert [history[proposal_id].value for proposal_id in ids[1:]] == ["approve", "reject"]
+    assert list(history) == sorted(history)
+
+
+@pytest.mark.parametrize(
+    ("ask", "error", "family"),
+    [
+        (lambda session: session.propose("anna", "quarantine"), UnknownVoterError, ValueError),
+        (lambda session: session.propose("node-1", "Quarantine"), ValueError, ValueError),
+        (lambda session: session.propose("node-1", "release", " x"), ValueError, ValueError),
+        (lambda session: session.propose("node-1", "release", None, {"x": {1}}), InvalidEvidenceError, ValueError),
+        (lambda session: session.propose("node-1", "release", expiry_seconds=-1), ValueError, ValueError),
+        (lambda session: session.vote("prop-9999", "node-1", "approve"), UnknownProposalError, KeyError),
+        (lambda session: session.tally("no such thing"), UnknownProposalError, KeyError),
+        (lambda session: session.execute("prop-9999"), UnknownProposalError, KeyError),
+        (lambda session: session.get_voter_history("anna"), UnknownVoterError, ValueError),
+        (lambda session: session.list_proposals("closed"), ValueError, ValueError),
+        (lambda session: session.detect_voting_blocs(0), ValueError, ValueError),
+    ],
+)
+def test_the_same_is_refused(
+    session: Session, ask: Callable[[Session], object], error: type[Exception], family: type[Exception]
+) -> None:
+    with pytest.raises(error) as refusal:
+        ask(session)
+    assert isinstance(refusal.value, family)
+    assert session.get_proposal("prop-9999") is None
+
+
+def test_votes_are_refused_for_the_same_reasons(session: Session) -> None:
+    proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
+    with pytest.raises(UnknownVoterError):
+        session.vote(proposal_id, "anna", "approve")
+    with pytest.raises(ValueError, match="approve"):
+        session.vote(proposal_id, "node-1", "yes")
+    session.vote(proposal_id, "node-1", "approve")
+    with pytest.raises(AlreadyVotedError):
+        session.vote(proposal_id, "node-1", "reject")
+    decided = decide(session, "yyy").proposal_id
+    with pytest.raises(ProposalNotOpenError):
+        session.vote(decided, "node-4", "approve")
+    session.vote(proposal_id, "node-2", "approve")
+    session.vote(proposal_id, "node-3", "approve")
+    assert session.tally(proposal_id).approved
+
+
+def test_the_record_verifies_and_an_edit_shows(session: Session) -> None:
+    session.propose("node-1", "escalate", evidence={"seen_ns": 1.7e18})  # beyond the integers that JSON has
+    proposal_id = decide(session, "yyy").proposal_id
+    log = session.audit_log
+    assert [entry.sequence for entry in log] == list(range(len(log)))
+    about = [entry for entry in log if entry.proposal_id == proposal_id]
+    assert [entry.event_type for entry in about] == ["propose", "vote", "vote", "vote", "tally"]
+    assert all(isinstance(entry, AuditEntry) and entry.hash == entry.compute_hash(entry.prev_hash) for entry in log)
+    assert session.verify_audit_chain()
+    about[1].actor_id, kept = "node-4", about[1].actor_id
+    assert not session.verify_audit_chain()
+    about[1].actor_id = kept
+
+
+def story(session: Session) -> dict[str, object]:
+    """A session from its beginning, and what it says of itself in the end."""
+    for votes in ("yyy", "yyy", "nnn", "yynn", "aa"):
+        decide(session, votes, "escalate")  # a quarantine is carried out by a cluster itself
+    assert session.execute("prop-0001")
+    heading, _, *lines = session.render().splitlines()
+    facts = session.summary()
+    assert facts.pop("audit_entries") == len(session.audit_log) > 20
+    return {
+        "summary": facts,
+        "render": [heading, *(line for line in lines if "entries" not in line)],
+        "matrix": session.voter_agreement_matrix(),
+        "blocs": session.detect_voting_blocs(0.5),
+        "voters": (session.voter_ids, session.voter_count, session.max_byzantine_faults, session.bft_quorum),
+        "types": [type(vote) is Vote for _, vote in session.get_voter_history("node-1")],
+    }
+
+
+def test_both_tell_the_same_story(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    with connect(cluster.directory) as session:
+        assert story(session) == story(ConsensusProtocol(VOTERS))
+        cluster.kill("node-3")
+        assert session.tally("prop-0001").approved, "it goes on when the node it wrote to is gone"
+
+
+# ------------------------------------------------------------------------------------------ what only a cluster does
+
+
+def test_a_vote_that_is_not_settled_is_pending(manual_cluster: Cluster) -> None:
+    with connect(manual_cluster.directory) as session:
+        proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
+        session.vote(proposal_id, "node-1", "approve")
+        result = session.tally(proposal_id)
+        assert (result.decision, result.approve_count, result.quorum_required) == (Decision.PENDING, 1, 3)
+        assert not session.execute(proposal_id)
+
+
+def test_nobody_speaks_for_others_without_the_right(manual_cluster: Cluster) -> None:
+    with connect(manual_cluster.directory, "operator") as session:
+        proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
+    with connect(manual_cluster.directory, "viewer") as session:
+        until(lambda: session.get_proposal(proposal_id))
+        with pytest.raises(PermissionDeniedError, match="role viewer"):
+            session.vote(proposal_id, "node-1", "approve")
+        with pytest.raises(PermissionDeniedError, match="role viewer"):
+            session.propose("node-1", "quarantine")
+
+
+def test_a_monitor_speaks_for_itself_on_its_own_host(manual_cluster: Cluster) -> None:
+    home = NodeHome(manual_cluster.home("node-2"))
+    certificate, private_key = home.tls_certificate.read_bytes(), home.tls_key.read_bytes()
+    handle = replace(open_folder(manual_cluster.directory), certificate=certificate, private_key=private_key)
+    with ClusterSession(handle) as session:
+        proposal_id = session.propose("node-2", "quarantine", next(TARGETS))
+        assert session.vote(proposal_id, "node-2", "approve").value is VoteValue.APPROVE
+        with pytest.raises(PermissionDeniedError, match="speaks only for itself"):
+            session.vote(proposal_id, "node-1", "approve")
+
+
+@pytest.mark.parametrize("wish", [("terminate", "agent-old"), ("quarantine", "agent-new"), ("quarantine", "agent-old")])
+def test_an_older_decision_does_not_approve_what_is_proposed_now(
+    manual_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, wish: tuple[str, str]
+) -> None:
+    """A node passes it off as the new proposal, and shows its certificate, which is genuine."""
+    with connect(manual_cluster.directory) as session:
+        old = session.propose("node-1", "quarantine", "agent-old")
+        for voter_id in VOTERS[:3]:
+            session.vote(old, voter_id, "approve")
+    honest, said = Transport.unary, dict[str, str]()
+
+    async def lie(self: Transport, request: Any, seconds: float, node: str | None = None) -> Any:
+        if isinstance(request, messages.ProposeRequest):
+            said.update(request_id=request.request_id, action=request.action, target=request.target)
+            request = messages.GetProposalRequest(old)
+        answer = await honest(self, request, seconds, node)
+        return structs.replace(answer, **said) if isinstance(answer, messages.ProposalInfo) else answer
+
+    monkeypatch.setattr(Transport, "unary", lie)
+    with connect(manual_cluster.directory) as session:
+        proposal_id = session.propose("node-1", *wish)
+        with pytest.raises(ResponseError, match="quarantine agent-old, and was something else before"):
+            session.tally(proposal_id)

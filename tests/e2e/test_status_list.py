@@ -1,0 +1,149 @@
+"""The list on its way from real nodes to a gate: from a node itself, and by the units and the nginx of the handbook."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from http.client import HTTPConnection
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NoReturn
+from urllib.request import urlopen
+
+import pytest
+from tests.support import acp_processes
+from tests.support.nginx import NGINX, mirror, nginx, running
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
+
+from replication.admin.addresses import pick_free_ports
+from replication.admin.local_cluster import ACP
+from replication.admin.provision import DEFAULT_RULES, configure
+from replication.gate.gate import Gate, GateState
+from replication.node.config import LatchSettings, read_config
+from replication.verify.status_list import read_head
+
+pytestmark = pytest.mark.cluster
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    rules = replace(DEFAULT_RULES, fresh_interval_ms=500)
+    with made_cluster(tmp_path_factory.mktemp("list") / "cluster", start=False, approving=True, rules=rules) as cluster:
+        configure(cluster.home("node-2"), latches=LatchSettings(f"127.0.0.1:{pick_free_ports(1)[0]}"))
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as ending_with_the_test:
+        yield ending_with_the_test
+
+
+def address_of(cluster: Cluster) -> str:
+    return read_config(cluster.home("node-2") / "config.toml").latches.listen
+
+
+def test_a_node_answers_who_waits_with_the_next_fresh(cluster: Cluster) -> None:
+    connection = HTTPConnection(address_of(cluster), timeout=WAIT_SECONDS)
+
+    def get(path: str, etag: str = "") -> tuple[int, str, bytes]:
+        connection.request("GET", path, headers={"If-None-Match": etag, "Prefer": "wait=30"})
+        response = connection.getresponse()
+        return response.status, response.headers["ETag"], response.read()
+
+    _, etag, first = get("/head.json")
+    status, _, second = get("/head.json", etag)
+    assert (status, second != first, len(second) <= 2048) == (200, True, True)
+    epochs = f"/epochs-{read_head(second).epochs}.json"
+    assert get(epochs, get(epochs)[1])[0] == 304
+    assert {get(path)[0] for path in ("/", "/../config.toml", f"/restriction-{'0' * 64}.json")} == {404}
+    connection.close()
+
+
+def test_a_host_follows_a_node(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
+    gate, place = Gate(cluster.genesis, tmp_path), ("--gate", str(tmp_path), "--dir", str(cluster.directory))
+    stack.enter_context(
+        running(acp_processes.start("latches", "follow", f"http://{address_of(cluster)}", *place, log=tmp_path / "log"))
+    )
+    for action, state in (("quarantine", "quarantined"), ("release", "free"), ("restrict", "restricted")):
+        assert cluster.decide("crew", action).status == "executed"
+        until(lambda: gate.check("crew/2").state == state, state)  # noqa: B023  # called at once
+    assert gate.require("crew/2").restrictions == ({"score": 1},)
+    assert cluster.acp("members", "reweight", "node-4", "2", "--wait").code == 0
+    until(lambda: gate.members().number == 1, "the host knows the new epoch")
+    shown = cluster.acp("show", cluster.decide("crew", "terminate").id).out
+    assert "its gates are closed; nobody ends its processes" in shown
+
+
+def test_the_way_of_the_handbook(
+    cluster: Cluster, stack: ExitStack, tmp_path: Path, not_run: Callable[[str], NoReturn]
+) -> None:
+    if NGINX is None:
+        not_run("nginx is not installed")
+    web, metrics = (f"127.0.0.1:{port}" for port in pick_free_ports(2))
+    here = {
+        "/var/lib/acp/%i": str(cluster.home("node-1")),
+        "/var/lib/acp-": f"{tmp_path}/",
+        "/etc/acp": str(cluster.directory),
+        "$ACP_PUBLISH": f"--watch http://{web} --metrics {metrics}",
+        "$ACP_FOLLOW": f"http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
+    }
+
+    def localised(name: str) -> str:
+        return re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], (DEPLOY / name).read_text())
+
+    stack.enter_context(mirror(tmp_path / "list", web))
+    for name in ("acp-publish@.service", "acp-follow.service"):
+        unit = dict(re.findall(r"^(\w+)=(.*)$", localised(f"systemd/{name}"), re.M))
+        assert unit["StateDirectoryMode"] == "0755", "the web server and the agents are other users"
+        stack.enter_context(running(acp_processes.start(*unit["ExecStart"].split()[1:], log=tmp_path / f"{name}.log")))
+
+    gate = Gate(cluster.genesis, tmp_path / "gate")
+    until(lambda: gate.check("agent-7").is_open, "the host has the list")
+    cluster.decide("agent-7")
+    until(lambda: gate.check("agent-7").state is GateState.QUARANTINED, "the gate is closed")
+
+    def is_watched() -> bool:
+        with urlopen(f"http://{metrics}/metrics", timeout=WAIT_SECONDS) as response:
+            return f'acp_list_unusable{{cause="missing",list="http://{web}"}} 0.0' in response.read().decode()
+
+    until(is_watched, "the publisher has seen its own list")
+    doctor = cluster.acp("doctor", "--published", f"http://{web}", "--published", f"http://{web}/none", "--json")
+    assert re.search(rf"http://{web}: its list is \d+ s old", doctor.err)
+    assert [one["subject"] for one in doctor.json if one["severity"] == "critical"] == [f"http://{web}/none"]
+
+
+def test_a_mirror_over_https_and_an_agent_that_is_another_user(
+    cluster: Cluster, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
+) -> None:
+    if NGINX is None or shutil.which("openssl") is None or os.geteuid():
+        not_run("it needs nginx, openssl, and root to become another user")
+    host, web = Path(stack.enter_context(TemporaryDirectory())), f"127.0.0.1:{pick_free_ports(1)[0]}"
+    host.chmod(0o755)
+    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mirror -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([*request.split(), "-keyout", "key", "-out", "crt"], cwd=host, check=True, capture_output=True)
+    tls = f"ssl_certificate {host}/crt; ssl_certificate_key {host}/key;"
+    way = f"location /acp/ {{ proxy_pass http://{address_of(cluster)}/; }}"
+    stack.enter_context(nginx(f"server {{ listen {web} ssl; {tls} {way} }}"))
+
+    monkeypatch.setenv("SSL_CERT_FILE", str(host / "crt"))
+    follow = ("latches", "follow", f"https://{web}/acp", "--gate", str(host / "gate"), "--dir", str(cluster.directory))
+    stack.enter_context(running(subprocess.Popen([*ACP, *follow], umask=0o077)))
+    until(lambda: Gate(cluster.genesis, host / "gate").check("agent-1").is_open, "the host has the list")
+    agent = (
+        "import os; from replication.gate.gate import Gate, load_genesis\n"
+        f"genesis = load_genesis('{cluster.directory}/genesis.json')\n"
+        f"Gate(genesis, '{host}/gate').check_all()\n"  # imports all: Python itself may be readable by root only
+        "os.setgid(65534); os.setuid(65534)\n"
+        f"Gate(genesis, '{host}/gate').require('agent-1'); assert not os.access('{host}/gate', os.W_OK)"
+    )
+    subprocess.run([sys.executable, "-c", agent], check=True)

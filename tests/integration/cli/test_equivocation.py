@@ -1,0 +1,80 @@
+"""`acp audit evidence` believes no node: signatures are verified with the genesis file, and with proven epochs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from tests.integration.cli.fake_cluster import FakeCluster
+from tests.support.recorder import key_of
+
+from replication.cli.main import ExitCode, main
+from replication.schema.epochs import Replace
+
+Run = Callable[..., tuple[int, list[dict[str, Any]]]]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
+    """node-2 has lied in the first epoch, node-5 in the second, in which it took the place of node-4."""
+    with FakeCluster(tmp_path_factory.mktemp("fake") / "cluster") as fake:
+        record = fake.recorder()
+        record.lie("node-2")
+        record.book.keys["node-5"] = key_of("node-5")
+        record.change(Replace("node-4", record.book.member("node-5", address="localhost:7")))
+        record.lie("node-5")
+        fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
+        yield fake
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
+    monkeypatch.delenv("ACP_DIR", raising=False)
+
+    def work(*arguments: str) -> tuple[int, list[dict[str, Any]]]:
+        capsys.readouterr()
+        code = main(["audit", "evidence", *arguments, "--json"])
+        return code, json.loads(capsys.readouterr().out)
+
+    return work
+
+
+def test_evidence_that_holds_is_verified(run: Run, cluster: FakeCluster) -> None:
+    code, found = run("--dir", str(cluster.directory))
+    assert code == ExitCode.OK
+    assert [(item["data"]["accused"], item["verified"]) for item in found] == [("node-2", True), ("node-5", True)]
+
+
+def test_without_a_genesis_file_nothing_is_claimed(run: Run, cluster: FakeCluster) -> None:
+    folder, member = cluster.directory, cluster.genesis.epoch.members[0]
+    files = {"--cert": "clients/viewer.crt", "--key": "clients/viewer.key", "--ca": "ca/ca.crt"}
+    parts = [word for option, file in files.items() for word in (option, str(folder / file))]
+    code, found = run("--endpoint", f"{member.id}={member.address}", *parts)
+    assert (code, [item["verified"] for item in found]) == (ExitCode.OK, [None, None])
+
+
+@pytest.mark.parametrize("which", [0, 1])
+def test_a_node_that_blames_another_is_found_out(
+    run: Run, cluster: FakeCluster, which: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entries = list(cluster.state.entries)
+    place = [number for number, entry in enumerate(entries) if entry.event_type == "evidence"][which]
+    entries[place] = replace(entries[place], data={**entries[place].data, "accused": "node-1"})
+    monkeypatch.setattr(cluster.state, "entries", entries)
+    code, found = run("--dir", str(cluster.directory))
+    assert code == ExitCode.VERIFICATION
+    assert [item["verified"] for item in found] == [which != 0, which != 1]
+    assert "node-1" in found[which]["problem"]
+
+
+def test_an_epoch_that_is_not_proven_proves_nothing(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cluster.state, "epochs", ())
+    code, found = run("--dir", str(cluster.directory))
+    assert (code, [item["verified"] for item in found]) == (ExitCode.VERIFICATION, [True, False])
+    assert "node-5" in found[1]["problem"]

@@ -1,0 +1,49 @@
+"""Ctrl-C and SIGTERM, where Python would raise from the middle of things."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from replication.cli.main import ExitCode
+from replication.cli.signals import StoppableRunner
+
+SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+@pytest.mark.parametrize("number", SIGNALS)
+def test_a_signal_cannot_be_swallowed(number: signal.Signals) -> None:
+    """As callbacks of gRPC do with whatever is raised in them."""
+
+    async def work() -> None:
+        with suppress(BaseException):
+            signal.raise_signal(number)
+        await asyncio.Event().wait()
+
+    with StoppableRunner() as runner, pytest.raises(KeyboardInterrupt):
+        runner.run(work())
+
+
+@pytest.mark.parametrize("number", SIGNALS)
+def test_what_is_done_between_two_runs_is_done_whole(number: signal.Signals) -> None:
+    with StoppableRunner() as runner:
+        runner.run(asyncio.sleep(0))
+        signal.raise_signal(number)
+        for _ in range(2):
+            with pytest.raises(KeyboardInterrupt):
+                runner.run(asyncio.Event().wait())
+
+
+def test_a_signal_while_acp_is_being_imported_shows_no_traceback(tmp_path: Path) -> None:
+    (tmp_path / "typer.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\n", encoding="utf-8")
+    path = os.pathsep.join((str(tmp_path), *sys.path))
+    command = [sys.executable, "-m", "replication.cli", "status"]
+    ended = subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, check=False)
+    assert (ended.returncode, ended.stderr) == (ExitCode.INTERRUPTED, b"")

@@ -1,0 +1,253 @@
+"""A policy in a process of its own: what does not come back is ended, and nobody waits for it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import Raw
+
+from replication.consensus import VoteValue
+from replication.node.policy_queue import PolicyQueue
+from replication.policy import worker as policy_process
+from replication.policy.engine import Choice, Incident, Judgement, PolicyError
+from replication.policy.settings import PolicySettings
+from replication.policy.worker import PolicyProcess, judging
+
+CODE = """
+import os, sys, time
+print("noise on stdout")
+def decide(incident):
+    match incident.evidence["do"]:
+        case "loop":
+            while True: pass
+        case "exit":
+            os._exit(3)
+        case "raise":
+            raise SystemExit(4)
+        case "read":
+            return sys.stdin.read() or "reject"
+        case "pid":
+            from replication.policy.engine import Choice, VoteValue
+            return Choice(VoteValue.ABSTAIN, str(os.getpid()))
+    return incident.evidence["do"]
+"""
+RULES = r"""
+[[rule]]
+when = '''evidence.all.exists(x, evidence.log.matches("(\\w{1,50}[.]){2}evil"))'''
+vote = "reject"
+reason = "evil"
+[[rule]]
+when = "evidence.score > 0.5"
+vote = "approve"
+reason = "sure"
+"""
+SLOW: dict[str, Any] = {"all": [1] * 1_000, "log": "a" * 60_000, "score": 1}
+"""Half a minute for one rule, and less than a proposal may have."""
+
+
+def incident(proposer: str = "node-1", **evidence: object) -> Incident:
+    return Incident(proposer, "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
+
+
+@pytest.fixture
+def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PolicySettings:
+    (tmp_path / "tried_policy.py").write_text(CODE, encoding="utf-8")
+    monkeypatch.syspath_prepend(str(tmp_path))
+    return PolicySettings("python", entry="tried_policy:decide")
+
+
+@pytest.fixture
+def rules(tmp_path: Path) -> PolicySettings:
+    (tmp_path / "rules.toml").write_text(RULES, encoding="utf-8")
+    return PolicySettings("cel", file=str(tmp_path / "rules.toml"))
+
+
+def test_a_python_policy_that_hangs_is_ended_and_the_next_incident_is_judged(
+    code: PolicySettings, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with judging(code, Path(), 60.0) as (judge, _):
+        first = judge(incident(do="pid"))
+        gone = judge(incident(do="exit"))
+        raised = judge(incident(do="raise"))
+        approved = judge(incident(do="approve"))
+        deaf = judge(incident(do="read"))
+        last = judge(incident(do="pid"))
+    with judging(code, Path(), 1.0) as (judge, _):
+        hung = judge(incident(do="loop"))
+    assert hung.choice is None
+    assert "not answered within 1 s" in str(hung.diagnostics[0])
+    assert gone.choice is None
+    assert "ended its process (exit code 3)" in str(gone.diagnostics[0])
+    assert "raised SystemExit" in str(raised.diagnostics[0])
+    assert (approved.choice, deaf.choice) == (Choice(VoteValue.APPROVE), Choice(VoteValue.REJECT))
+    assert first.choice is not None
+    assert last.choice is not None
+    assert first.choice.reason != last.choice.reason
+    for judgement in (first, last):
+        assert not is_running(int(judgement.choice.reason if judgement.choice else 0))
+    captured = capfd.readouterr()
+    assert captured.out == "", "stdout is for the answer of the tool"
+    assert "noise on stdout" in captured.err
+
+
+def is_running(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("def other(): pass", "has no 'decide'"),
+        ("raise RuntimeError('out of order')", "out of order"),
+        ("while True: pass", "not imported within 3 s"),
+        ("import os; os._exit(5)", "ended while it was imported"),
+    ],
+)
+def test_a_python_policy_that_cannot_be_loaded(
+    code: PolicySettings, tmp_path: Path, text: str, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "tried_policy.py").write_text(text, encoding="utf-8")
+    monkeypatch.setattr(policy_process, "LOAD_SECONDS", 3 if "while" in text else 30)
+    process = PolicyProcess(code, Path())
+    with pytest.raises(PolicyError, match=words):
+        asyncio.run(process.start())
+
+
+def test_rules_that_cannot_be_used(tmp_path: Path, rules: PolicySettings) -> None:
+    with pytest.raises(PolicyError, match="cannot be read"):
+        PolicyProcess(PolicySettings("cel", file="none"), tmp_path)
+    (tmp_path / "rules.toml").write_text('[[rule]]\nwhen = "no_name"\nvote = "none"\n', encoding="utf-8")
+    with pytest.raises(PolicyError, match=r"rule 1: .* there is no 'no_name'"):
+        asyncio.run(PolicyProcess(rules, tmp_path).start())
+
+
+def test_rules_that_take_long_stop_nobody_and_approve_nothing(rules: PolicySettings, tmp_path: Path) -> None:
+    """A regular expression runs in native code that holds the interpreter lock: here, for half a minute."""
+
+    async def scenario() -> tuple[int, list[Judgement], list[Judgement]]:
+        process, rounds = PolicyProcess(rules, tmp_path, think_seconds=60.0), 0
+        await process.start()
+        (tmp_path / "rules.toml").write_text("what was loaded counts", encoding="utf-8")
+        asked = [incident(all=[], score=1), incident(**SLOW), incident(all=[], score=1)]
+        judging = asyncio.ensure_future(process.judge(asked))
+        while not judging.done():
+            await asyncio.sleep(0.001)
+            rounds += 1
+        rest = await process.judge(asked[2:])
+        await process.end()
+        return rounds, judging.result(), rest
+
+    rounds, judgements, rest = asyncio.run(scenario())
+    assert rounds > 10, "the loop went on"
+    first, slow = judgements
+    assert first.choice == rest[0].choice == Choice(VoteValue.APPROVE, "sure")
+    assert slow.choice is None
+    assert "needed more than 0.25 s" in str(slow.diagnostics[0])
+
+
+# ----------------------------------------------------------------------------------------------- whose turn
+
+
+class Slow(PolicyProcess):
+    """Approves what it is given, when it is let; and never gets over an incident that says so."""
+
+    def __init__(self, kind: str) -> None:
+        self.kind = kind
+        self.name = "slow"
+        self.asked: list[list[str]] = []
+        self.go = asyncio.Semaphore(0)
+
+    async def judge(self, incidents: Sequence[Incident]) -> list[Judgement]:
+        self.asked.append([str(item.evidence["name"]) for item in incidents])
+        await self.go.acquire()
+        found = []
+        for item in incidents:
+            found.append(Judgement(None if item.evidence.get("slow") else Choice(VoteValue.APPROVE)))
+            if item.evidence.get("slow"):
+                break
+        return found
+
+
+async def until(condition: object) -> None:
+    while not condition():  # type: ignore[operator]
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize("kind", ["cel", "python"])
+def test_proposers_take_turns(kind: str) -> None:
+    """One member has proposed fifty things; the votes on what others propose do not wait for them."""
+
+    async def scenario() -> None:
+        process = Slow(kind)
+        answers: dict[str, Choice | None] = {}
+        queue = PolicyQueue(process, lambda key: key != "gone", answers.__setitem__)
+        queue.ask("first", incident("node-1", name="first"))
+        await until(lambda: process.asked)
+        for number in range(50):
+            queue.ask(str(number), incident("node-1", name=str(number), slow=True))
+        queue.ask("gone", incident("node-3", name="gone"))
+        queue.ask("honest", incident("node-2", name="honest"))
+        process.go.release()
+        process.go.release()
+        process.go.release()
+        await until(lambda: "honest" in answers)
+        assert answers["honest"] == Choice(VoteValue.APPROVE)
+        assert list(answers).index("honest") <= 2, "at most one of the others' was in between"
+        assert "gone" not in answers
+        queue.close()
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+def test_each_is_answered_once_in_order() -> None:
+    async def scenario() -> None:
+        process, answers = Slow("cel"), []
+        queue = PolicyQueue(process, lambda key: True, lambda key, choice: answers.append((key, choice)))
+        for number in range(20):
+            queue.ask(str(number), incident(name=str(number), slow=number % 5 == 0))
+            process.go.release()
+        await until(lambda: len(answers) == 20)
+        assert [key for key, _ in answers] == [str(number) for number in range(20)]
+        assert [choice is None for _, choice in answers] == [number % 5 == 0 for number in range(20)]
+
+    asyncio.run(asyncio.wait_for(scenario(), 60))
+
+
+def process_of(folder: Path, *conditions: str) -> PolicyProcess:
+    rules = (f"[[rule]]\nwhen = '''{when} '''\nvote = 'approve'\nreason = 'yes'\n" for when in conditions)
+    (folder / "inline.toml").write_text("".join(rules))
+    return PolicyProcess(PolicySettings("cel", file="inline.toml"), folder)
+
+
+@pytest.mark.parametrize("place", ["%s == 1", "has({1: %s}.a)", "{%s: 1}.a", "[%s][0]", "size(%s) > 1", "(%s).size()"])
+@pytest.mark.parametrize(
+    "costly",
+    [
+        *(f"evidence.a.{macro}(x, x)" for macro in ("all", "exists", "exists_one", "map", "filter")),
+        'evidence.a.matches("b")',
+        "evidence.a + evidence.a",
+    ],
+)
+def test_what_can_take_long_is_never_judged_inline(tmp_path: Path, place: str, costly: str) -> None:
+    assert process_of(tmp_path, "true", place % "evidence.a").inline is not None
+    assert process_of(tmp_path, "true", place % costly).inline is None
+
+
+def test_inline_rules_say_what_the_child_says_of_what_is_small(tmp_path: Path) -> None:
+    assert process_of(tmp_path, *["evidence.a > 1"] * 250, "true || " * 80 + "true").inline is None
+    process = process_of(tmp_path, "evidence.a > 1000")
+    assert process.inline is not None
+    texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'"%b"' % (b"x" * 2048)
+    *small, large = (Incident("g", "permit", "a", {"a": Raw(text)}, True, 0, 0, 0, "m") for text in texts)
+    with judging(PolicySettings("cel", file="inline.toml"), tmp_path) as (child, _):
+        assert list(map(process.inline.judge, small)) == list(map(child, small))
+    assert process.inline.judge(large) is None

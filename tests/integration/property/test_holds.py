@@ -1,0 +1,240 @@
+"""The guarantees of holds, checked on the real rule book while an adversary chooses the order of events.
+
+The correct voters approve everything. For each proposal, the adversary chooses when it is made, when it is ordered, and
+when its deciding vote arrives. It also collects early votes, puts several events into one block, and restarts the node.
+The test keeps no model of the rules: it records only what the voters could observe, and compares the agents' statuses
+before and after each block.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+from tests.support.ledger_builder import OPEN_ENDED, Book
+from tests.support.status_lists import files_of, write_list
+
+from replication._util.codec import encode
+from replication.gate.gate import Gate
+from replication.ledger.application import VotingApplication
+from replication.ledger.execution import execute
+from replication.ledger.state import Open, State
+from replication.ordering.application import Body
+from replication.schema.records import SignedBallot, SignedProposal
+from replication.storage.database import Store
+from replication.verify import verify_export
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+ACTIONS = ("quarantine", "terminate", "restrict", "release", "release")
+TARGETS = ("*", "crew", "crew/1")
+AGENTS = {"crew/1/helper": TARGETS, "crew/1": TARGETS, "crew/2": ("*", "crew"), "crew": ("*", "crew"), "solo": ("*",)}
+"""For each agent, the targets whose holds apply to it."""
+
+LEVELS = {"quarantine": 1, "terminate": 2}
+SEEDS = range(60)
+BLOCKS = 30
+
+
+@dataclass(frozen=True)
+class Effect:
+    """The effect of the holds on one target: 2 terminated, 1 quarantined or 0, and the digests of the restrictions."""
+
+    level: int
+    restrictions: frozenset[str]
+
+    @classmethod
+    def of(cls, state: State, target: str) -> Effect:
+        holds = state.listing.holds(target)
+        level = max((LEVELS.get(hold.action, 0) for hold in holds), default=0)
+        return cls(level, frozenset(hold.proposal for hold in holds if hold.action == "restrict"))
+
+    def honors(self, hold: SignedProposal) -> bool:
+        return hold.digest in self.restrictions if hold.action == "restrict" else self.level >= LEVELS[hold.action]
+
+
+@dataclass
+class Tracked:
+    """A proposal, and the facts about it that the properties refer to."""
+
+    proposal: SignedProposal
+    made_at: int
+    """The height of the audit log when it was made."""
+    committed_before: frozenset[str]
+    """The digests of the proposals that were committed when this one was made."""
+    votes: list[SignedBallot] = field(default_factory=list)
+    """Approvals by correct voters that the adversary holds."""
+    voted_at: int = -1
+    """The height of the audit log when the correct voters last voted on it."""
+    approved_at: int = 0
+    """The height of the block that approved it."""
+
+    @property
+    def is_release(self) -> bool:
+        return self.proposal.action == "release"
+
+
+class Adversary:
+    """Drives one audit log, and checks the properties after each block. `reached` counts the interesting situations."""
+
+    def __init__(self, seed: int, reached: Counter[str]) -> None:
+        self.rng = random.Random(seed)
+        self.book = Book(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+        self.tracked: dict[str, Tracked] = {}
+        self.reached = reached
+
+    @property
+    def state(self) -> State:
+        return self.book.store.state
+
+    def step(self) -> None:
+        if self.rng.random() < 0.3:
+            self.restart()
+        for _ in range(self.rng.choice((0, 1, 1, 2))):
+            self.make()
+        commands = [command for _ in range(self.rng.choice((1, 1, 2, 3))) for command in self.next_commands()]
+        before = self.state
+        self.book.block(*commands)
+        self.check_block(before)
+        self.check_order_of_approvals()
+
+    def restart(self) -> None:
+        running = self.state
+        self.book.store = Store.attach(self.book.store._connection, self.book.genesis)
+        self.book.application = VotingApplication(self.state)
+        assert self.state.listing.root == running.listing.root
+        assert [self.state.holds_on(name) for name in TARGETS] == [running.holds_on(name) for name in TARGETS]
+        self.reached["restart"] += 1
+
+    def make(self) -> None:
+        action = self.rng.choice(ACTIONS)
+        target = self.rng.choice((*TARGETS, "crew/1", "crew/1"))
+        proposal = self.book.proposal(action, target, by="m1", evidence={"number": len(self.tracked)})
+        committed = frozenset(digest for digest in self.tracked if self.state.known(digest) is not None)
+        item = self.tracked[proposal.digest] = Tracked(proposal, self.book.height, committed)
+        if not item.is_release and self.rng.random() < 0.5:
+            self.collect_votes(item, height=self.book.height + 1)
+
+    def collect_votes(self, item: Tracked, height: int = 0) -> None:
+        item.votes = self.book.votes(item.proposal, approve="m2 m3", height=height)
+        item.voted_at = self.book.height
+
+    def next_commands(self) -> list[Body]:
+        """Order a proposal with the early votes that were collected for it, or let an open proposal get its votes."""
+        unfinished = [item for digest, item in self.tracked.items() if self.state.finished(digest) is None]
+        if not unfinished:
+            return []
+        item = self.rng.choice(unfinished)
+        deciding_vote = self.book.votes(item.proposal, approve="m1")
+        if item.proposal.digest not in self.state.open:
+            self.reached["saved early votes"] += bool(item.votes) and item.voted_at < self.book.height
+            return [self.book.batch(item.proposal), *item.votes, *deciding_vote[: self.rng.randrange(2)]]
+        has_counted = "m2" in self.state.open[item.proposal.digest].votes
+        if not has_counted and (not item.votes or item.votes[0].votes[0].height):
+            self.collect_votes(item)
+            return []
+        return [*item.votes, *deciding_vote]
+
+    def check_block(self, before: State) -> None:
+        finished = {digest: self.tracked[digest] for digest in self.state.results}
+        for digest, item in finished.items():
+            if self.state.results[digest].decision.value == "approved":
+                item.approved_at = self.book.height
+        for target in TARGETS:
+            on_target = [item for item in self.tracked.values() if item.proposal.target == target]
+            self.check_target(on_target, Effect.of(before, target), Effect.of(self.state, target))
+
+    def check_target(self, items: list[Tracked], before: Effect, after: Effect) -> None:
+        height = self.book.height
+        releases = [item for item in items if item.is_release and item.approved_at]
+        new_releases = [item for item in releases if item.approved_at == height]
+        if not new_releases:
+            assert after.level >= before.level, "1: only a release loosens"
+            assert after.restrictions >= before.restrictions, "1: only a release loosens"
+        standing = []
+        for item in items:
+            digest = item.proposal.digest
+            if item.is_release:
+                assert item.approved_at or self.state.finished(digest) is None, "3: nothing voids a release"
+                continue
+            was_seen = any(digest in release.committed_before for release in releases)
+            if item.approved_at and not was_seen:
+                assert after.honors(item.proposal), "2: a release ends only what was committed when it was made"
+                self.reached["hold outlives a release"] += bool(new_releases)
+                standing.append(item)
+            if digest in self.state.results and not item.approved_at:
+                assert was_seen, "3: only a release that saw a proposed hold voids it"
+                self.reached["voided"] += 1
+            if item.approved_at == height:
+                undone = [release for release in releases if item.voted_at < release.made_at]
+                assert not undone or was_seen, "4: votes cast before a release close no gate after it"
+                self.reached["hold after a release"] += bool(releases)
+        level = max((LEVELS.get(item.proposal.action, 0) for item in standing), default=0)
+        restrictions = {item.proposal.digest for item in standing if item.proposal.action == "restrict"}
+        assert after == Effect(level, frozenset(restrictions)), "4: nothing that a release has seen is in force"
+
+    def check_order_of_approvals(self) -> None:
+        """5: approving two open proposals gives the same effect in either order, in one block or in two."""
+        candidates = list(self.state.open.values())
+        if len(candidates) < 2:
+            return
+        first = self.rng.choice(candidates)
+        rivals = [item for item in candidates if item is not first and item.proposal.target == first.proposal.target]
+        for second in rivals[:2]:
+            schedules = [blocks for pair in permutations((first, second)) for blocks in ([pair], [pair[:1], pair[1:]])]
+            effects = {Effect.of(self.after(blocks), first.proposal.target) for blocks in schedules}
+            assert len(effects) == 1, "5: the order of approvals does not matter"
+            self.reached["pair of approvals"] += 1
+
+    def after(self, blocks: Iterable[Iterable[Open]]) -> State:
+        """Return the state after blocks that approve these proposals. Nothing is committed."""
+        state = self.state
+        for items in blocks:
+            ballots = [ballot for item in items for ballot in self.book.votes(item.proposal, approve="m1 m2 m3")]
+            commands = [self.book.application.admit(encode(ballot)) for ballot in ballots]
+            state = execute(state, state.time_ms + 1, commands).state
+        return state
+
+
+@pytest.mark.parametrize("checkpoint_blocks", [1, 4])
+def test_holds_under_any_order_of_events_keep_their_guarantees(
+    checkpoint_blocks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", checkpoint_blocks)
+    reached = Counter[str]()
+    for seed in SEEDS:
+        adversary = Adversary(1_000 * checkpoint_blocks + seed, reached)
+        for _ in range(BLOCKS):
+            adversary.step()
+        verify_export(adversary.book.export(), adversary.book.genesis)
+    assert len(reached) == 6
+    assert min(reached.values()) >= 20, reached
+
+
+def test_agent_status_is_the_strictest_of_its_own_its_parents_and_everybodys(tmp_path: Path) -> None:
+    statuses = set[str]()
+    for seed in range(6):
+        adversary = Adversary(seed, Counter())
+        for block in range(BLOCKS):
+            adversary.step()
+            if block % 5:
+                continue
+            directory = tmp_path / f"{seed}-{block}"
+            write_list(files_of(adversary.book), directory)
+            gate = Gate(adversary.book.genesis, directory)
+            for agent, targets in AGENTS.items():
+                effects = [Effect.of(adversary.state, target) for target in targets]
+                level = max(effect.level for effect in effects)
+                restrictions = frozenset[str]().union(*(effect.restrictions for effect in effects))
+                answer = gate.check(agent)
+                assert answer.state == ("restricted" if restrictions else "free", "quarantined", "terminated")[level]
+                assert {hold.proposal for hold in answer.holds if hold.action == "restrict"} == restrictions
+                blocking = adversary.state.blocking_hold(agent)
+                assert (0 if blocking is None else LEVELS[blocking.action]) == level
+                statuses.add(answer.state)
+    assert statuses == {"free", "restricted", "quarantined", "terminated"}

@@ -1,0 +1,63 @@
+"""Every release opens what the earlier ones have written. `tests.support.release` made these homes."""
+
+from __future__ import annotations
+
+import lzma
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from tests.support.release import MEMBER, RELEASES
+
+from replication import __version__
+from replication._util.limits import MAX_INTEGER
+from replication.crypto.keys import SigningKey
+from replication.ledger.application import VotingApplication
+from replication.node.config import read_config
+from replication.node.core import Core
+from replication.schema.genesis import load_genesis
+from replication.schema.status_list import Due, Hold, Person
+from replication.storage.database import Store
+from replication.storage.scrubber import audit
+from replication.storage.verdict_log import AnswerLog, AnswerQuery, search
+from replication.verify import verify_certificate, verify_export
+
+
+def test_this_release_has_a_home_and_notes() -> None:
+    assert (RELEASES / __version__).is_dir()
+    assert f"## {__version__}:" in (RELEASES.parents[2] / "deploy/releases.md").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("home", sorted(RELEASES.iterdir()), ids=lambda home: home.name)
+def test_the_home_of_a_release_opens(home: Path, tmp_path: Path) -> None:
+    genesis = load_genesis(home / "genesis.json")
+    assert read_config(home / "config.toml").id == MEMBER
+    assert verify_certificate((home / "certificate.json").read_bytes(), genesis).evidence == {"score": 0.97}
+    exported = verify_export((home / "export.jsonl").read_bytes().splitlines(keepends=True), genesis)
+
+    for file in home.glob("*.xz"):
+        (tmp_path / file.stem).write_bytes(lzma.decompress(file.read_bytes()))
+    AnswerLog(tmp_path / "answers.db").close()
+    page, _ = search(tmp_path / "answers.db", AnswerQuery(9, MAX_INTEGER, 0, MAX_INTEGER, "*", "pay"))
+    assert [answer.agent for _, answers in page for answer, _ in answers] == ["agent-9"]
+    with closing(Store.open(tmp_path / "ledger.db", genesis)) as store:
+        state, votes = store.state, store.promises("vote ").values()
+        assert list(audit(store))
+        assert (state.head, state.epoch.number, len(votes)) == (exported.head, 1, 1)
+        assert state.listing.get(Hold, "crew-7", "quarantine")
+        assert state.listing.get(Person, "anna")
+        assert state.listing.get(Due, "prop-0003")
+        assert [(item.id, *item.votes) for item in state.open.values()] == [("prop-0004", MEMBER)]
+
+        core = Core(
+            MEMBER,
+            SigningKey.generate(),
+            genesis,
+            VotingApplication(state),
+            store.restored("ab" * 32),
+            votes,
+            disclosures=store.disclosures,
+        )
+        core.start(state.time_ms)
+        assert core.replica.view == state.recorded_view > 0
+        assert core.replica.sign_state.commit is not None

@@ -1,0 +1,200 @@
+"""Certificates of decisions that lie, and decisions that members of another day have signed."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from functools import cache
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from tests.support.ledger_builder import Book, certify, rich_book
+from tests.support.values import changed_at, leaves, other_values
+
+from replication._util.codec import MalformedError, decode, encode
+from replication.crypto.merkle import merkle_root
+from replication.schema.epochs import Add, Remove
+from replication.schema.records import Commit, Tally
+from replication.verify import DecisionCertificate, Succession, VerificationError, verify_certificate, verify_export
+
+BESIDE = ("entry", "proposed_ms")
+"""Where and when something was put on record: only the record itself can prove that."""
+
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+"""Thousands of certificates are signed here."""
+
+
+@cache
+def book() -> Book:
+    return rich_book()
+
+
+@cache
+def certificates() -> list[DecisionCertificate]:
+    numbers = range(1, book().store.state.proposals + 1)
+    return [decode(book().certificate(number).strip(), DecisionCertificate) for number in numbers]
+
+
+def passes(found: DecisionCertificate, known: Succession | None = None) -> bool:
+    try:
+        verify_certificate(encode(found), book().genesis, known)
+    except VerificationError:
+        return False
+    return True
+
+
+def is_same(found: DecisionCertificate, original: DecisionCertificate) -> bool:
+    """The disclosure is the one part that may be left out, and then the report has to say so."""
+    if found != original and found == replace(original, disclosure=None):
+        return verify_certificate(encode(found), book().genesis).evidence is None
+    return found == original
+
+
+def test_every_decision_proves_itself() -> None:
+    for certificate in certificates():
+        report = verify_certificate(encode(certificate), book().genesis)
+        tally = certificate.tally.data
+        assert isinstance(tally, Tally)
+        assert (report.decision, report.cause) == (tally.decision, tally.cause)
+        assert isinstance(certificate.commit.record, Commit)
+        assert report.height == certificate.commit.record.height
+        assert report.authorises == (tally.decision == "approved")
+
+
+def test_every_value_counts() -> None:
+    """Without the keys of a quorum, no value can be another: neither a made-up one nor that of another decision."""
+    tried: Counter[Any] = Counter()
+    for certificate in certificates():
+        document = json.loads(encode(certificate))
+        for path, value in leaves(document):
+            place = tuple(key for key in path if not isinstance(key, int))
+            if not path or tried[place] >= 2:
+                continue
+            tried[place] += 1
+            for new in other_values(value, set()):
+                try:
+                    forged = decode(encode(changed_at(document, path, new)), DecisionCertificate)
+                except MalformedError:
+                    continue
+                assert is_same(forged, certificate) or not passes(forged), (path, value, new)
+    print(f"places in a certificate: {len(tried)}")
+    assert len(tried) > 100
+
+
+def test_no_part_fits_another_decision() -> None:
+    for one in certificates():
+        for other in certificates():
+            for name in DecisionCertificate.__struct_fields__:
+                forged = replace(one, **{name: getattr(other, name)})
+                assert is_same(forged, one) or name == "epochs" or not passes(forged), name
+
+
+def test_a_tally_that_a_quorum_signed_still_has_to_follow_from_the_votes() -> None:
+    """The members themselves cannot make a decision out of votes that do not decide it."""
+    for certificate in certificates():
+        tally, header = certificate.tally.data, certificate.commit.record.header
+        assert isinstance(tally, Tally)
+        for path, value in leaves(json.loads(encode(tally))):
+            if not path:
+                continue
+            for new in other_values(value, {"approved", "rejected", "settled", "window"}):
+                try:
+                    lie = decode(encode(changed_at(json.loads(encode(tally)), path, new)), Tally)
+                except MalformedError:
+                    continue
+                if lie == tally or path[-1] in BESIDE or path[0] == "excluded":
+                    continue
+                entry = replace(certificate.tally, data=lie)
+                root = merkle_root([bytes.fromhex(entry.hash)]).hex()
+                signed = certify(replace(header, entries=root), book().epochs[header.epoch], book().keys)
+                forged = replace(certificate, tally=entry, index=0, size=1, path=(), commit=signed)
+                assert not passes(forged), (path, value, new)
+
+
+def test_fewer_than_a_quorum_prove_nothing() -> None:
+    certificate = certificates()[0]
+    header = certificate.commit.record.header
+    epoch = book().epochs[header.epoch]
+    for signers in (epoch.ids[: epoch.quorum - 1], ("x1", "x2", "x3", "m1"), epoch.ids[:1]):
+        keys = {**book().keys}
+        assert not passes(replace(certificate, commit=certify(header, epoch, keys, signers)))
+    assert passes(replace(certificate, commit=certify(header, epoch, book().keys, epoch.ids)))
+
+
+# -------------------------------------------------------------------------------------------------- members that change
+
+
+def test_replaced_keys_decide_nothing_for_those_who_know_better() -> None:
+    """The members of epoch 0 are replaced one by one. Later somebody holds all their old keys."""
+    old = Book()
+    first = old.decide()
+    genesis, keys = old.genesis, old.keys
+    old.change(Add(old.member("x1")))
+    old.block(old.rejoin("x1"))
+    old.change(Remove("m1"))
+    last = old.decide("release", "agent-7", by="x1")
+    known = Succession(genesis)
+    assert verify_certificate(old.certificate(4), genesis, known).digest == last.digest
+    assert known.latest.ids == ("m2", "m3", "m4", "x1")
+
+    forged = Book()
+    forged.keys = keys
+    forged.now_ms = old.now_ms
+    forged.decide("terminate", "agent-8")
+    forged.decide("terminate", "agent-9")
+    early, late = forged.certificate(1), forged.certificate(2)
+    assert verify_certificate(late, genesis).authorises, "who knows the genesis file alone cannot tell"
+    forged_heights = [verify_certificate(raw, genesis).height for raw in (early, late)]
+    assert forged_heights == [1, 2]
+    with pytest.raises(VerificationError, match="replaced keys"):
+        verify_certificate(late, genesis, known)
+    assert verify_certificate(old.certificate(1), genesis, known).digest == first.digest
+
+
+def test_an_epoch_ends_in_one_way() -> None:
+    one, other = Book(), Book()
+    for book_, gone in ((one, "m1"), (other, "m2")):
+        book_.change(Remove(gone))
+        book_.decide(by="m3")
+    known = Succession(one.genesis)
+    verify_certificate(one.certificate(2), one.genesis, known)
+    with pytest.raises(VerificationError, match=r"ended otherwise|replaced keys"):
+        verify_certificate(other.certificate(2), one.genesis, known)
+    with pytest.raises(VerificationError, match=r"ended otherwise|replaced keys"):
+        verify_export(other.export(), one.genesis, known)
+
+
+def test_known_epochs_are_kept_as_a_file() -> None:
+    known = Succession(book().genesis)
+    assert not known.learn(Succession(book().genesis))
+    verify_certificate(book().certificate(book().store.state.proposals), book().genesis, known)
+    again = Succession.read(known.text, book().genesis)
+    assert again.latest == known.latest == book().epochs[known.latest.number]
+    damaged = known.text.replace(b'"height":', b'"height":1', 1)
+    with pytest.raises(VerificationError):
+        Succession.read(damaged, book().genesis)
+
+
+def test_who_comes_back_again_and_again_makes_no_certificate_longer() -> None:
+    """Each time ends an epoch. A single member could do so every minute."""
+    made = Book()
+    made.decide()
+    before = len(made.certificate(1))
+    for number in range(20):
+        made.block(made.rejoin("m1", f"{number:064x}"), after_ms=61_000)
+    made.decide()
+    assert made.epoch.number == 20
+    known = Succession(made.genesis)
+    report = verify_certificate(made.certificate(2), made.genesis, known)
+    assert (report.epoch, known.latest.number) == (20, 0)
+    assert len(made.certificate(2)) < 1.1 * before
+    assert verify_export(made.export(), made.genesis).epoch == 20
+
+
+def test_a_change_cannot_be_left_out() -> None:
+    for certificate in certificates():
+        for gone in range(len(certificate.epochs)):
+            links = certificate.epochs[:gone] + certificate.epochs[gone + 1 :]
+            assert not passes(replace(certificate, epochs=links))

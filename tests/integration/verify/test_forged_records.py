@@ -1,0 +1,202 @@
+"""Records that lie, though every block is signed by as many members as anybody could wish: the verifier's rules alone
+refuse them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from tests.support.ledger_builder import Book, Forgery, rich_book
+from tests.support.values import changed_at, leaves, other_values
+
+from replication._util.codec import MalformedError, decode, encode
+from replication.ledger import admission
+from replication.schema.records import Cast, Entry, Equivocation, Header, Tally
+from replication.verify import VerificationError, verify_export
+
+LINKS = ("sequence", "prev_hash", "timestamp")
+"""What a forger has to make anew anyway."""
+
+EXAMPLES = 2
+"""Entries of a type in which each place is forged."""
+
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+"""Thousands of records are signed here."""
+
+
+@cache
+def book() -> Book:
+    return rich_book()
+
+
+@cache
+def blocks() -> list[tuple[Header, list[Entry]]]:
+    return Forgery.of(book()).blocks
+
+
+def new_forgery() -> Forgery:
+    """Nothing is forged in it yet."""
+    return Forgery(book(), [(header, [*entries]) for header, entries in blocks()])
+
+
+def refuses(forgery: Forgery) -> str:
+    """The reason why a forged record is refused."""
+    with pytest.raises(VerificationError) as caught:
+        verify_export(forgery.lines(), forgery.book.genesis)
+    return str(caught.value)
+
+
+def test_what_nobody_forged_passes() -> None:
+    forgery = new_forgery()
+    assert forgery.lines() == book().export()
+    report = verify_export(forgery.lines(), book().genesis)
+    causes = {entry.data.cause for entry in book().entries() if isinstance(entry.data, Tally)}
+    assert causes == {"settled", "window", "closed", "expired", "released"}
+    # Four changes of the epoch; and two quarantines, a restrict and a release, which the list carries out.
+    assert (report.executed, report.faulty, report.open) == (8, ("m5",), 0)
+
+
+# --------------------------------------------------------------------------------------------------- every single value
+
+
+def _changed(entry: Entry, path: tuple[Any, ...], new: Any) -> Entry | None:
+    """The entry with another value in one place; None if that is no legal entry, which is refused unread."""
+    try:
+        return decode(encode(changed_at(json.loads(entry.line), path, new)), Entry)
+    except MalformedError:
+        return None
+
+
+def test_every_value_of_every_kind_of_entry_is_bound() -> None:
+    seen: dict[Any, set[Any]] = defaultdict(set)
+    for entry in book().entries():
+        for path, value in leaves(json.loads(entry.line)):
+            if path and not isinstance(value, dict | list):
+                seen[path[-1]].add(value)
+    tried: Counter[tuple[Any, ...]] = Counter()
+    forged, passed = Counter[str](), []
+    for entry in book().entries()[1:]:
+        for path, value in leaves(json.loads(entry.line)):
+            place = (entry.event_type, type(entry.data).__name__, *(key for key in path if not isinstance(key, int)))
+            if not path or path[0] in LINKS or tried[place] >= EXAMPLES:
+                continue
+            tried[place] += 1
+            for new in other_values(value, seen[path[-1]]):
+                changed = _changed(entry, path, new)
+                if changed is None or changed == entry:
+                    continue
+                forgery = new_forgery()
+                height, at = forgery.place(entry.sequence)
+                forgery.blocks[height][1][at] = changed
+                forged[entry.event_type] += 1
+                try:
+                    verify_export(forgery.lines(), book().genesis)
+                    passed.append((entry.sequence, entry.event_type, path, value, new))
+                except VerificationError:
+                    pass
+    print(f"forged values: {dict(forged)}")
+    assert not passed, "\n".join(map(str, passed))
+    assert sum(forged.values()) > 500
+
+
+# --------------------------------------------------------------------------------------------- whole entries and blocks
+
+
+def _every_entry(change: Callable[[list[Entry], int], object]) -> Iterator[Forgery]:
+    for entry in book().entries()[1:]:
+        forgery = new_forgery()
+        height, at = forgery.place(entry.sequence)
+        change(forgery.blocks[height][1], at)
+        yield forgery
+
+
+def test_no_entry_can_be_left_out() -> None:
+    """But a liar's own ballots and a receipt at the end, which nothing later rests on."""
+    for sequence, forgery in enumerate(_every_entry(lambda entries, at: entries.pop(at)), start=1):
+        entry = book().entries()[sequence]
+        if entry.event_type == "execute" or _is_blamed_for_late_vote(entry):
+            continue
+        assert refuses(forgery), entry
+
+
+def _is_blamed_for_late_vote(entry: Entry) -> bool:
+    return isinstance(entry.data, Equivocation)
+
+
+def test_no_entry_can_stand_twice() -> None:
+    for forgery in _every_entry(lambda entries, at: entries.insert(at, entries[at])):
+        refuses(forgery)
+
+
+def test_no_two_entries_of_different_kinds_can_change_places() -> None:
+    def swap(entries: list[Entry], at: int) -> None:
+        if at + 1 < len(entries):
+            entries[at], entries[at + 1] = entries[at + 1], entries[at]
+
+    kept = 0
+    for sequence, forgery in enumerate(_every_entry(swap), start=1):
+        one, other = (
+            book().entries()[sequence : sequence + 2] if sequence + 1 < book().store.state.size else (None, None)
+        )
+        if one is None or other is None or forgery.place(one.sequence)[0] != forgery.place(other.sequence)[0]:
+            continue
+        if one.event_type == other.event_type == "vote" or {one.event_type, other.event_type} <= {
+            "propose",
+            "vote",
+            "execute",
+        }:
+            kept += 1  # the order in which commands came is the block's own; what follows from it is checked
+            continue
+        refuses(forgery)
+    assert kept
+
+
+def test_no_block_can_be_left_out_or_exchanged() -> None:
+    for height in range(1, book().height):
+        forgery = new_forgery()
+        if any(isinstance(entry.data, Cast | Tally) for entry in forgery.blocks.pop(height)[1]):
+            refuses(forgery)
+
+
+def test_the_order_of_time_is_the_order_of_blocks() -> None:
+    forgery = new_forgery()
+    header, entries = forgery.blocks[3]
+    forgery.blocks[3] = (replace(header, time_ms=forgery.blocks[2][0].time_ms), entries)
+    assert "not later" in refuses(forgery)
+
+
+# ----------------------------------------------------------------------------------------------------- without the keys
+
+
+def test_each_bit_of_an_export_counts() -> None:
+    lines = book().export()
+    for number, line in enumerate(lines):
+        for at in range(0, len(line) - 1, max(7, len(line) // 12)):
+            forged = [*lines]
+            forged[number] = line[:at] + bytes([line[at] ^ 1]) + line[at + 1 :]
+            with pytest.raises(VerificationError):
+                verify_export(forged, book().genesis)
+
+
+def test_no_line_can_be_left_out_or_added() -> None:
+    lines = book().export()
+    for number in range(len(lines)):
+        for forged in (lines[:number] + lines[number + 1 :], lines[: number + 1] + lines[number:]):
+            with pytest.raises(VerificationError):
+                verify_export(forged, book().genesis)
+
+
+def test_nobody_can_be_quarantined_without_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Though all members have agreed to it."""
+    monkeypatch.setattr(admission, "STATUS_ACTIONS", frozenset())
+    made = Book()
+    made.decide(target="")
+    with pytest.raises(VerificationError, match="no legal name"):
+        verify_export(made.export(), made.genesis)

@@ -1,0 +1,244 @@
+"""The page that verifies certificates in a browser, which shares no code with the nodes, agrees with
+`replication.verify`.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shutil
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+from msgspec.structs import replace
+from tests.integration.property.test_audit_log import Stream
+from tests.support.approvers import Phone, people_book
+from tests.support.bad_names import BAD_FAMILIES
+from tests.support.ledger_builder import Book, real_key, rich_book
+from tests.support.status_lists import files_of, fresh_of, names_beside, pin_of, quorum_of
+from tests.support.values import changed_at, leaves, other_values
+
+from replication._util.codec import encode
+from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.gate import cache
+from replication.gate.gate import Gate
+from replication.schema.epochs import Remove
+from replication.schema.voting_rules import Rules
+from replication.verify import VerificationError, verify_certificate
+from replication.verify.status_list import HEAD_FILE, read_head
+
+PAGE = Path(__file__).parents[3] / "deploy" / "verify.html"
+Page = Callable[[Book, list[Any]], tuple[list[str], str]]
+CASES = 400
+PROGRAM = """
+const fs = require("fs"), vm = require("vm");
+(0, eval)(fs.readFileSync(process.argv[1], "utf8"));
+(async () => {
+  const { genesis, certificates } = JSON.parse(fs.readFileSync(0, "utf8")), said = [];
+  const gate = async ({ files, agent, pin, now }) => {
+    const found = await verifyList((name) => files[name], genesis, agent, pin, now);
+    return found.isOpen ? "open" : found.isCurrent ? "closed" : "";
+  };
+  let why = "";
+  for (const certificate of certificates) {
+    try { said.push(certificate.files ? await gate(certificate) : (await verify(certificate, genesis)).decision); }
+    catch (error) { said.push(""); why = error.message; }
+  }
+  console.log(JSON.stringify([said, why]));
+})();
+"""
+
+
+@pytest.fixture(autouse=True)
+def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.schema.genesis.check_authority", lambda _pem: None)
+
+
+@pytest.fixture
+def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
+    """What the page says of certificates or lists, as `judge` does, and why it refused the last."""
+    if shutil.which("node") is None:
+        not_run("node is not installed")
+    script = re.findall(r"<script>(.*)</script>", PAGE.read_text(encoding="utf-8"), re.DOTALL)[0]
+    (tmp_path / "page.js").write_text(script)
+
+    def ask(book: Book, certificates: list[Any]) -> tuple[list[str], str]:
+        asked = json.dumps({"genesis": book.genesis.raw.decode(), "certificates": certificates})
+        command = ["node", "-e", PROGRAM, str(tmp_path / "page.js")]
+        answer = subprocess.run(command, input=asked, capture_output=True, text=True, check=False)
+        assert answer.returncode == 0, answer.stderr
+        said, why = json.loads(answer.stdout)
+        return said, why
+
+    return ask
+
+
+def judge(book: Book, text: str) -> str:
+    """What the product says: the decision, or nothing for what proves none."""
+    try:
+        return verify_certificate(text, book.genesis).decision
+    except VerificationError:
+        return ""
+
+
+def certificates(book: Book) -> list[str]:
+    """Of all that was decided."""
+    rows = book.store.rows(0, 999)
+    return [book.certificate(row.number).decode() for row in rows if row.tally is not None]
+
+
+def forged(rng: random.Random, text: str) -> str:
+    """A certificate with another value somewhere."""
+    document = json.loads(text)
+    path, value = rng.choice([item for item in leaves(document) if item[0]])
+    return encode(changed_at(document, path, rng.choice(other_values(value, {"approved", "m2"})))).decode()
+
+
+def test_it_agrees_on_good_and_forged_certificates(page: Page) -> None:
+    rng, book = random.Random(7), rich_book(real_key)
+    good = certificates(book)
+    texts = [*good, *(forged(rng, rng.choice(good)) for _ in range(CASES)), '{"payloadType":"x"}']
+    said, why = page(book, texts)
+    assert "DSSE" in why
+    assert said[: len(good)] == [judge(book, text) for text in good]
+    assert all(said[: len(good)])
+    differences = [(text, mine) for text, mine in zip(texts, said, strict=True) if mine != judge(book, text)]
+    assert not differences, differences[0]
+    print(f"{len(good)} good, {said.count('')} refused by both")
+
+
+def test_it_counts_as_the_members_do(page: Page) -> None:
+    """Whatever members say, under whatever rules."""
+    for seed in range(15):
+        book = Stream(seed, real_key).run(14)
+        texts = certificates(book)
+        assert page(book, texts)[0] == [judge(book, text) for text in texts], seed
+
+
+def test_page_with_superseded_and_released_proposals_agrees_with_the_verifier(page: Page) -> None:
+    book = Book(5, key=real_key)
+    book.block(book.batch(book.proposal("membership", "", by="m2", evidence=Remove("m5"))))
+    book.change(Remove("m5"))
+    book.block(book.batch(*(book.proposal(action) for action in ("quarantine", "terminate", "restrict"))))
+    book.decide("release", "agent-7")
+    texts = certificates(book)
+    decisions = ["no_quorum", "approved", *["no_quorum"] * 3, "approved"]
+    assert page(book, texts)[0] == [judge(book, text) for text in texts] == decisions
+
+
+@pytest.mark.parametrize("rule_window_ms", [0, 3_600_000])
+def test_page_with_an_approval_after_a_short_window_refuses_it(
+    page: Page, rule_window_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.ledger.validate.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
+    book = Book(rules=Rules(default_window_ms=rule_window_ms), key=real_key)
+    proposal = book.proposal(window_ms=200)
+    book.block(book.batch(proposal), *book.votes(proposal, approve="m1 m2", reject="m3"))
+    book.block(after_ms=201)
+    [text] = certificates(book)
+    assert '"decision":"approved"' in text
+    assert page(book, [text])[0] == [judge(book, text)] == [""]
+
+
+def test_page_with_a_release_of_future_holds_refuses_it(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.ledger.validate._rule_seen", lambda *_: None)
+    book = Book(key=real_key)
+    book.decide("release", seen=1)
+    [text] = certificates(book)
+    assert page(book, [text])[0] == [judge(book, text)] == [""]
+
+
+def test_members_may_be_called_as_what_objects_have(page: Page) -> None:
+    names = ["constructor", "__proto__", "toString", "valueOf"]
+    approval = ApprovalRules(
+        groups={"constructor": frozenset(names[:2])},
+        actions={"constructor": ActionRules(requires={"constructor": 2}), "escalate": ActionRules()},
+    )
+    book = Book(4, keys={name: real_key(name) for name in names}, rules=Rules(default_window_ms=0, approval=approval))
+    for action in ("terminate", "constructor", "escalate"):
+        for reject in names:
+            proposal = book.proposal(action, by=reject)
+            approve = " ".join(name for name in names if name != reject)
+            book.block(book.batch(proposal), *book.votes(proposal, approve=approve, reject=reject))
+    said, _ = page(book, certificates(book))
+    assert said == ["approved"] * 4 + ["rejected"] * 2 + ["approved"] * 6
+
+
+def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, book = random.Random(7), Book(5, key=real_key)
+    signed_ms = book.now_ms + 3_600_000  # so that only FRESH makes a list young
+    monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms)
+    empty = files_of(book)
+    book.decide("quarantine", "crew/a")
+    book.decide("restrict", "crew")
+    book.decide("escalate", "other")
+    monkeypatch.setattr(
+        "replication.schema.status_list.MAX_BUCKET_ITEMS", 1
+    )  # so that the bucket of crew/a is split twice
+    for name in names_beside("crew/a", 40):
+        book.decide("quarantine", name)
+    before = files_of(book)
+    book.change(Remove("m5"))
+    good, pin, fresh = files_of(book), pin_of(book), fresh_of(book, book.store.head()[0]).record
+    cases: list[tuple[dict[str, Any], str]] = []
+
+    def add(files: dict[str, bytes], agent: str = "crew/a/2", after_ms: int = 0) -> str:
+        (folder := tmp_path / str(len(cases))).mkdir()
+        for name, raw in files.items():
+            (folder / name).write_bytes(raw)
+        monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms + after_ms)
+        answer = Gate(book.genesis, folder).check(agent)
+        asked = {
+            "files": {name: raw.decode() for name, raw in files.items()},
+            "agent": agent,
+            "now": signed_ms + after_ms,
+        }
+        cases.append((asked, "open" if answer.is_open else "closed" if answer.holds else ""))
+        return cases[-1][1]
+
+    def with_head(files: dict[str, bytes], **changes: Any) -> dict[str, bytes]:
+        return good | files | {HEAD_FILE: encode(replace(read_head(files[HEAD_FILE]), **changes))}
+
+    assert [add(good), add(before), add(empty), add(good, "crew/ab"), add(good, "other")] == 2 * ["closed"] + 3 * [
+        "open"
+    ]
+    assert [add(good, "other", ms) for ms in (-10_001, -10_000, 60_000, 60_001)] == ["", "open", "open", ""]
+    assert not any(add(good, name) for name in ("*", *BAD_FAMILIES))
+    wrong = (replace(fresh, block="0" * 64), replace(fresh, members=book.genesis.epoch.digest), replace(fresh, epoch=0))
+    for certificate in (None, quorum_of(book, fresh, ["m1", "m2"]), *(quorum_of(book, one) for one in wrong)):
+        assert not add(with_head(good, fresh=certificate))
+    assert not add(with_head(good, commit=None))
+    assert not add(with_head(before, fresh=None, epochs=read_head(good[HEAD_FILE]).epochs), after_ms=-3_600_000)
+    for name in rng.choices([name for name, raw in good.items() if raw != b"[]"] + [HEAD_FILE] * 5, k=100):
+        add(good | {name: forged(rng, good[name].decode()).encode()})
+    cases += [(cases[0][0] | {"pin": pin}, "closed"), (cases[1][0] | {"pin": pin}, "")]
+    assert page(book, [asked for asked, _ in cases])[0] == [expected for _, expected in cases]
+
+
+def test_the_page_needs_no_network() -> None:
+    page = PAGE.read_text(encoding="utf-8")
+    assert "default-src 'none'" in page
+    assert not re.search(r"https?:|\bsrc=|@import|fetch\(|import\(", page)
+
+
+def test_both_judges_want_the_signature_of_each_person_who_was_counted(page: Page) -> None:
+    book = people_book()
+    text = book.certificate(4).decode()
+    whole = json.loads(text)
+    anna, bob = whole["approvals"]
+    cluster, digest = book.genesis.cluster, bob["record"]["proposal"]
+    others = (
+        Phone(cluster, "bob", label="stolen").approval(digest),
+        Phone(cluster, "bob").approval(digest, "reject"),
+        Phone(cluster, "bob").approval("0" * 64),
+        Phone("0" * 64, "bob").approval(digest),
+        bob | {"signature": anna["signature"]},
+        anna,
+    )
+    forged = [encode(whole | {"approvals": found}).decode() for found in ([anna], *([anna, one] for one in others))]
+    texts = [text, *forged]
+    assert page(book, texts)[0] == [judge(book, one) for one in texts] == ["approved"] + [""] * len(forged)

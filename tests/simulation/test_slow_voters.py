@@ -1,0 +1,87 @@
+"""Slow, and never slow enough for a timeout: a coordinator is replaced for it, and nobody else for anybody's slowness.
+
+Whole nodes with the default timeouts, and eight proposals a second from all members.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from acp_harness.simulation.host import Host
+from acp_harness.simulation.scenario import NetworkFaults, Scenario
+from acp_harness.simulation.signatures import fast_signatures
+from acp_harness.simulation.world import World
+from replication.ordering.messages import CommandOffer, Message, Proposed
+
+MOST_VIEWS = 2
+"""Two coordinators of four that are no better show that it is the cluster that is slow."""
+
+
+class HoldsBlocksBack(Host):
+    """A coordinator that sends each block late."""
+
+    hold_ms = 700
+
+    def send(self, to: str, message: Message) -> None:
+        if isinstance(message, Proposed):
+            self.engine.after(self.hold_ms * 1000, super().send, to, message)
+        else:
+            super().send(to, message)
+
+
+class FarAway(Host):
+    """A member with a long way to all others."""
+
+    def send(self, to: str, message: Message) -> None:
+        self.engine.after(150_000, super().send, to, message)
+
+    def receive(self, sender: str, message: Message) -> None:
+        self.engine.after(150_000, super().receive, sender, message)
+
+
+class HidesProposals(Host):
+    """A member that shows its proposals to all but the coordinator: votes on them have to wait."""
+
+    def send(self, to: str, message: Message) -> None:
+        hidden = isinstance(message, CommandOffer) and b"proposal" in bytes(message.command)[:200]
+        if not (hidden and to == "m0"):
+            super().send(to, message)
+
+
+def last_view(seconds: int, special: dict[str, type[Host]], **changes: Any) -> int:
+    """The highest view after so many seconds with these members among four."""
+
+    class Changed(World):
+        def _make_hosts(self) -> dict[str, Host]:
+            return {name: special.get(name, Host)(self, name, name, place) for place, name in enumerate(self.names)}
+
+    changes = {"network": NetworkFaults(), "sync_us": (100, 300), **changes}
+    scenario = Scenario(1, 4, proposals=8 * seconds, fault_ms=1000 * seconds, max_events=10_000_000, **changes)
+    with fast_signatures():
+        world = Changed(scenario)
+        result = world.run()
+    assert result.violations == ()
+    assert result.height > seconds // 2, "it goes on all the while"
+    return max(host.core.replica.view for host in world.hosts.values() if host.core is not None)
+
+
+@pytest.mark.parametrize("hold_ms", [300, 700])
+def test_a_slow_coordinator_is_replaced_once(hold_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(HoldsBlocksBack, "hold_ms", hold_ms)
+    assert last_view(40, {"m0": HoldsBlocksBack}) == 1
+
+
+@pytest.mark.parametrize(
+    "slow",
+    [{"network": NetworkFaults(min_delay_us=70_000, max_delay_us=90_000)}, {"sync_us": (45_000, 55_000)}],
+    ids=["network", "disks"],
+)
+def test_a_cluster_that_is_slow_itself_keeps_its_coordinator_in_the_end(slow: dict[str, Any]) -> None:
+    assert last_view(80, {}, **slow) <= MOST_VIEWS
+
+
+@pytest.mark.parametrize("special", [FarAway, HidesProposals])
+def test_one_member_cannot_make_the_coordinator_look_slow(special: type[Host]) -> None:
+    assert last_view(40, {"m3": special}) == 0

@@ -1,0 +1,106 @@
+"""Every format that is signed, sent or stored, pinned in tests/vectors/formats.txt.
+
+The file has each tag, field, type, bound and default, and no name of a class. Renaming a class leaves it unchanged;
+anything that would change which bytes are written or accepted shows as a difference. If that is intended, delete the
+file and run this test: it writes a new one. Released formats may only grow: see deploy/releases.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import make_dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Any, get_args, get_origin
+
+import pytest
+from msgspec import NODEFAULT, defstruct, inspect, structs
+
+import replication
+from replication._util.codec import Form, Number, Part, encode, name_of
+
+FILE = Path(__file__).parents[2] / "vectors" / "formats.txt"
+
+
+def product_types() -> list[type[Part]]:
+    """All subclasses of `Part` in the product, in whichever package."""
+    root = Path(replication.__file__).parent
+    for path in root.rglob("*.py"):
+        if re.search(r"^class \w+\([^)]*frozen=True", path.read_text(encoding="utf-8"), re.MULTILINE):
+            import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
+    found = Part.__subclasses__()
+    for kind in found:
+        found += kind.__subclasses__()
+    return [kind for kind in found if kind.__module__.startswith("replication.")]
+
+
+def formats(*kinds: Any) -> str:
+    """One paragraph for each of these types, and for each object that they can contain."""
+    paragraphs: set[str] = set()
+    for info in inspect.multi_type_info(kinds):
+        describe(info, paragraphs)
+    return "\n".join(sorted(paragraphs))
+
+
+def describe(info: Any, paragraphs: set[str]) -> str:
+    """A type in a few words. An object goes by its tag, or else its first fields, and gets a paragraph."""
+    match info:
+        case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType():
+            name = getattr(info, "tag", None) or f"{{{','.join(one.encode_name for one in info.fields[:2])}}}"
+            if arguments := get_args(info.cls):
+                name += describe(inspect.multi_type_info(arguments), paragraphs)
+            kind: Any = get_origin(info.cls) or info.cls
+            omits = isinstance(info, inspect.StructType) and kind.__struct_config__.omit_defaults
+            fields = (f"  {one.encode_name}: {describe(one.type, paragraphs)}{default(one)}\n" for one in info.fields)
+            paragraphs.add(f"{name}{'' if omits else ', with defaults written out'}\n{''.join(fields)}")
+            return name
+        case inspect.UnionType():
+            return " | ".join(sorted(describe(one, paragraphs) for one in info.types))
+        case inspect.EnumType():
+            return " | ".join(repr(member.value) for member in info.cls)
+        case inspect.CustomType():
+            return info.cls.__name__
+        case inspect.Type():
+            given = [
+                ("" if key.endswith("_type") else f"{key}=") + describe(value, paragraphs)
+                for key, value in structs.asdict(info).items()
+                if value is not None
+            ]
+            return type(info).__name__.removesuffix("Type").lower() + (f"({', '.join(given)})" if given else "")
+        case tuple():
+            return f"[{', '.join(describe(one, paragraphs) for one in info)}]"
+    return str(info)
+
+
+def default(field: inspect.Field) -> str:
+    value = field.default if field.default_factory is NODEFAULT else field.default_factory()
+    return "" if value is NODEFAULT else f" = {encode(value).decode()}"
+
+
+def test_no_format_changes_unnoticed() -> None:
+    made = formats(*product_types())
+    if not FILE.exists():
+        FILE.write_text(made, encoding="utf-8")
+        pytest.fail(f"{FILE.name} was written anew: read the difference, and commit it")
+    assert FILE.read_text(encoding="utf-8") == made
+
+
+def test_every_type_has_a_tag_of_its_own() -> None:
+    """One that is left out is inherited, and so occurs twice."""
+    tags = Counter(name_of(kind) for kind in product_types() if issubclass(kind, Form))
+    assert [tag for tag, count in tags.items() if count > 1] == []
+
+
+def example(name: str = "Seat", tag: str = "seat", field: str = "weight", kind: Any = int, value: int = 1) -> str:
+    inner = make_dataclass(f"Inner{name}", [(field, kind, value)], frozen=True)
+    return formats(defstruct(name, [("holder", inner, inner())], bases=(Form,), tag=tag))
+
+
+def test_names_of_classes_are_free() -> None:
+    assert example(name="Chair") == example()
+
+
+@pytest.mark.parametrize("change", [{"tag": "chair"}, {"field": "mass"}, {"kind": Number}, {"value": 2}], ids=str)
+def test_a_change_is_noticed_also_in_a_nested_dataclass(change: dict[str, Any]) -> None:
+    assert example(**change) != example()

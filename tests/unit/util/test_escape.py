@@ -1,0 +1,58 @@
+"""Text of others as it is shown: nothing in it is obeyed, hidden, or taken for something else."""
+
+from __future__ import annotations
+
+import json
+import unicodedata
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from replication._util.escape import printable, printable_json
+
+ANY = st.text(st.characters()) | st.text(st.sampled_from("\\nx1bu\x1b\n\x9b\u202e\u0338= aé\U000e0001\ud800"))
+"""All characters, surrogates included, and those of which confusable escapes can be made."""
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("agent-7", "agent-7"),
+        ("Überlast ≥ 90 %, 過負荷", "Überlast ≥ 90 %, 過負荷"),
+        ("two\nlines\r\tand", r"two\nlines\r\tand"),
+        ("\x1b[2K\x07\x7f\x9b31m\x00", r"\x1b[2K\x07\x7f\x9b31m\x00"),
+        (r"\x1b[2K", r"\\x1b[2K"),
+        ("C:\\new", r"C:\\new"),
+        ("a\u202eb\u202a\u2066\u2069\u200e\u200f\u061c", r"a\u202eb\u202a\u2066\u2069\u200e\u200f\u061c"),
+        ("a\u200b\u200d\ufeff\u00ad\u2060b", r"a\u200b\u200d\ufeff\xad\u2060b"),
+        ("a\u00a0b\u2028\u2029\u3000", r"a\xa0b\u2028\u2029\u3000"),
+        ("a\u3164\u2800\ufe0f", r"a\u3164\u2800\ufe0f"),
+        ("half \ud83d", r"half \ud83d"),
+        ("\U000e0041", r"\U000e0041"),
+        ("e\u0301 ไม่", "e\u0301 ไม่"),
+        ("\u0338x", r"\u0338x"),
+        ("decision=\u0338\u0338approved", r"decision=\u0338\u0338approved"),
+    ],
+)
+def test_what_is_shown_is_what_was_written(text: str, shown: str) -> None:
+    assert printable(text) == shown
+
+
+@given(ANY)
+def test_nothing_shown_is_obeyed_and_nothing_is_ambiguous(text: str) -> None:
+    shown = printable(text)
+    assert shown.isprintable()
+    assert not [char for char in shown if unicodedata.category(char)[0] in "CZ" and char != " "]
+    letters = shown.encode("ascii", "backslashreplace").decode("ascii")
+    assert letters.encode("ascii").decode("unicode_escape") == text, "it reads back, so no two look alike"
+
+
+@given(st.recursive(st.none() | ANY, lambda inner: st.lists(inner) | st.dictionaries(ANY, inner)))
+def test_json_says_the_same_and_drives_no_terminal(value: object) -> None:
+    for indent in (None, 2):
+        shown = printable_json(json.dumps(value, ensure_ascii=False, indent=indent))
+        assert all(line.isprintable() for line in shown.split("\n"))
+        assert shown.count("\n") == json.dumps(value, indent=indent).count("\n")
+        # Two halves of a surrogate pair that stand apart become one character, as with any JSON encoder.
+        assert json.loads(shown) == json.loads(json.dumps(value))
