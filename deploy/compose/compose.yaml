@@ -85,7 +85,7 @@ services:
     environment: {ACP_DIR: /client}
     volumes: ["client:/client:ro"]
 
-  # Tells people which votes are missing. First say whom, then start it:
+  # Tells approvers which votes are missing. First say whom, then start it:
   #     docker compose run --rm -T --entrypoint sh notify -c 'umask 077 && cat > /notify/notify.toml' < notify.toml
   #     docker compose up --detach notify
   notify:

@@ -22,7 +22,7 @@ COPY --from=build /opt/acp /opt/acp
 COPY deploy/container/node.sh deploy/container/found.sh /opt/acp/bin/
 ENV PATH=/opt/acp/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 # Each acp in the container speaks as its node.
-ENV ACP_HOME=/var/lib/acp/home
+ENV ACP_NODE_DIR=/var/lib/acp/node
 USER 10001:10001
 WORKDIR /var/lib/acp
 # Keys and record live here, and nothing else is written: run with a read-only root file system.

@@ -2,13 +2,13 @@
 # Found the cluster: invite, wait for the requests of all nodes, sign. Only public files travel between it and them.
 #
 #   NODES           names of the nodes, separated by blanks
-#   ACP_AUTHORITY   where the authority's folder is to be (/var/lib/acp/authority)
-#   ACP_EXCHANGE    folder that the nodes read, and only this script writes (/exchange)
-#   ACP_REQUESTS    folder with a folder for each node, which only that node writes: NAME/NAME.join.json (/requests)
-#   ACP_CLIENT      where a folder for clients is to be: the administrator's certificate, without the authority's key
+#   ACP_AUTHORITY   where the authority's directory is to be (/var/lib/acp/authority)
+#   ACP_EXCHANGE    directory that the nodes read, and only this script writes (/exchange)
+#   ACP_REQUESTS    directory with a directory for each node, which only that node writes: NAME/NAME.join.json (/requests)
+#   ACP_CLIENT      where a directory for clients is to be: the administrator's certificate, without the authority's key
 #                   (nowhere)
 #
-# It signs what is in a node's folder. Where others can write there, run `acp enrol genesis` by hand, and compare the
+# It signs what is in a node's directory. Where others can write there, run `acp enroll genesis` by hand, and compare the
 # digests.
 set -eu
 
@@ -21,7 +21,7 @@ publish() {
     mv "$exchange/${1##*/}.part" "$exchange/${1##*/}"
 }
 
-[ -f "$authority/invitation.json" ] || acp enrol invite "$authority"
+[ -f "$authority/invitation.json" ] || acp enroll invite "$authority"
 publish "$authority/invitation.json"
 if [ ! -f "$authority/genesis.json" ]; then
     set --
@@ -29,7 +29,7 @@ if [ ! -f "$authority/genesis.json" ]; then
         until [ -s "$requests/$node/$node.join.json" ]; do sleep 1; done
         set -- "$@" "$requests/$node/$node.join.json"
     done
-    acp enrol genesis --authority "$authority" "$@"
+    acp enroll genesis --authority "$authority" "$@"
 fi
 if [ -n "${ACP_CLIENT:-}" ]; then
     mkdir -p "$ACP_CLIENT/ca"

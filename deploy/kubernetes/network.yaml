@@ -1,4 +1,4 @@
-# Members reach members; clients need the label; metrics, which are plain HTTP, are for Prometheus in the namespace
+# Voters reach voters; clients need the label; metrics, which are plain HTTP, are for Prometheus in the namespace
 # "monitoring". Everything else is closed, in both directions.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -1,8 +1,8 @@
-# Tells people which votes are missing. No part of the base: kubectl apply -f notify.yaml, once its Secret is there, made in
-# the folder of a viewer (README.md in deploy/ says how one gets a certificate):
+# Tells approvers which votes are missing. No part of the base: kubectl apply -f notify.yaml, once its Secret is there, made in
+# the directory of a viewer (README.md in deploy/ says how one gets a certificate):
 #     kubectl create secret generic acp-notify --from-file=notify.toml --from-file=clients/viewer.crt \
 #         --from-file=clients/viewer.key --from-file=ca/ca.crt --from-file=genesis.json
-# When the pod moves, people hear again of what is open.
+# When the pod moves, approvers hear again of what is open.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -36,7 +36,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: secret, mountPath: /secret, readOnly: true}
-            - {name: home, mountPath: /home/acp}
+            - {name: node-dir, mountPath: /home/acp}
       containers:
         - name: notify
           image: agent-consensus:0.1.0
@@ -46,10 +46,10 @@ spec:
             requests: {cpu: 20m, memory: 128Mi}
             limits: {memory: 256Mi}
           volumeMounts:
-            - {name: home, mountPath: /home/acp}
+            - {name: node-dir, mountPath: /home/acp}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - {name: home, emptyDir: {medium: Memory, sizeLimit: 16Mi}}
+        - {name: node-dir, emptyDir: {medium: Memory, sizeLimit: 16Mi}}
         - {name: tmp, emptyDir: {sizeLimit: 16Mi}}
         - name: secret
           secret:

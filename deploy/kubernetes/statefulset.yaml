@@ -36,9 +36,9 @@ spec:
                 matchLabels: {app: acp-node}
       initContainers:
         # Makes the pod's keys on its own volume, then waits for the authority's answer. There is no Secret to share.
-        - name: enrol
+        - name: enroll
           image: agent-consensus
-          command: [sh, /opt/acp/bin/node.sh, enrol]
+          command: [sh, /opt/acp/bin/node.sh, enroll]
           env: &env
             - name: NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -53,7 +53,7 @@ spec:
             requests: {cpu: 250m, memory: 256Mi}
             limits: {memory: 1Gi}
           volumeMounts: &mounts
-            - {name: home, mountPath: /var/lib/acp}
+            - {name: node-dir, mountPath: /var/lib/acp}
             - {name: exchange, mountPath: /exchange, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       containers:
@@ -90,7 +90,7 @@ spec:
         - name: exchange
           configMap: {name: acp-exchange, optional: true}
   volumeClaimTemplates:
-    - metadata: {name: home}
+    - metadata: {name: node-dir}
       spec:
         accessModes: [ReadWriteOncePod] # two processes with one key must never run
         resources: {requests: {storage: 10Gi}}

@@ -3,7 +3,7 @@ groups:
   - name: agent-consensus
     rules:
       - alert: AcpQuorumAtRisk
-        expr: sum by (cluster) (acp_can_progress * acp_signs) <= max by (cluster) (acp_commit_quorum) and max by (cluster) (acp_members) > max by (cluster) (acp_commit_quorum)
+        expr: sum by (cluster) (acp_can_progress * acp_signs) <= max by (cluster) (acp_commit_quorum) and max by (cluster) (acp_voters) > max by (cluster) (acp_commit_quorum)
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -16,7 +16,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} cannot decide anything.
-          description: No node is in contact with a commit quorum of members. It goes on by itself when enough are back.
+          description: No node is in contact with a commit quorum of voters. It goes on by itself when enough are back.
           runbook: "deploy/README.md: Without a quorum."
       - alert: AcpNodeNotReady
         expr: acp_can_progress * acp_signs == 0
@@ -35,18 +35,18 @@ groups:
           description: The process or its host is gone, or the address of its metrics is wrong.
           runbook: "deploy/README.md: Replace a node."
       - alert: AcpDivergence
-        expr: acp_member_diverges == 1
+        expr: acp_voter_diverges == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} has another record than {{ $labels.instance }}, and as long a one."
-          description: More members than the cluster can bear are faulty, or one of the two lies about its head. Stop acting on decisions.
+          summary: "{{ $labels.voter }} has another record than {{ $labels.instance }}, and as long a one."
+          description: More voters than the cluster can bear are faulty, or one of the two lies about its head. Stop acting on decisions.
           runbook: "deploy/README.md: Read the evidence."
       - alert: AcpEquivocation
-        expr: max by (cluster, member) (acp_member_faulty) == 1
+        expr: max by (cluster, voter) (acp_voter_faulty) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} has contradicted itself, and the proof is on record."
+          summary: "{{ $labels.voter }} has contradicted itself, and the proof is on record."
           description: Its key signed two statements that exclude each other. Its votes count as abstentions.
           runbook: "deploy/README.md: Read the evidence, Replace a node."
       - alert: AcpVoteMissing
@@ -54,9 +54,9 @@ groups:
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: A proposal of cluster {{ $labels.cluster }} waits for people, and half of its time is gone.
+          summary: A proposal of cluster {{ $labels.cluster }} waits for approvers, and half of its time is gone.
           description: No policy has settled it. When its time is over, it is decided without the votes that are missing.
-          runbook: "deploy/README.md: Tell people."
+          runbook: "deploy/README.md: Tell approvers."
       - alert: AcpVotesNotRecorded
         expr: acp_unrecorded_vote_age_seconds > 10
         for: 15s
@@ -74,7 +74,7 @@ groups:
           description: No peer has supplied the evidence for {{ $value | humanizeDuration }}.
           runbook: "deploy/README.md: Unblock a voter."
       - alert: AcpNodeListStale
-        expr: acp_node_list_age_seconds > acp_node_list_max_age_seconds / 2
+        expr: acp_node_status_list_age_seconds > acp_node_status_list_max_age_seconds / 2
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -125,16 +125,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of {{ $labels.instance }} is full in less than five days.
-          description: A node with a full disk stops, and all records grow alike. The rule record_mib_per_day bounds it.
+          description: A node with a full disk stops, and all records grow alike. The rule audit_log_mib_per_day bounds it.
           runbook: "Give the node a larger disk. acp report shows who puts how much on record."
-      - alert: AcpMemberReadsSlowly
-        expr: acp_member_queue_messages > 500
+      - alert: AcpVoterReadsSlowly
+        expr: acp_voter_queue_messages > 500
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} messages of {{ $labels.instance }} wait for {{ $labels.member }}."
+          summary: "{{ $value }} messages of {{ $labels.instance }} wait for {{ $labels.voter }}."
           description: It is connected, and takes messages more slowly than they come. From 4096 on the oldest are dropped.
-          runbook: "Look at the processor and the disk of that member, and at the network between the two."
+          runbook: "Look at the processor and the disk of that voter, and at the network between the two."
       - alert: AcpInternalErrors
         expr: sum by (cluster, instance) (increase(acp_rpcs_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"}[10m])) > 0
         labels: {severity: warning}
@@ -151,26 +151,26 @@ groups:
           description: A client floods the node, or several share one certificate; limits are per identity.
           runbook: "Find the client, and give each one a certificate of its own."
       - alert: AcpGatesClosed
-        expr: acp_list_unusable == 1
+        expr: acp_status_list_unusable == 1
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: The list at {{ $labels.list }} is {{ $labels.cause }}, as {{ $labels.instance }} sees it.
           description: Every gate that goes by this list alone is closed, whatever is decided.
-          runbook: "On one host: the log of acp latches, the clock and the disk. On many: acp doctor --published URL."
+          runbook: "On one host: the log of acp status-list, the clock and the disk. On many: acp doctor --published URL."
       - alert: AcpListGrowsOld
-        expr: acp_list_source_age_seconds > ignoring (source) group_left acp_list_max_age_seconds / 2
+        expr: acp_status_list_source_age_seconds > ignoring (source) group_left acp_status_list_max_age_seconds / 2
         for: 15s
         labels: {severity: warning}
         annotations:
           summary: The list from {{ $labels.source }} is {{ $value | humanizeDuration }} old.
           description: More than half of the age at which gates close, unless they have another source.
-          runbook: "acp doctor --published URL. Look at acp latches publish, the web server, and its caches."
+          runbook: "acp doctor --published URL. Look at acp status-list publish, the web server, and its caches."
       - alert: AcpListNotFollowed
         expr: up{job="agent-consensus-list"} == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: acp latches does not answer at {{ $labels.instance }}.
-          description: Nobody keeps its folder up to date, so the gates that go by it will close.
+          summary: acp status-list does not answer at {{ $labels.instance }}.
+          description: Nobody keeps its directory up to date, so the gates that go by it will close.
           runbook: "systemctl status acp-follow, or acp-publish@NAME, on that host."

@@ -18,9 +18,9 @@ COMMANDS: Final[cli.Commands] = {
     "In one process": {
         "simulate": (
             "acp_harness.simulation_commands:simulate",
-            "Run clusters with faulty members, networks and disks.",
+            "Run clusters with faulty voters, networks and disks.",
         ),
-        "enumerate": ("acp_harness.simulation_commands:enumerate_cases", "Try everything that one member can say."),
+        "enumerate": ("acp_harness.simulation_commands:enumerate_cases", "Try everything that one voter can say."),
         "strategies": (
             "acp_harness.simulation_commands:try_strategies",
             "Check liveness against persistent faulty voters.",

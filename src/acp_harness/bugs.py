@@ -1,8 +1,8 @@
-"""Seeded bugs: the product with one guard removed, to show that the simulations can fail.
+"""Seeded bugs: the product with one enforcer removed, to show that the simulations can fail.
 
 A bug is a change of the source text, made in a copy of this package, in which a process of its own then looks for it:
 nothing in the product knows of them, and the same bug can be planted in a simulated cluster and in real nodes. `family`
-names the scenarios in which somebody attacks what the guard protects (`simulation.families`, "twins", or what is
+names the scenarios in which somebody attacks what the enforcer protects (`simulation.families`, "twins", or what is
 enumerated). *To add one, name the text and what stands there instead.*
 """
 
@@ -35,7 +35,7 @@ STRATEGIES: Final = "strategies: "
 
 @dataclass(frozen=True)
 class Bug:
-    """One removed guard: (file below the package, the text, what stands there instead), perhaps in several places."""
+    """One removed enforcer: (file below the package, the text, what stands there instead), perhaps in several places."""
 
     name: str
     what: str
@@ -72,8 +72,8 @@ def planted(bug: Bug | None) -> Iterator[dict[str, str]]:
         yield dict(os.environ)
         return
     source = Path(replication.__file__).parent
-    with TemporaryDirectory(prefix="acp-bug-") as folder:
-        copy = Path(folder) / source.name
+    with TemporaryDirectory(prefix="acp-bug-") as directory:
+        copy = Path(directory) / source.name
         shutil.copytree(source, copy)  # compiled files too: all but the changed one stay good
         for name, old, new in bug.edits:
             file = copy / name
@@ -81,7 +81,7 @@ def planted(bug: Bug | None) -> Iterator[dict[str, str]]:
             if text.count(old) != 1:
                 raise ValueError(f"{bug.name}: this stands in {name} {text.count(old)} times: {old}")
             file.write_text(text.replace(old, new), encoding="utf-8")
-        yield {**os.environ, "PYTHONPATH": os.pathsep.join((folder, str(Path(__file__).parents[1])))}
+        yield {**os.environ, "PYTHONPATH": os.pathsep.join((directory, str(Path(__file__).parents[1])))}
 
 
 def hunt(bug: Bug, limit: int = 300) -> Caught | None:
@@ -146,9 +146,9 @@ def _bug(name: str, what: str, family: str, *edits: tuple[str, str, str], likely
 
 def _lose(field: str) -> tuple[str, str, str]:
     """A restart forgets a part of the sign state."""
-    old = "GuardedSigner(member, cluster, key, restored.sign_state)"
+    old = "SafetyRules(voter, cluster, key, restored.sign_state)"
     state = f'__import__("msgspec").structs.replace(restored.sign_state, {field}=None)'
-    return (_REPLICA, old, f"GuardedSigner(member, cluster, key, {state})")
+    return (_REPLICA, old, f"SafetyRules(voter, cluster, key, {state})")
 
 
 def _return(file: str, before: str, value: str = "") -> tuple[str, str, str]:
@@ -176,14 +176,14 @@ BUGS: Final = (
          ("ordering/pacemaker.py", "if len(reports) >= self._epoch.quorum]", "if len(reports) > self._epoch.max_faulty]"),
          (_MESSAGES, "not len(signers) == len(justification.timeouts) == epoch.quorum", "len(signers) <= epoch.max_faulty")),
     _bug("commit-after-timeout", "COMMIT in a view that was given up", "views", _ENDED_VIEWS,
-         (_REPLICA, "self.why_silent or self.timed_out or not self._signer.may_sign(commit)", "self.why_silent or not self._signer.may_sign(commit)"),
+         (_REPLICA, "self.signing_disabled_reason or self.timed_out or not self._signer.may_sign(commit)", "self.signing_disabled_reason or not self._signer.may_sign(commit)"),
          (_REPLICA, "record.view < self.view or self.timed_out:", "record.view < self.view:"), likely_seed=13),
     _bug("prepare-after-timeout", "PREPARE in a view that was given up", "views", _ENDED_VIEWS,
-         (_REPLICA, "self.why_silent or self.timed_out or not self._signer.may_sign(prepare)", "self.why_silent or not self._signer.may_sign(prepare)")),
+         (_REPLICA, "self.signing_disabled_reason or self.timed_out or not self._signer.may_sign(prepare)", "self.signing_disabled_reason or not self._signer.may_sign(prepare)")),
     _bug("floor-ignored", "a new block in every view, whatever the timeout certificate says", TWINS,
          (_MESSAGES, "if height - 1 != self.height:\n            return height - 1 > self.height\n        return", "return True or"),
          (_REPLICA, "if self.height > floor.height or floor.block is None:", "if True:")),
-    _bug("floor-by-own-certificate", "each member judges a coordinator by the certificate that it has itself", "truths",
+    _bug("floor-by-own-certificate", "each voter judges a coordinator by the certificate that it has itself", "truths",
          (_REPLICA, "self._view = _View(view, justification)", "self._view = _View(view, justification, justification.floor if justification else None)")),
     _bug("lock-forgotten", "the lock is dropped when a view is entered", TWINS,
          (_REPLICA, "self._signer.enter(justification)", "self._signer.enter(justification); self._signer._change(lock=None)")),
@@ -191,8 +191,8 @@ BUGS: Final = (
     _bug("crash-loses-lock", "a restart forgets the lock", "crashes", _lose("lock")),
     _bug("crash-loses-prepare", "a restart forgets the last PREPARE", "crashes", _lose("prepare")),
     _bug("crash-loses-timeout", "a restart forgets the last TIMEOUT", "crashes", _lose("timeout")),
-    _bug("wiped-disk-signs", "a member with a wiped disk goes on in the same epoch", "wipes",
-         (_REPLICA, "if self.is_member and self._signer.state.incarnation !=", "if False and self._signer.state.incarnation !=")),
+    _bug("wiped-disk-signs", "a voter with a wiped disk goes on in the same epoch", "wipes",
+         (_REPLICA, "if self.is_voter and self._signer.state.incarnation !=", "if False and self._signer.state.incarnation !=")),
     _bug("sign-state-not-kept", "what was signed is not made durable", "crashes",
          (_CORE, "if state is not self._durable:", "if False:")),
     _bug("promises-lost", "what was signed is not waited for until the disk has it", "crashes",
@@ -202,7 +202,7 @@ BUGS: Final = (
     _bug("sends-first", "a node sends before it writes", "crashes",
          (_CORE, "(ready.first if send.is_free or not ready.write else ready.send).append(send)", "ready.first.append(send)")),
     _bug("witness-ignored", "what peers show of one's own statements is ignored", "restores",
-         _return(_REPLICA, "        if item.signer != self.member or self._is_remembered(item):")),
+         _return(_REPLICA, "        if item.signer != self.voter or self._is_remembered(item):")),
     # Certificates and signatures.
     _bug("certificates-unchecked", "certificates are taken as they come", "forgers",
          _return(_MESSAGES, "    if not isinstance(record, kind) or")),
@@ -215,12 +215,12 @@ BUGS: Final = (
          (_MESSAGES, "    require_signed(report.timeout, report.timeout.signer, cluster, epoch)\n", ""), likely_seed=124),
     _bug("timeouts-unproven", "what a timeout reports need not be proven", "forgers",
          _return(_MESSAGES, "    record = timeout.record\n    if record.cluster"), likely_seed=5),
-    _bug("timeouts-repeated", "one member's timeout counts several times", "forgers",
+    _bug("timeouts-repeated", "one voter's timeout counts several times", "forgers",
          (_MESSAGES, "not len(signers) == len(justification.timeouts) == epoch.quorum", "len(justification.timeouts) < epoch.quorum")),
     _bug("signs-twice", "two blocks at one position are both prepared", "views", _ENDED_VIEWS,
          (_SIGNING, "return last is None or position_of(record) > position_of(last.record)", "return True or position_of(last.record)"),
          (_REPLICA, 'raise BlockRefusedError(f"{sender} sent another block {block.height} in view {self.view}")', "self._prepare(sender, block)\n            return")),
-    _bug("any-cluster", "a signature does not say for which cluster it is", "neighbours",
+    _bug("any-cluster", "a signature does not say for which cluster it is", "neighbors",
          ("schema/records.py", "    return signing_input(name_of(type(record)), record)", '    import msgspec\n\n    if not isinstance(record, Commit):\n        record = msgspec.structs.replace(record, cluster="")\n'
                 "    return signing_input(name_of(type(record)), record)")),
     # Blocks.
@@ -237,7 +237,7 @@ BUGS: Final = (
     # Votes.
     _bug("votes-unsigned", "signatures of votes and proposals are not verified", "voters",
          ("ledger/admission.py", "record.cluster != cluster or not signed.verifies(key)", "record.cluster != cluster")),
-    _bug("liars-counted", "votes of a member that is proven faulty still count", "voters",
+    _bug("liars-counted", "votes of a voter that is proven faulty still count", "voters",
          ("ledger/validate.py", "VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value]", "VOTE_VALUES[recorded.vote.value]"),
          ("ledger/validate.py", "state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)", "pass")),
     _bug("few-terminate", "f + 1 approvals are enough for what is critical", "voters",
@@ -245,58 +245,58 @@ BUGS: Final = (
     _bug("innocents-blamed", "statements of two views count as a contradiction", "views",
          ("ordering/equivocation.py", "_slot(one) == _slot(other) and one.block", "one.height == other.height and one.block"),
          ("ordering/equivocation.py", "suspects = [first] if first is not item else []", "suspects = [one for one in kept.values() if one is not item]")),
-    # What one member says, and what it costs the others.
-    _bug("padding", "something unsigned may stand beside a certificate", f"{ENUMERATED}member sends quorumcertificate commit",
-         ("schema/records.py", "Meta(min_length=1, max_length=MAX_MEMBERS)]\n", 'Meta(min_length=1, max_length=MAX_MEMBERS)]\n    note: str = ""\n')),
-    _bug("views-offered", "the opening of a view may be offered like any command", f"{ENUMERATED}member offers signed newview",
+    # What one voter says, and what it costs the others.
+    _bug("padding", "something unsigned may stand beside a certificate", f"{ENUMERATED}voter sends quorumcertificate commit",
+         ("schema/records.py", "Meta(min_length=1, max_length=MAX_VOTERS)]\n", 'Meta(min_length=1, max_length=MAX_VOTERS)]\n    note: str = ""\n')),
+    _bug("views-offered", "the opening of a view may be offered like any command", f"{ENUMERATED}voter offers signed newview",
          (_REPLICA, "if isinstance(command.body, Signed) and says(command.body, NewView):", "if False:")),
-    _bug("idle-votes", "votes on proposals that never come are judged at every look", f"{ENUMERATED}member offers signedballot",
+    _bug("idle-votes", "votes on proposals that never come are judged at every look", f"{ENUMERATED}voter offers signedballot",
          ("ordering/mempool.py", "        for command in commands:\n            entry = self._pending.get(command.digest)\n            if entry is None or entry.is_filed", "        for command in ():\n            entry = self._pending.get(command.digest)\n            if entry is None or entry.is_filed"),
-         ("ordering/mempool.py", "not could_order(entry.command)", "False"),  # a second guard: it excuses the coordinator for such votes too
+         ("ordering/mempool.py", "not could_order(entry.command)", "False"),  # a second enforcer: it excuses the coordinator for such votes too
          _VOTES_UNSEEN),  # else the flood proves its sender faulty, and is borne
-    _bug("witness-lists", "a member is shown as many statements of its own as there is room for", f"{ENUMERATED}member sends lastsigned",
+    _bug("witness-lists", "a voter is shown as many statements of its own as there is room for", f"{ENUMERATED}voter sends lastsigned",
          (_MESSAGES, "Meta(max_length=3)", "Meta(min_length=0)")),
     _bug("signature-last", "what a command says is checked before who has signed it", f"{ENUMERATED}impostor forges",
          ("ledger/admission.py", "command = command or read_command(raw)\n", "command = command or read_command(raw)\n        check_content(command)\n")),
-    _bug("turns-by-message", "peers are heard in turn, whatever they cost", f"{ENUMERATED}member offers signedbatch, proposals.evidence inline",
+    _bug("turns-by-message", "peers are heard in turn, whatever they cost", f"{ENUMERATED}voter offers signedbatch, proposals.evidence inline",
          _return("node/quotas.py", "        cost_ms *= WASTED if is_wasted else 1")),
-    _bug("record-unbounded", "a member may put any amount on record", f"{ENUMERATED}member offers signedbatch, proposals.evidence of text",
+    _bug("record-unbounded", "a voter may put any amount on record", f"{ENUMERATED}voter offers signedbatch, proposals.evidence of text",
          ("ledger/validate.py", "if ahead_ms > 0:", "if False:")),
     _bug("blocks-padded", "a block may hold commands that do nothing", f"{ENUMERATED}coordinator pads signedbatch",
          (_REPLICA, "if len(execution.effective) != len(block.commands):", "if False:")),
-    _bug("stale-blocks-read", "a block that is not taken is read, and charged to the authors in it", f"{ENUMERATED}member sends proposed",
+    _bug("stale-blocks-read", "a block that is not taken is read, and charged to the authors in it", f"{ENUMERATED}voter sends proposed",
          (_CORE, " and self.replica.sign_state.prepare not in (prepared, None):", ":")),
-    _bug("blame-escaped", "who begins an epoch is rid of what it said before", f"{ENUMERATED}member escapes",
+    _bug("blame-escaped", "who begins an epoch is rid of what it said before", f"{ENUMERATED}voter escapes",
          ("ledger/admission.py", "keys_since.get(accused, 0) <= signed.record.epoch <= epoch.number", "signed.record.epoch == epoch.number")),
     _bug("witness-said-once", "who has not heard what it has signed does not ask again", f"{ENUMERATED}everybody loses",
-         (_REPLICA, "asks = self.is_member and not self._signer.why_silent and bool(self.why_silent)", "asks = self.is_member and bool(self.why_silent) and self._now_ms < self._pacemaker.entered_ms + 50")),
-    _bug("new-kind", "a new kind of message has its receivers check as many signatures as there is room for", f"{ENUMERATED}member sends gossip",
+         (_REPLICA, "asks = self.is_voter and not self._signer.signing_disabled_reason and bool(self.signing_disabled_reason)", "asks = self.is_voter and bool(self.signing_disabled_reason) and self._now_ms < self._pacemaker.entered_ms + 50")),
+    _bug("new-kind", "a new kind of message has its receivers check as many signatures as there is room for", f"{ENUMERATED}voter sends gossip",
          (_MESSAGES, "Message = (\n", 'class Gossip(Form, frozen=True, tag="gossip"):\n    rumours: tuple[Signed[Timeout], ...] = ()\n\n\nMessage = (\n    Gossip\n    | '),
-         (_MESSAGES, "    Signed: MessageLimits(", '    Gossip: MessageLimits(_MEMBER, MAX_COMMAND_BYTES, 0, 1, "nothing"),\n    Signed: MessageLimits('),
+         (_MESSAGES, "    Signed: MessageLimits(", '    Gossip: MessageLimits(_VOTER, MAX_COMMAND_BYTES, 0, 1, "nothing"),\n    Signed: MessageLimits('),
          (_REPLICA, "            BlockRequest: self._on_block_request,\n", '            BlockRequest: self._on_block_request,\n            __import__("replication.ordering.messages", fromlist=["Gossip"]).Gossip: self._on_gossip,\n'),
          (_REPLICA, "    def _on_block_request(", "    def _on_gossip(self, sender: str, message: Any) -> None:\n        for rumour in message.rumours:\n            rumour.verifies(self._key.public_key)\n\n    def _on_block_request(")),
-    # People.
-    _bug("approvals-unsigned", "a member is believed that a person has signed", "people",
+    # Approvers.
+    _bug("approvals-unsigned", "a voter is believed that an approver has signed", "approvers",
          ("ledger/devices.py", " or not statement.verifies()", "")),
-    _bug("any-device", "any key speaks for a person", "people",
-         ("ledger/validate.py", " or person.device(statement.key) is None", "")),
-    _bug("stolen-words-stay", "the word of a device that is taken off still counts", "people",
+    _bug("any-device", "any key speaks for an approver", "approvers",
+         ("ledger/validate.py", " or approver.device(statement.key) is None", "")),
+    _bug("stolen-words-stay", "the word of a device that is taken off still counts", "approvers",
          ("ledger/validate.py", "if name in item.approvals and (", "if False and (")),
     # Permits.
-    _bug("permits-behind-a-stop", "a member goes by what it has committed, and not by what it has signed", "permits",
+    _bug("permits-behind-a-stop", "a voter goes by what it has committed, and not by what it has signed", "permits",
          ("node/rpc/permit_service.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
-    _bug("answers-repeated", "a member's yes counts as often as it is said", f"{ENUMERATED}member answers",
-         ("schema/permits.py", "elif member in self.missing:\n            self.missing.remove(", "else:\n            self.missing.discard(")),
-    _bug("answers-unsigned", "a guard believes answers without their signature", f"{ENUMERATED}member answers",
+    _bug("answers-repeated", "a voter's yes counts as often as it is said", f"{ENUMERATED}voter answers",
+         ("schema/permits.py", "elif voter in self.missing:\n            self.missing.remove(", "else:\n            self.missing.discard(")),
+    _bug("answers-unsigned", "an enforcer believes answers without their signature", f"{ENUMERATED}voter answers",
          ("schema/permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
-    _bug("answers-unreadable", "a member repeats any time that a guard names", f"{ENUMERATED}guard requests",
-         ("schema/permits.py", "min(self.asked_ms, 2**47)", "self.asked_ms")),
+    _bug("answers-unreadable", "a voter repeats any time that an enforcer names", f"{ENUMERATED}enforcer requests",
+         ("schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
     # Waits that a faulty voter could prolong for ever (PROTOCOL.md §18).
-    _bug("ballot-waits-for-commit", "a ballot is held back until the node has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load answerroot",
-         (_CORE, "if self.replica.why_silent or self._has_no_room:", "if self.replica.why_silent or self._has_no_room or (self.replica.is_busy and not self.replica.possibly_final()):")),
+    _bug("ballot-waits-for-commit", "a ballot is held back until the node has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
+         (_CORE, "if self.replica.signing_disabled_reason or self._has_no_room:", "if self.replica.signing_disabled_reason or self._has_no_room or (self.replica.is_busy and not self.replica.possibly_final()):")),
     _bug("ballots-queue-up", "any number of ballots may be in flight", f"{STRATEGIES}coordinator of 4, delay signedballot, load signedbatch",
-         (_CORE, "self.voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT", "True")),
-    _bug("evidence-waits-for-blocks", "evidence is fetched only while no blocks are", f"{STRATEGIES}coordinator of 4, bundle proposed, strip everything, claim, load answerroot",
+         (_CORE, "self.local_voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT", "True")),
+    _bug("evidence-waits-for-blocks", "evidence is fetched only while no blocks are", f"{STRATEGIES}coordinator of 4, bundle proposed, strip everything, claim, load verdictroot",
          (_CORE, "self._fetch_evidence(now_ms))))", "None if self._fetching else self._fetch_evidence(now_ms))))")),
     _bug("fetched-copy-preferred", "a fetched block replaces the prepared one, which has the evidence", f"{STRATEGIES}coordinator of 4, withhold quorumcertificate commit, strip pages, claim, against all",
          (_REPLICA, "self._commit(self._bodies.get(block.hash, block), certificate)", "self._commit(block, certificate)")),
@@ -312,8 +312,8 @@ BUGS: Final = (
     _bug("censorship", "a coordinator is not held to any command", "censors",
          ("ordering/mempool.py", "return next(iter(self._held.values()), None)", "return None")),
     _bug("coordinator-for-ever", "nobody watches whether the coordinator does its work", "lossy",
-         _return(_REPLICA, "        if self.why_silent:\n            return\n        if self.timed_out:\n            if self._take_turn_to_complain()")),
-    _bug("always-in-a-hurry", "with each block members forget how long blocks take", "slow",
+         _return(_REPLICA, "        if self.signing_disabled_reason:\n            return\n        if self.timed_out:\n            if self._take_turn_to_complain()")),
+    _bug("always-in-a-hurry", "with each block voters forget how long blocks take", "slow",
          ("ordering/pacemaker.py", "return min(max(1.0, needed), 1 << self._settings.max_backoff)", "return 1.0")),
     _bug("nobody-is-behind", "certificates of missing blocks are ignored", "lossy",
          (_CORE, "for peer, height in out.behind:", "for peer, height in ():"), likely_seed=8),
@@ -323,7 +323,7 @@ BUGS: Final = (
     _bug("offers-stripped", "a proposal waits for a block without its evidence", "attachments",
          (_REPLICA, "self._application.attach((command,), [one.line for one in message.attachments])",
           "message.attachments and self._application.attach((command,), [one.line for one in message.attachments])"),
-         (_REPLICA, "self._checked_execution(self.member, block)", "self._execute(block)")),  # it would catch most
+         (_REPLICA, "self._checked_execution(self.voter, block)", "self._execute(block)")),  # it would catch most
     _bug("blocks-stripped", "a block is prepared whatever is attached to it", "attachments",
          (_REPLICA, "self._application.attach(commands, [one.line for one in block.attachments])", "pass")),
     _bug("evidence-swapped", "evidence is not held against its digest", "attachments",
@@ -335,9 +335,9 @@ BUGS: Final = (
 """Each is caught by its family."""
 
 NODE_BUGS: Final = (
-    _bug("double-votes-forgiven", "two votes of one member are no evidence", "",
+    _bug("double-votes-forgiven", "two votes of one voter are no evidence", "",
          ("ledger/execution.py", "if ruling.contradicts is not None:", "if False:"), _VOTES_UNSEEN),
-    _bug("equivocation-unseen", "two statements of one member are no evidence", "",
+    _bug("equivocation-unseen", "two statements of one voter are no evidence", "",
          ("ordering/equivocation.py", "for other in suspects:", "for other in ():")),
     _bug("liars-coordinate", "a coordinator that is proven faulty stays", "",
          (_REPLICA, "if self._application.is_faulty(coordinator):", "if False:")),
@@ -345,18 +345,16 @@ NODE_BUGS: Final = (
          ("ledger/validate.py", "digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))", "digests = ()")),
     _bug("keys-readable", "a key that everybody can read is used", "",
          _return("_util/files.py", "    if not stat.S_ISREG(status.st_mode):")),
-    _bug("homes-shared", "two processes may run on one home", "",
+    _bug("node_dirs-shared", "two processes may run on one node directory", "",
          ("node/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
 )  # fmt: skip
 """Bugs that only real nodes show."""
 
-_RECORDS, _BLAME, _VIEWS, _PROGRESS, _PROCESSES = (
-    "every export verifies offline",
-    "nobody is blamed without reason",
-    "coordinators are replaced when they have to be",
-    "the cluster goes on, and recovers in time",
-    "processes end only when they have to",
-)
+_RECORDS = "every export verifies offline"
+_BLAME = "nobody is blamed without reason"
+_VIEWS = "coordinators are replaced when they have to be"
+_PROGRESS = "the cluster goes on, and recovers in time"
+_PROCESSES = "processes end only when they have to"
 
 DRILLS: Final = {
     "votes-unsigned": ("voter-forges", _RECORDS),
@@ -371,7 +369,7 @@ DRILLS: Final = {
     "pages-believed": ("catch-up-lies", _RECORDS),
     "sign-state-not-kept": ("process-kills", _PROGRESS),
     "keys-readable": ("process-mistakes", _PROCESSES),
-    "homes-shared": ("process-mistakes", _PROCESSES),
+    "node_dirs-shared": ("process-mistakes", _PROCESSES),
 }
 """The ready drill that must fail when a bug is planted in all nodes, and the check that has to find it."""
 

@@ -33,12 +33,12 @@ from replication.cli.output import Answer, note, styled, table, working
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError, OperatorError
 
-DirectoryOption = Annotated[Path | None, typer.Option("--dir", help="Keep the files of the run in this new folder.")]
+DirectoryOption = Annotated[Path | None, typer.Option("--dir", help="Keep the files of the run in this new directory.")]
 KeepOption = Annotated[bool, "Keep the clusters' own files too, keys and all."]
 ReportOption = Annotated[
     Path | None, typer.Option("--report", help="Write the report to this file.", metavar="FILE.html")
 ]
-LibraryOption = Annotated[Path | None, "Folder with scenarios. Default: deploy/faults."]
+LibraryOption = Annotated[Path | None, "Directory with scenarios. Default: deploy/faults."]
 AllowNotRunOption = Annotated[bool, "Exit with 0 although some runs showed nothing (NOT RUN)."]
 
 
@@ -100,7 +100,7 @@ def drill(
     if bugs or every == bool(names):
         raise CallerError("Name the drills to run, or give --all or --bugs. `acp-harness faults` shows what there is.")
     if resume and directory is None:
-        raise CallerError("--resume goes on in the folder of an earlier run. Name it with --dir.")
+        raise CallerError("--resume goes on in the directory of an earlier run. Name it with --dir.")
     scenarios = [find_scenario(name, library) for name in names or ()] or load_library(find_library(library))
     plans = [
         plan_run(
@@ -119,7 +119,9 @@ def _hunt_bugs(names: Sequence[str], library: Path | None, directory: Path | Non
     unknown = [name for name in names if name not in DRILLS]
     if unknown:
         raise CallerError(f"There is no drill for a bug {unknown[0]!r:.60}. Bugs are {', '.join(DRILLS)}.")
-    results, rows, missed = {}, [], []
+    results = {}
+    rows = []
+    missed = []
     with tempfile.TemporaryDirectory(prefix="acp-faults-") as place:
         for name in names or DRILLS:
             drill, check = DRILLS[name]
@@ -138,7 +140,7 @@ def _hunt_bugs(names: Sequence[str], library: Path | None, directory: Path | Non
 
 
 def replay(
-    run: Annotated[Path, typer.Argument(help="Folder of an earlier run.", metavar="RUN_DIR")],
+    run: Annotated[Path, typer.Argument(help="Directory of an earlier run.", metavar="RUN_DIR")],
     directory: DirectoryOption = None,
     keep: KeepOption = False,
     report: ReportOption = None,
@@ -152,12 +154,12 @@ def replay(
 
 
 def report(
-    run: Annotated[Path, typer.Argument(help="Folder of a run, or of several.", metavar="RUN_DIR")],
+    run: Annotated[Path, typer.Argument(help="Directory of a run, or of several.", metavar="RUN_DIR")],
     report: ReportOption = None,
 ) -> Answer:
-    """Show what a run came to, and write its report (default: report.html in the folder)."""
+    """Show what a run came to, and write its report (default: report.html in the directory)."""
     several = [] if (run / RESULT_FILE).is_file() else [path.parent for path in sorted(run.glob(f"*/{RESULT_FILE}"))]
-    views = [load_run(folder) for folder in several or [run]]
+    views = [load_run(directory) for directory in several or [run]]
     target = report or run / "report.html"
     write_page(target, views)
     found = _summary([view.result for view in views], said=[f"Report: {target}"])
@@ -198,12 +200,12 @@ def _run_all(
     return _summary(results, said=[f"Files: {base}"] if base.exists() else [], allow_not_run=allow_not_run)
 
 
-def _run_one(plan: RunPlan, folder: Path, title: str, *, keep: bool) -> RunResult:
-    """Run a plan in a new folder: a line for each event, and at a terminal one below them that says how things are."""
-    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise OperatorError(f"{folder} exists and is not an empty folder. Choose another one with --dir.")
+def _run_one(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunResult:
+    """Run a plan in a new directory: a line for each event, and at a terminal one below them that says how things are."""
+    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        raise OperatorError(f"{directory} exists and is not an empty directory. Choose another one with --dir.")
     if plan.scenario.cluster.namespaces and APART not in os.environ:
-        return until_stopped(run_apart(plan, folder, keep=keep))
+        return until_stopped(run_apart(plan, directory, keep=keep))
     note(title)
     with working(title) as live:
 
@@ -213,14 +215,15 @@ def _run_one(plan: RunPlan, folder: Path, title: str, *, keep: bool) -> RunResul
             else:
                 note(text)
 
-        result = until_stopped(carry_out(plan, folder, tell, keep=keep))
+        result = until_stopped(carry_out(plan, directory, tell, keep=keep))
     note(f"{title}: {result.verdict.value.upper()} ({result.seconds:.1f} s)", *(f"  {why}" for why in result.reasons))
     return result
 
 
 def _summary(results: Sequence[RunResult], *, said: Sequence[str] = (), allow_not_run: bool = False) -> Answer:
     """One line a run, and what is to be said about those that did not pass. The exit code is that of the worst."""
-    verdict, hits = total_verdict(results), _hits(results)
+    verdict = total_verdict(results)
+    hits = _hits(results)
     seconds = sum(result.seconds for result in results)
     counts = Counter(result.verdict.value for result in results)
     codes = {
@@ -233,7 +236,7 @@ def _summary(results: Sequence[RunResult], *, said: Sequence[str] = (), allow_no
         table("", COLUMNS, map(row_of, results)),
         *(f"{result.name}: {line}" for result in results for line in _problems(result)),
         f"{', '.join(f'{count} {word}' for word, count in counts.items())} in {seconds:.0f} s",
-        f"faults seen, by members hit: {', '.join(f'{count} {kind}' for kind, count in hits.items())}",
+        f"faults seen, by voters hit: {', '.join(f'{count} {kind}' for kind, count in hits.items())}",
         said=said,
         code=codes[verdict],
     )
@@ -245,22 +248,22 @@ def _problems(result: RunResult) -> list[str]:
 
 
 def _hits(results: Sequence[RunResult]) -> dict[str, int]:
-    """How many members each kind of fault has hit in all these runs, and how many of them as coordinators."""
+    """How many voters each kind of fault has hit in all these runs, and how many of them as coordinators."""
     hits: Counter[str] = Counter()
     for log in (log for result in results for log in result.faults if log.took_effect):
         fault = log.fault
-        hits[fault.kind] += len(log.members)
+        hits[fault.kind] += len(log.voters)
         hits[f"{fault.kind} of the coordinator"] += bool({"coordinator", "all"} & set(fault.targets))
     return {kind: count for kind, count in sorted(hits.items()) if count}
 
 
-def _has_finished(plan: RunPlan, folder: Path) -> bool:
-    """Whether the folder holds the result of this very run. What broke off in the middle is removed."""
-    if not folder.exists():
+def _has_finished(plan: RunPlan, directory: Path) -> bool:
+    """Whether the directory holds the result of this very run. What broke off in the middle is removed."""
+    if not directory.exists():
         return False
-    if read_plan(folder) != plan:
-        raise OperatorError(f"{folder} is of another run. Choose another folder with --dir.")
-    if (folder / RESULT_FILE).is_file():
+    if read_plan(directory) != plan:
+        raise OperatorError(f"{directory} is of another run. Choose another directory with --dir.")
+    if (directory / RESULT_FILE).is_file():
         return True
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
     return False

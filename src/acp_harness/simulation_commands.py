@@ -1,4 +1,4 @@
-"""`acp-harness simulate|enumerate|fuzz`: whole clusters under every fault there is, and with everything that one member can
+"""`acp-harness simulate|enumerate|fuzz`: whole clusters under every fault there is, and with everything that one voter can
 say; decoders fed with what they have to refuse.
 """
 
@@ -36,11 +36,11 @@ def simulate(
     start: Annotated[int, typer.Option("--from", help="The first seed.", min=0)] = 0,
     n: Annotated[str, typer.Option("--n", help="Sizes of the clusters, as N or LOW..HIGH.")] = "1..31",
     seed: Annotated[int | None, "Replay this seed and show what happened."] = None,
-    twins: Annotated[bool, "Run all canonical scenarios of four members and a twin instead."] = False,
+    twins: Annotated[bool, "Run all canonical scenarios of four voters and a twin instead."] = False,
     bugs: Annotated[bool, "Plant one bug after the other instead: each has to be caught."] = False,
     workers: WorkersOption = 2,
 ) -> Answer:
-    """Run simulated clusters with faulty members, networks, disks and clocks; check that nothing breaks.
+    """Run simulated clusters with faulty voters, networks, disks and clocks; check that nothing breaks.
 
     Each seed draws a scenario. While it has faults, safety is checked; then a quorum is healed and must make
     progress. Exit code 1 when a seed fails (replay it with --seed), when a twins scenario fails, or when a
@@ -51,7 +51,9 @@ def simulate(
     lowest, highest = _sizes(n)
     if seed is not None:
         return _replay(seed, lowest, highest)
-    began, total, everything = time.monotonic(), RunsSummary(), range(start, start + seeds)
+    began = time.monotonic()
+    total = RunsSummary()
+    everything = range(start, start + seeds)
     for part in run_all(workers) if twins else run_seeds(everything, workers=workers, lowest=lowest, highest=highest):
         total.add(part)
         note(*(f"{which}: {detail}" for which, detail in part.failures.items()))
@@ -64,7 +66,8 @@ def _answer(
     total: RunsSummary, began: float, title: str, columns: Sequence[str], rows: Iterable[Sequence[object]], code: int
 ) -> Answer:
     """What many runs came to."""
-    seconds, runs = round(time.monotonic() - began, 1), total.runs.total()
+    seconds = round(time.monotonic() - began, 1)
+    runs = total.runs.total()
     facts: dict[str, float] = {"runs": runs, "failed": len(total.failures), **total.totals, **total.highest}
     rate = {"runs a second": round(runs / max(seconds, 0.1)), "seconds": seconds}
     return Answer({**vars(total), "seconds": seconds}, table(title, columns, rows), pairs(facts | rate), code=code)
@@ -75,7 +78,8 @@ def _sizes(text: str) -> tuple[int, int]:
     try:
         lowest, highest = int(low), int(high or low)
     except ValueError:
-        lowest, highest = 0, 0
+        lowest = 0
+        highest = 0
     if not 1 <= lowest <= highest <= 100:
         raise typer.BadParameter(f"{text!r} is not a size or a range of sizes from 1 to 100, such as 4..31")
     return lowest, highest
@@ -130,13 +134,14 @@ def enumerate_cases(
     ] = "",
     workers: WorkersOption = 2,
 ) -> Answer:
-    """Have one member of four say every kind of thing in every way, in every place; the others must not mind.
+    """Have one voter of four say every kind of thing in every way, in every place; the others must not mind.
 
     Each row is one kind of message or record, with every part of it changed in every way that its type allows. At least
-    half of the decisions must be made that are made with a silent member, and all must be well afterwards and after a
+    half of the decisions must be made that are made with a silent voter, and all must be well afterwards and after a
     restart. Exit code 1 when something is wrong; the case that shows it is named, and can be given as CASE.
     """
-    began, found = time.monotonic(), []
+    began = time.monotonic()
+    found = []
     for verdict in enumerate_all(wanted, workers):
         found.append(verdict)
         if verdict.problem:
@@ -157,7 +162,8 @@ def enumerate_cases(
         for verdict in found
     ]
     columns = ("who says what", ">tried", ">decisions, %", ">record, KiB", ">dearest, ms", ">bytes", "")
-    wrong, tried = [verdict for verdict in found if verdict.problem], sum(verdict.tried for verdict in found)
+    wrong = [verdict for verdict in found if verdict.problem]
+    tried = sum(verdict.tried for verdict in found)
     return Answer(
         found,
         table("Decisions are those under attack, when it is over, and after a restart", columns, rows),
@@ -178,7 +184,8 @@ def try_strategies(
     names = matching(prefix)
     if only_list:
         return Answer(names, *names)
-    began, results = time.monotonic(), []
+    began = time.monotonic()
+    results = []
     for result in run_strategies(names, workers):
         results.append(result)
         if result.problem:
@@ -214,7 +221,9 @@ def fuzz(
         raise typer.BadParameter(f"{target!r} is none of {', '.join(TARGETS)}", param_hint="--target")
     if replay is not None:
         return _feed(target, replay)
-    began, end, total = time.monotonic(), seed + executions, RunsSummary()
+    began = time.monotonic()
+    end = seed + executions
+    total = RunsSummary()
     first = _resumed(resume, seed, end)
     for upcoming, part in run_range(first, end - first, only=target, workers=workers):
         for kind in part.failures.keys() - total.failures.keys():

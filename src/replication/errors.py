@@ -4,7 +4,7 @@ Every error of this project is a `ReplicationError` (the voting library's errors
 `ValueError` or `KeyError` that its interface promises). The branch says who has to act:
 
 * `CallerError`: the request is wrong; sending it again unchanged will fail again.
-* `PeerError`: another member sent something invalid; drop it, keep the rest.
+* `PeerError`: another voter sent something invalid; drop it, keep the rest.
 * `OperatorError`: files, keys, configuration, certificates or the host are wrong.
 * `StorageError`: the disk failed or the record is damaged; the node stops and signs nothing.
 * `InvariantError`: something that must always hold does not; the node stops at once.
@@ -36,11 +36,11 @@ class CallerError(ReplicationError, reason="BAD_REQUEST"):
 
 
 class PeerError(ReplicationError, reason="BAD_PEER_MESSAGE"):
-    """A message from another member is malformed, unauthorised or contradicts the protocol."""
+    """A message from another voter is malformed, unauthorized or contradicts the protocol."""
 
 
 class OperatorError(ReplicationError, reason="OPERATOR_ACTION_NEEDED"):
-    """The node's surroundings (configuration, keys, certificates, ports) have to be put right by a person."""
+    """The node's surroundings (configuration, keys, certificates, ports) have to be put right by an approver."""
 
 
 class StorageError(ReplicationError, reason="STORAGE_FAILED"):

@@ -1,7 +1,7 @@
 """What attacks and slowness cost: `python -m tests.benchmarks.bench_attacks [--seconds 60] [--rows PREFIX] [FIGURE]`.
 
-* floods: decisions while one member of four, and two of seven, flood the others with a row of the enumeration, in
-  percent of those with the same members silent; at least 50. Simulated, with the default share of the record.
+* floods: decisions while one voter of four, and two of seven, flood the others with a row of the enumeration, in
+  percent of those with the same voters silent; at least 50. Simulated, with the default share of the record.
 * unsigned: the most CPU time that a message with a bad signature costs, in Ed25519 verifications of the same run; at
   most 10 for 4 KiB, and 100 for any.
 * slow: whether all is decided on slow links and disks with nobody faulty, and coordinators stop changing. Simulated.
@@ -39,12 +39,12 @@ Lines = Iterator[tuple[str, bool]]
 def floods(prefix: str, seconds: float) -> Lines:
     with fast_signatures():
         names = [name for name in rows() if name.startswith(prefix)]
-    for members in (4, 7):
-        plan = replace(FLOOD, attack_ms=int(1000 * seconds), members=members, record_mib=Rules().record_mib_per_day)
+    for voters in (4, 7):
+        plan = replace(FLOOD, attack_ms=int(1000 * seconds), voters=voters, record_mib=Rules().audit_log_mib_per_day)
         for name in names:
             found = examine(name, plan)
             if found.flooded_percent is not None or found.problem:
-                line = f"{members} members, {seconds:g} s, {name}: {found.flooded_percent} % of the decisions"
+                line = f"{voters} voters, {seconds:g} s, {name}: {found.flooded_percent} % of the decisions"
                 yield f"{line} {found.guilty} {found.problem}", not found.problem
 
 
@@ -53,13 +53,14 @@ def cpu_seconds(work: Callable[[], object]) -> float:
 
 
 def unsigned() -> Lines:
-    key, costs = SigningKey.generate(), list[tuple[float, int, str]]()
+    key = SigningKey.generate()
+    costs = list[tuple[float, int, str]]()
     signature = key.sign(b"")  # over something else, since good signatures are remembered
 
     def price(attacker: Forges, shot: Shot, core: Core, now_ms: int) -> None:
         def hear() -> None:
             with suppress(PeerError):
-                core.hear(attacker.member, shot, now_ms)
+                core.hear(attacker.voter, shot, now_ms)
 
         before = verifications.count
         hear()
@@ -81,7 +82,7 @@ def slow() -> Lines:
     for time_ms in (1, 100, 300, 500, 700, 1000):
         for link_ms, sync_ms in dict.fromkeys(((time_ms, 1), (1, time_ms), (time_ms, time_ms))):
             ways_ms = ((link_ms + 1) // 2,) * 4  # a link is the ways of both its ends
-            result = run(replace(FAMILIES["slow"](0), members=4, ways_ms=ways_ms, syncs_ms=(sync_ms,) * 4))
+            result = run(replace(FAMILIES["slow"](0), voters=4, ways_ms=ways_ms, syncs_ms=(sync_ms,) * 4))
             outcome = result.violations[0] if result.failed else f"all decided, steady after {result.views} views"
             yield f"links {link_ms} ms, disks {sync_ms} ms: {outcome}", not result.failed
 
@@ -91,7 +92,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("figure", nargs="?", choices=["floods", "unsigned", "slow"])
     parser.add_argument("--seconds", type=float, default=60.0)
-    parser.add_argument("--rows", default="member offers signedba", help="the dearest by default; 'member' for all")
+    parser.add_argument("--rows", default="voter offers signedba", help="the dearest by default; 'voter' for all")
     arguments = parser.parse_args()
     figures = {"unsigned": unsigned(), "slow": slow(), "floods": floods(arguments.rows, arguments.seconds)}
     for name in [arguments.figure] if arguments.figure else figures:

@@ -29,7 +29,7 @@ from replication.node.core import Core, Ready
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.ordering.replica import Send
-from replication.schema.records import Disclosure, SignedProposal
+from replication.schema.records import Disclosure, Proposal
 from replication.storage.database import Store
 
 
@@ -38,7 +38,7 @@ class Bench:
 
     settings = ReplicaSettings()
 
-    def __init__(self, folder: Path, clients: int) -> None:
+    def __init__(self, directory: Path, clients: int) -> None:
         self.genesis = make_genesis()
         self.now_ms = self.genesis.created_ms + 1_000
         self.decided = self.turns = 0
@@ -46,8 +46,8 @@ class Bench:
         self.nodes: dict[str, tuple[Core, Store]] = {}
         self._requests = 0
         for name in self.inboxes:
-            Store.create(folder / name, self.genesis)
-            store = Store.open(folder / name, self.genesis)
+            Store.create(directory / name, self.genesis)
+            store = Store.open(directory / name, self.genesis)
             core = Core(name, key_of(name), self.genesis, VotingApplication(store.state), store.restored("ab" * 32),
                         disclosures=store.disclosures, has_policy=True, settings=self.settings)  # fmt: skip
             core.start(self.now_ms)
@@ -64,9 +64,7 @@ class Bench:
         self._requests += 1
         evidence = Disclosure(Raw(b'{"score":0.%d7,"signal":"load"}' % self._requests), "5a" * 16)
         request = f"request-{self._requests}"
-        proposal = SignedProposal(
-            name, request, "quarantine", f"agent-{place}", evidence.salted, 3_600_000, 0, self.now_ms
-        )
+        proposal = Proposal(name, request, "quarantine", f"agent-{place}", evidence.salted, 3_600_000, 0, self.now_ms)
         self.nodes[name][0].propose((place, proposal.digest), proposal, evidence)
 
     def turn(self, name: str) -> None:
@@ -126,16 +124,19 @@ def main() -> None:
     options.add_argument("--calls", type=int, default=0, help="show so many functions, by their own time")
     chosen = options.parse_args()
     profile = cProfile.Profile()
-    with tempfile.TemporaryDirectory(prefix=".bench-", dir=Path.cwd()) as folder:
-        bench = Bench(Path(folder), chosen.clients)
+    with tempfile.TemporaryDirectory(prefix=".bench-", dir=Path.cwd()) as directory:
+        bench = Bench(Path(directory), chosen.clients)
         bench.run(chosen.clients * 4)
-        height, turns = bench.nodes["node-1"][0].replica.height, bench.turns
-        began, decided = time.process_time(), bench.decided
+        height = bench.nodes["node-1"][0].replica.height
+        turns = bench.turns
+        began = time.process_time()
+        decided = bench.decided
         if chosen.calls:
             profile.enable()
         bench.run(chosen.decisions)
         profile.disable()
-        count, worked = bench.decided - decided, time.process_time() - began
+        count = bench.decided - decided
+        worked = time.process_time() - began
         blocks = bench.nodes["node-1"][0].replica.height - height
         print(f"{chosen.clients} clients: {1000 * worked / count:.2f} ms of processor a decision, all nodes; "
               f"{count / blocks:.1f} decisions a block, {(bench.turns - turns) / 4 / blocks:.1f} turns")  # fmt: skip

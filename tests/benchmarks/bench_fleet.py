@@ -1,6 +1,6 @@
 """How fast a stop reaches a fleet, and what the fleet costs the cluster: `python -m tests.benchmarks.bench_fleet`.
 
-Four real nodes with the default rules, `acp latches publish`, a real nginx and 20 real followers. This program plays
+Four real nodes with the default rules, `acp status-list publish`, a real nginx and 20 real followers. This program plays
 5,000 more hosts, each with a connection of its own: they ask as followers do and fetch every file that a new head
 needs, but verify nothing. Times run from just before the last vote is sent. All of it shares this machine's processors.
 """
@@ -29,13 +29,14 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, unti
 
 from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
-from replication.client import AsyncClient, open_folder
+from replication.client import AsyncClient, open_directory
 from replication.gate.gate import Gate, GateState
 from replication.gate.sync import POLL_SECONDS
-from replication.node.config import LatchSettings
+from replication.node.config import StatusListSettings
 from replication.verify.status_list import HEAD_FILE, file_name
 
-FOLLOWERS, HOSTS = 20, 5_000
+FOLLOWERS = 20
+HOSTS = 5_000
 DECISIONS = 7
 IDLE_SECONDS = 20
 """Two intervals of FRESH."""
@@ -60,14 +61,20 @@ class PlayedFleet:
             self.statuses[status] += 1
             return etag, await reader.readexactly(length)
 
-        etag, is_settled, root, buckets, targets = "", False, "", frozenset[str](), set[str]()
+        etag = ""
+        is_settled = False
+        root = ""
+        buckets = frozenset[str]()
+        targets = set[str]()
         with closing(writer):
             while True:
-                began, before = time.monotonic(), etag
+                began = time.monotonic()
+                before = etag
                 etag, head = await get(HEAD_FILE, etag if is_settled else "")
                 is_settled = etag == before  # as `WebSource`, which relies on an ETag once it has seen it twice
                 if head and root != (root := root_in(head)):
-                    known, buckets = buckets, buckets_in((await get(file_name("digests", root)))[1])
+                    known = buckets
+                    buckets = buckets_in((await get(file_name("digests", root)))[1])
                     fetched = [(await get(file_name("bucket", digest)))[1] for digest in added(known, buckets)]
                     new = {item["target"] for bucket in fetched for item in json.loads(bucket)} - targets
                     self.stopped.update(new)
@@ -78,7 +85,8 @@ class PlayedFleet:
 # Parsed once for all hosts, each of which would have a processor of its own.
 @cache
 def parse_response(raw: bytes) -> tuple[int, str, int]:
-    status, headers = int(raw.split()[1]), dict(re.findall(r"(\S+): (.*)\r", raw.decode()))
+    status = int(raw.split()[1])
+    headers = dict(re.findall(r"(\S+): (.*)\r", raw.decode()))
     assert status in (200, 304), raw
     return status, headers["ETag"], int(headers.get("Content-Length", 0))
 
@@ -123,23 +131,24 @@ async def idle_cost(client: AsyncClient, groups: dict[str, list[int]]) -> str:
     """The share of a processor that each process of a group takes on average, and how the record grows."""
 
     async def height() -> int:
-        return max(member.height for member in (await client.status()).members)
+        return max(voter.height for voter in (await client.status()).voters)
 
     def used() -> dict[str, float]:
         return {name: statistics.mean(map(processor_seconds, pids)) for name, pids in groups.items()}
 
     await asyncio.sleep(POLL_SECONDS)
-    blocks, before = await height(), used()
+    blocks = await height()
+    before = used()
     await asyncio.sleep(IDLE_SECONDS)
     shares = ", ".join(f"{name} {(now - before[name]) / IDLE_SECONDS:.2%}" for name, now in used().items())
     return f"{shares} of a processor; {await height() - blocks} new blocks"
 
 
-def follow(stack: ExitStack, cluster: Path, port: int, folder: Path) -> int:
+def follow(stack: ExitStack, cluster: Path, port: int, directory: Path) -> int:
     """Start a real follower and wait for its first list; its process id."""
-    words = ("latches", "follow", f"http://127.0.0.1:{port}", "--gate", str(folder), "--dir", str(cluster))
-    process = stack.enter_context(running(acp_processes.start(*words, log=folder.with_suffix(".log"))))
-    until((folder / HEAD_FILE).exists, "the follower has a list")
+    words = ("status-list", "follow", f"http://127.0.0.1:{port}", "--gate", str(directory), "--dir", str(cluster))
+    process = stack.enter_context(running(acp_processes.start(*words, log=directory.with_suffix(".log"))))
+    until((directory / HEAD_FILE).exists, "the follower has a list")
     return int(process.pid)
 
 
@@ -148,24 +157,26 @@ def are_closed(gates: Sequence[Gate], agent: str) -> bool:
 
 
 async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
-    folder, (port,) = cluster.directory.parent, pick_free_ports(1)
-    async with AsyncClient(open_folder(cluster.directory, "admin")) as client, asyncio.TaskGroup() as group:
+    directory = cluster.directory.parent
+    (port,) = pick_free_ports(1)
+    async with AsyncClient(open_directory(cluster.directory, "admin")) as client, asyncio.TaskGroup() as group:
         with ExitStack() as briefly:
-            follow(briefly, cluster.directory, node_port, folder / "near")
-            gates = [Gate(cluster.genesis, folder / "near")]
+            follow(briefly, cluster.directory, node_port, directory / "near")
+            gates = [Gate(cluster.genesis, directory / "near")]
             took = await time_stops(client, "near", lambda agent: are_closed(gates, agent))
         print(f"fleet: last vote to the closed gate of a host that follows a node: {took}")
 
-        words = ("latches", "publish", str(folder / "list"), "--home", str(cluster.home("node-1")))
-        publisher = stack.enter_context(running(acp_processes.start(*words, log=folder / "publish.log")))
-        web = stack.enter_context(mirror(folder / "list", f"127.0.0.1:{port}", 2 * HOSTS))
-        until((folder / "list" / HEAD_FILE).exists, "the list is published")
+        words = ("status-list", "publish", str(directory / "list"), "--node-dir", str(cluster.node_dir("node-1")))
+        publisher = stack.enter_context(running(acp_processes.start(*words, log=directory / "publish.log")))
+        web = stack.enter_context(mirror(directory / "list", f"127.0.0.1:{port}", 2 * HOSTS))
+        until((directory / "list" / HEAD_FILE).exists, "the list is published")
         groups = {"a node": [*map(cluster.pid, cluster.ids)], "publisher": [publisher.pid], "nginx": [web]}
         print(f"fleet: idle with 0 hosts: {await idle_cost(client, groups)}")
 
-        folders, fleet = [folder / f"host-{number}" for number in range(FOLLOWERS)], PlayedFleet(port)
-        groups["a follower"] = [follow(stack, cluster.directory, port, each) for each in folders]
-        gates = [Gate(cluster.genesis, each) for each in folders]
+        directories = [directory / f"host-{number}" for number in range(FOLLOWERS)]
+        fleet = PlayedFleet(port)
+        groups["a follower"] = [follow(stack, cluster.directory, port, each) for each in directories]
+        gates = [Gate(cluster.genesis, each) for each in directories]
         hosts = [group.create_task(fleet.host()) for _ in range(HOSTS)]
 
         def is_stopped(agent: str) -> bool:
@@ -173,7 +184,8 @@ async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
 
         await wait_for(is_stopped, "near-0")
         gc.freeze()  # or all hosts would pause together while this program walks their objects
-        began, before = time.monotonic(), fleet.statuses.copy()
+        began = time.monotonic()
+        before = fleet.statuses.copy()
         print(f"fleet: idle with {FOLLOWERS} + {HOSTS:,} hosts: {await idle_cost(client, groups)}")
         answers = fleet.statuses - before
         rate = answers.total() / (time.monotonic() - began)
@@ -189,9 +201,10 @@ def main() -> None:
         print(f"NOT RUN: the fleet needs nginx and {2 * HOSTS} open files")
         return
     resource.setrlimit(resource.RLIMIT_NOFILE, (2 * HOSTS, most))
-    with TemporaryDirectory(prefix="bench-fleet-") as folder, ExitStack() as stack:
-        cluster, (port,) = stack.enter_context(made_cluster(Path(folder, "cluster"), start=False)), pick_free_ports(1)
-        configure(cluster.home("node-2"), latches=LatchSettings(f"127.0.0.1:{port}"))
+    with TemporaryDirectory(prefix="bench-fleet-") as directory, ExitStack() as stack:
+        cluster = stack.enter_context(made_cluster(Path(directory, "cluster"), start=False))
+        (port,) = pick_free_ports(1)
+        configure(cluster.node_dir("node-2"), status_list=StatusListSettings(f"127.0.0.1:{port}"))
         cluster.start()
         asyncio.run(measure(cluster, stack, port))
 

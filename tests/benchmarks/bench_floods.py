@@ -1,9 +1,9 @@
 """What floods cost: `python -m tests.benchmarks.bench_floods [--seconds 60] [KIND ...]`.
 
-Four members decide what honest clients propose, while an attacker floods the first of them (the coordinator)
+Four voters decide what honest clients propose, while an attacker floods the first of them (the coordinator)
 from a process of its own. For each flood: decisions a second without it and with it, the ratio, the growth of
 the node's memory, and what the attacker was answered. Kinds are those of tests/support/floods.py; by default
-oversized requests, streams, and messages with bad signatures. For those of a member, the fourth is stopped
+oversized requests, streams, and messages with bad signatures. For those of a voter, the fourth is stopped
 and its keys are the attacker's.
 
 The attacker shares this machine's cores with the cluster, at a lower priority. Exit code 1 when the node grew
@@ -20,11 +20,11 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
-from tests.support.floods import FLOODS, OF_MEMBERS, flooding, memory_bytes
+from tests.support.floods import FLOODS, OF_VOTERS, flooding, memory_bytes
 from tests.support.real_cluster import Cluster, made_cluster
 
 from replication.cli.bench import Measurement, measure
-from replication.client import open_folder
+from replication.client import open_directory
 
 DEFAULT: Final = ("oversize", "watch", "signatures")
 CLIENTS: Final = 4
@@ -33,13 +33,14 @@ MAX_GROWTH_BYTES: Final = 64 * 1024 * 1024
 
 def load(cluster: Cluster, seconds: float) -> Measurement:
     """Honest clients at all nodes."""
-    handle = open_folder(cluster.directory)
+    handle = open_directory(cluster.directory)
     return asyncio.run(measure(handle, clients=CLIENTS, seconds=seconds, spread=True))
 
 
 def run(cluster: Cluster, kind: str, seconds: float) -> bool:
     """One flood; prints its line, and says whether all was well."""
-    pid, rates = cluster.pid("node-1"), []
+    pid = cluster.pid("node-1")
+    rates = []
     load(cluster, 1.0)
     before = memory_bytes(pid)
     growth = 0
@@ -65,15 +66,15 @@ def main() -> int:
     parser.add_argument("kinds", nargs="*", metavar="KIND", choices=[*FLOODS, []])
     parser.add_argument("--seconds", type=float, default=60.0)
     arguments = parser.parse_args()
-    kinds = sorted(arguments.kinds or DEFAULT, key=lambda kind: kind in OF_MEMBERS)
+    kinds = sorted(arguments.kinds or DEFAULT, key=lambda kind: kind in OF_VOTERS)
     well = True
     with (
-        tempfile.TemporaryDirectory(prefix="acp-floods-") as folder,
-        made_cluster(Path(folder) / "cluster", approving=True) as cluster,
+        tempfile.TemporaryDirectory(prefix="acp-floods-") as directory,
+        made_cluster(Path(directory) / "cluster", approving=True) as cluster,
     ):
         stopped = False
         for kind in kinds:
-            if kind in OF_MEMBERS and not stopped:
+            if kind in OF_VOTERS and not stopped:
                 cluster.stop("node-4")
                 stopped = True
             well = run(cluster, kind, arguments.seconds) and well

@@ -2,7 +2,7 @@
 
 Measured: a question about an agent three levels deep that is free, and one whose parent is quarantined; the first
 question after a decision, whose list has to be verified; and questions to `acp gate --listen`. Then
-what `acp guard` takes of a processor, and how long a program and its children live once the list is there.
+what `acp supervise` takes of a processor, and how long a program and its children live once the list is there.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ def measure_first(fleet: Fleet, gate: Gate) -> None:
     print(f"gate: the first one after a decision {statistics.median(times) * 1e6:>7.0f} us")
 
 
-def measure_service(folder: Path) -> None:
+def measure_service(directory: Path) -> None:
     """Print how long a gateway waits for an answer, one question after another on one connection."""
     (port,) = pick_free_ports(1)
-    command = ["gate", "--listen", f"127.0.0.1:{port}", "--gate", str(folder / "gate"), "--dir", str(folder)]
-    with (folder / "log").open("wb") as log:
+    command = ["gate", "--listen", f"127.0.0.1:{port}", "--gate", str(directory / "gate"), "--dir", str(directory)]
+    with (directory / "log").open("wb") as log:
         service = subprocess.Popen([sys.executable, "-m", "replication.cli", *command], stderr=log)
     try:
-        until(lambda: "answering" in (folder / "log").read_text(), "the service answers")
+        until(lambda: "answering" in (directory / "log").read_text(), "the service answers")
         connection = HTTPConnection("127.0.0.1", port)
         times = []
         for _ in range(REQUESTS):
@@ -71,11 +71,11 @@ def measure_service(folder: Path) -> None:
         service.wait()
 
 
-def measure_guard(folder: Path, fleet: Fleet) -> None:
+def measure_guard(directory: Path, fleet: Fleet) -> None:
     """Print what a guard costs while nothing happens, and how fast it ends a program with ten children."""
-    place = ["--gate", str(folder / "gate"), "--dir", str(folder)]
+    place = ["--gate", str(directory / "gate"), "--dir", str(directory)]
     program = ["sh", "-c", "for i in 1 2 3 4 5 6 7 8 9 10; do sleep 600 & done; echo running; wait"]
-    command = [sys.executable, "-m", "replication.cli", "guard", "agent-guarded", *place, "--", *program]
+    command = [sys.executable, "-m", "replication.cli", "supervise", "agent-guarded", *place, "--", *program]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as guard:
         assert guard.stdout
         guard.stdout.readline()
@@ -96,16 +96,17 @@ def processor_seconds(pid: int) -> float:
 
 
 def main() -> None:
-    """Make a folder as a follower keeps it, and measure."""
+    """Make a directory as a follower keeps it, and measure."""
     with tempfile.TemporaryDirectory(prefix="bench-gate-") as name:
-        folder, fleet = Path(name), Fleet(Path(name))
-        gate = Gate.of(folder)
+        directory = Path(name)
+        fleet = Fleet(Path(name))
+        gate = Gate.of(directory)
         fleet.decide("quarantine", "agent-stopped")
         measure_first(fleet, gate)
         for agent in ("agent-free/researcher/2", "agent-stopped/researcher/2"):
             measure_checks(gate, agent)
-        measure_service(folder)
-        measure_guard(folder, fleet)
+        measure_service(directory)
+        measure_guard(directory, fleet)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a cluster costs while nothing is asked: `python -m tests.benchmarks.bench_idle [MEMBERS ...]`.
+"""What a cluster costs while nothing is asked: `python -m tests.benchmarks.bench_idle [VOTERS ...]`.
 
 Beside it stands what it costs this machine merely to wake an event loop, which is the floor under every heartbeat.
 """
@@ -13,14 +13,14 @@ from pathlib import Path
 
 from replication.cli.demo import running_cluster
 from replication.cli.signals import StoppableRunner
-from replication.client import AsyncClient, open_folder
+from replication.client import AsyncClient, open_directory
 
 SECONDS = 20
 WAKE_UPS = 100
 
 
-async def measure(folder: Path) -> str:
-    async with AsyncClient(open_folder(folder)) as client:
+async def measure(directory: Path) -> str:
+    async with AsyncClient(open_directory(directory)) as client:
         before = await client.survey()
         own = time.thread_time()
         for _ in range(WAKE_UPS):
@@ -33,11 +33,11 @@ async def measure(folder: Path) -> str:
 
 
 def main() -> None:
-    for members in map(int, sys.argv[1:] or ["4", "13"]):
+    for voters in map(int, sys.argv[1:] or ["4", "13"]):
         with tempfile.TemporaryDirectory(prefix="acp-idle-") as scratch, StoppableRunner() as runner:
-            folder = Path(scratch) / "cluster"
-            with running_cluster(runner, folder, nodes=members, name="idle"):
-                print(f"{members} idle members: {runner.run(measure(folder))}")
+            directory = Path(scratch) / "cluster"
+            with running_cluster(runner, directory, nodes=voters, name="idle"):
+                print(f"{voters} idle voters: {runner.run(measure(directory))}")
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What it costs to be watched: `python -m tests.benchmarks.bench_monitoring [--seconds 4] [--rounds 4]`.
 
-One cluster of four members decides what clients propose, in turns alone and with its metrics fetched from
+One cluster of four voters decides what clients propose, in turns alone and with its metrics fetched from
 every node each second. Prints decisions a second of each turn, the ratio of the two sums, and how long a
 scrape took.
 """
@@ -22,7 +22,7 @@ from urllib.request import urlopen
 from tests.support.real_cluster import Cluster, made_cluster
 
 from replication.cli.bench import measure
-from replication.client import open_folder
+from replication.client import open_directory
 from replication.node.config import read_config
 
 CLIENTS: Final = 4
@@ -54,7 +54,7 @@ def scraping(urls: list[str], took: list[float]) -> Iterator[None]:
 
 def rate(cluster: Cluster, seconds: float) -> float:
     """Decisions a second of clients at all nodes."""
-    handle = open_folder(cluster.directory)
+    handle = open_directory(cluster.directory)
     found = asyncio.run(measure(handle, clients=CLIENTS, seconds=seconds, spread=True)).load
     return len(found.decisions) / found.seconds
 
@@ -65,10 +65,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="turns of each kind")
     options = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory() as folder,
-        made_cluster(Path(folder) / "cluster", approving=True, metrics=True) as cluster,
+        tempfile.TemporaryDirectory() as directory,
+        made_cluster(Path(directory) / "cluster", approving=True, metrics=True) as cluster,
     ):
-        configs = [read_config(home / "config.toml") for home in cluster.local.homes]
+        configs = [read_config(node_dir / "config.toml") for node_dir in cluster.local.node_dirs]
         urls = [f"http://{config.monitoring.listen}/metrics" for config in configs]
         took: list[float] = []
         alone: list[float] = []

@@ -29,15 +29,17 @@ from tests.support.real_cluster import Cluster, until
 from replication.admin import enrollment
 from replication.admin.provision import configure
 from replication.api.channels import SERVER_KEEPALIVE, channel_options
-from replication.client import open_folder
+from replication.client import open_directory
 from replication.crypto.merkle import merkle_root
 from replication.crypto.roles import Role
 from replication.gate.gate import Gate
-from replication.node.directory import NodeHome
-from replication.permits.client import Monitors, PermitGuard, ToolCall
+from replication.node.directory import NodeDirectory
+from replication.permits.client import PermitClient, PermitEnforcer, ToolCall
 from replication.policy.settings import PolicySettings
 
-KEY, ARGUMENTS, ROUNDS = SigningKey(bytes(32)), {"amount": 900, "to": "x" * 40}, 5
+KEY = SigningKey(bytes(32))
+ARGUMENTS = {"amount": 900, "to": "x" * 40}
+ROUNDS = 5
 Ask = Callable[[], Awaitable[object]]
 
 
@@ -45,8 +47,9 @@ def root(requests: Sequence[str], votes: Sequence[bool]) -> bytes:
     return merkle_root(sha256(raw.encode()).digest() + bytes([vote]) for raw, vote in zip(requests, votes, strict=True))
 
 
-async def bare_member(home: NodeHome) -> None:
-    rule, server = cel.compile("arguments.amount < 1000"), grpc.aio.server(options=SERVER_KEEPALIVE)
+async def bare_voter(node_dir: NodeDirectory) -> None:
+    rule = cel.compile("arguments.amount < 1000")
+    server = grpc.aio.server(options=SERVER_KEEPALIVE)
 
     async def ask(batches: AsyncIterator[bytes], _: object) -> AsyncIterator[bytes]:
         async for batch in batches:
@@ -56,8 +59,8 @@ async def bare_member(home: NodeHome) -> None:
 
     handler = grpc.method_handlers_generic_handler("Bare", {"Ask": grpc.stream_stream_rpc_method_handler(ask)})
     server.add_generic_rpc_handlers([handler])
-    pair = home.tls_key.read_bytes(), home.tls_certificate.read_bytes()
-    tls = grpc.ssl_server_credentials([pair], home.tls_authority.read_bytes(), True)
+    pair = node_dir.tls_key.read_bytes(), node_dir.tls_certificate.read_bytes()
+    tls = grpc.ssl_server_credentials([pair], node_dir.tls_authority.read_bytes(), True)
     port = server.add_secure_port("127.0.0.1:0", tls)
     await server.start()
     print(port, flush=True)
@@ -66,7 +69,8 @@ async def bare_member(home: NodeHome) -> None:
 
 class BareStream:
     def __init__(self, channel: Any) -> None:
-        self.channel, self.waiting = channel, asyncio.Queue[tuple[str, asyncio.Queue[bool]]]()
+        self.channel = channel
+        self.waiting = asyncio.Queue[tuple[str, asyncio.Queue[bool]]]()
         self.task = asyncio.create_task(self.run())
 
     async def run(self) -> None:
@@ -78,30 +82,30 @@ class BareStream:
             await call.write(encode(requests))
             votes, signature = decode(await call.read())
             KEY.verify_key.verify(root(requests, votes), bytes.fromhex(signature))
-            for (_, answers), vote in zip(batch, votes, strict=True):
-                answers.put_nowait(vote)
+            for (_, verdicts), vote in zip(batch, votes, strict=True):
+                verdicts.put_nowait(vote)
 
 
-def bare_guard(cluster: Cluster, ports: dict[str, int]) -> Ask:
-    own = open_folder(cluster.directory, "guard")
+def bare_enforcer(cluster: Cluster, ports: dict[str, int]) -> Ask:
+    own = open_directory(cluster.directory, "enforcer")
     tls = grpc.ssl_channel_credentials(own.authority, own.private_key, own.certificate)
     streams = [BareStream(grpc.aio.secure_channel(f"127.0.0.1:{ports[id]}", tls, channel_options(id))) for id in ports]
 
     async def ask() -> None:
         asked = encode({"agent": "agent-7", "id": time.time_ns(), "tool": "pay", "arguments": ARGUMENTS}).decode()
-        answers = asyncio.Queue[bool]()
+        verdicts = asyncio.Queue[bool]()
         for stream in streams:
-            stream.waiting.put_nowait((asked, answers))
-        assert all([await answers.get() for _ in range(3)])
+            stream.waiting.put_nowait((asked, verdicts))
+        assert all([await verdicts.get() for _ in range(3)])
 
     return ask
 
 
-def real_guard(cluster: Cluster, name: str) -> PermitGuard:
-    home = cluster.directory / name
-    asked = enrollment.request(home, cluster.directory / "genesis.json", Role.GUARD, name)
-    enrollment.finish(home, enrollment.sign(cluster.directory, asked, Role.GUARD, agents=["*"])[1])
-    return PermitGuard(home, Gate.of(cluster.directory))
+def real_enforcer(cluster: Cluster, name: str) -> PermitEnforcer:
+    node_dir = cluster.directory / name
+    asked = enrollment.request(node_dir, cluster.directory / "genesis.json", Role.ENFORCER, name)
+    enrollment.finish(node_dir, enrollment.sign(cluster.directory, asked, Role.ENFORCER, agents=["*"])[1])
+    return PermitEnforcer(node_dir, Gate.of(cluster.directory))
 
 
 async def compare(title: str, seconds: float, *sides: Sequence[Ask]) -> None:
@@ -121,46 +125,48 @@ async def compare(title: str, seconds: float, *sides: Sequence[Ask]) -> None:
 
 
 async def measure(cluster: Cluster, ports: dict[str, int], seconds: float) -> None:
-    guards, bare = [real_guard(cluster, f"host-{number}") for number in range(64)], [bare_guard(cluster, ports)]
-    real = [partial(guard.admit, "agent-7", ToolCall("pay", ARGUMENTS)) for guard in guards]
-    print(f"{'p50 and rate':32} {'bare pattern':>21} {'PermitGuard':>21} {'ratios':>13}")
-    await compare("one guard, one call", seconds, bare, real[:1])
-    await compare("one guard, 64 calls", seconds, bare * 64, real[:1] * 64)
-    await compare("64 guards, one call each", seconds, [bare_guard(cluster, ports) for _ in real], real)
-    await asyncio.gather(*(guard.close() for guard in guards[1:]))
+    enforcers = [real_enforcer(cluster, f"host-{number}") for number in range(64)]
+    bare = [bare_enforcer(cluster, ports)]
+    real = [partial(enforcer.admit, "agent-7", ToolCall("pay", ARGUMENTS)) for enforcer in enforcers]
+    print(f"{'p50 and rate':32} {'bare pattern':>21} {'PermitEnforcer':>21} {'ratios':>13}")
+    await compare("one enforcer, one call", seconds, bare, real[:1])
+    await compare("one enforcer, 64 calls", seconds, bare * 64, real[:1] * 64)
+    await compare("64 enforcers, one call each", seconds, [bare_enforcer(cluster, ports) for _ in real], real)
+    await asyncio.gather(*(enforcer.close() for enforcer in enforcers[1:]))
     cluster.kill("node-4")
-    await compare("one call, one real member down", seconds, bare, real[:1])
+    await compare("one call, one real voter down", seconds, bare, real[:1])
     (refusing := cluster.directory / "refusing.toml").write_text('[default]\nvote = "reject"\nreason = "a lie"\n')
-    configure(cluster.home("node-4"), policy=PolicySettings("cel", str(refusing)))
+    configure(cluster.node_dir("node-4"), policy=PolicySettings("cel", str(refusing)))
     cluster.start_one("node-4")
-    await compare("one call, one real member lies", seconds, bare, real[:1])
-    await guards[0].close()
+    await compare("one call, one real voter lies", seconds, bare, real[:1])
+    await enforcers[0].close()
 
 
 def main(seconds: float) -> None:
     with ExitStack() as stack:
         cluster = stack.enter_context(bank_cluster(Path(stack.enter_context(tempfile.TemporaryDirectory())), 60))
-        ports, began = {}, time.monotonic()
+        ports = {}
+        began = time.monotonic()
         for node in cluster.ids:
-            command = [sys.executable, "-m", "tests.benchmarks.bench_permits", "member", str(cluster.home(node))]
+            command = [sys.executable, "-m", "tests.benchmarks.bench_permits", "voter", str(cluster.node_dir(node))]
             # A session of its own, as nodes have: Linux shares the processors out by sessions.
             process: Any = stack.enter_context(
                 subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
             )
             stack.callback(process.kill)
             ports[node] = int(process.stdout.readline())
-        with Monitors.of(cluster.directory) as monitors:
+        with PermitClient.of(cluster.directory) as monitors:
             for calls in (1, 64):
                 ask = partial(monitors.apermit, "agent-7", "pay", ARGUMENTS)
-                asyncio.run(compare(f"Monitors.apermit, {calls} under way", seconds, [ask] * calls))
+                asyncio.run(compare(f"PermitClient.apermit, {calls} under way", seconds, [ask] * calls))
         asyncio.run(measure(cluster, ports, seconds))
         with cluster.client() as client:
-            entries = until(lambda: client.audit_entries(event_type="answers").items, "answers are on record", 120)
+            entries = until(lambda: client.audit_entries(event_type="verdicts").items, "verdicts are on record", 120)
         print(f"entries on record after {time.monotonic() - began:.0f} s: {len(entries)}")
 
 
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["member"]:
-        asyncio.run(bare_member(NodeHome(Path(sys.argv[2]))))
+    if sys.argv[1:2] == ["voter"]:
+        asyncio.run(bare_voter(NodeDirectory(Path(sys.argv[2]))))
     else:
         main(float(sys.argv[1]) if sys.argv[1:] else 5.0)

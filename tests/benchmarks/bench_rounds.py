@@ -39,7 +39,8 @@ def run_rounds(session: ConsensusProtocol, rounds: int) -> float:
 def measure_rounds() -> None:
     """Print rounds per second after each amount of history, and the last rate over the first."""
     session = ConsensusProtocol([f"voter-{number}" for number in range(VOTERS)])
-    rates, done = [], 0
+    rates = []
+    done = 0
     for history in HISTORIES:
         run_rounds(session, history - done)
         slices = [run_rounds(session, ROUNDS_PER_SLICE) for _ in range(SLICES)]

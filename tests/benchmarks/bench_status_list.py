@@ -1,4 +1,4 @@
-"""What 100,000 latches cost a node, a follower and a gate: `python -m tests.benchmarks.bench_status_list [LATCHES]`.
+"""What 100,000 status_list cost a node, a follower and a gate: `python -m tests.benchmarks.bench_status_list [STATUS_LIST]`.
 
 Each latch is decided by signed votes and kept by a real ledger, in memory and without ordering. The list goes through
 a real nginx to a real follower. Times are those of a processor.
@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 
 from tests.benchmarks.bench_fleet import follow
 from tests.benchmarks.bench_gate import processor_seconds
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 from tests.support.nginx import NGINX, mirror
 from tests.support.real_cluster import until
 from tests.support.recorder import Recorder, make_genesis
@@ -25,8 +25,8 @@ from tests.support.status_lists import files_of, write_list
 
 from replication.admin.addresses import pick_free_ports
 from replication.gate.gate import Gate, GateState
-from replication.ordering.safety_rules import SignedState
-from replication.schema.records import SignedVote
+from replication.ordering.safety_rules import SafetyState
+from replication.schema.records import Vote
 from replication.storage.database import Store
 
 BATCH = 50
@@ -39,47 +39,51 @@ def milliseconds(work: Callable[[int], object], times: int = 1) -> float:
     return 1000 * (time.process_time() - began) / times
 
 
-def measure_node(latches: int) -> Book:
+def measure_node(status_list: int) -> LedgerBuilder:
     """Fill a ledger, and print what a decision and a start cost before and after."""
-    genesis = make_genesis(max_active_proposals=100 * BATCH, record_mib_per_day=2**20, max_list_age_ms=3_600_000)
+    genesis = make_genesis(
+        max_active_proposals=100 * BATCH, audit_log_mib_per_day=2**20, max_status_list_age_ms=3_600_000
+    )
     connection = sqlite3.connect(":memory:", isolation_level=None)
-    Store.format(connection, genesis, SignedState())
-    book = Book(genesis=genesis, keys=Recorder(genesis).book.keys, store=Store.attach(connection, genesis))
+    Store.format(connection, genesis, SafetyState())
+    book = LedgerBuilder(genesis=genesis, keys=Recorder(genesis).book.keys, store=Store.attach(connection, genesis))
 
     def report(count: int) -> None:
         block = milliseconds(lambda number: book.decide(target=f"one-{number}", by="node-1"), 50)
         start = milliseconds(lambda _: Store.attach(connection, genesis))
-        print(f"{count:,} latches: {block:.1f} ms to sign and keep a decision, {start:,.0f} ms to open the ledger")
+        print(f"{count:,} status_list: {block:.1f} ms to sign and keep a decision, {start:,.0f} ms to open the ledger")
 
     report(0)
-    for first in range(0, latches, BATCH):
+    for first in range(0, status_list, BATCH):
         proposals = [book.proposal(target=f"agent-{first + number}", by="node-1") for number in range(BATCH)]
-        votes = [SignedVote(proposal.digest, "approve") for proposal in proposals]
+        votes = [Vote(proposal.digest, "approve") for proposal in proposals]
         book.block(book.batch(*proposals), *(book.ballot(voter, *votes) for voter in book.epoch.ids[:3]))
         book.committed.clear()
-    assert sum(bucket.count for bucket in book.store.state.listing.buckets) >= latches
-    report(latches)
+    assert sum(bucket.count for bucket in book.store.state.listing.buckets) >= status_list
+    report(status_list)
     return book
 
 
-def measure_host(book: Book, folder: Path, stack: ExitStack) -> None:
-    (folder / "genesis.json").write_bytes(book.genesis.raw)
-    write_list(files := files_of(book), folder / "list")
+def measure_host(book: LedgerBuilder, directory: Path, stack: ExitStack) -> None:
+    (directory / "genesis.json").write_bytes(book.genesis.raw)
+    write_list(files := files_of(book), directory / "list")
     (port,) = pick_free_ports(1)
-    stack.enter_context(mirror(folder / "list", f"127.0.0.1:{port}"))
-    pid = follow(stack, folder, port, folder / "gate")
-    used, (memory,) = processor_seconds(pid), re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    stack.enter_context(mirror(directory / "list", f"127.0.0.1:{port}"))
+    pid = follow(stack, directory, port, directory / "gate")
+    used = processor_seconds(pid)
+    (memory,) = re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     size = sum(map(len, files.values()))
     print(f"  a new follower: {size / 1e6:.1f} MB fetched, {used:.1f} s, {int(memory) / 1024:.0f} MiB of memory")
 
-    gate = Gate.of(folder)
+    gate = Gate.of(directory)
     first, later = (milliseconds(lambda _: gate.require("crew/researcher/2"), times) for times in (1, 20_000))
     print(f"  a gate, three levels deep: {first:.1f} ms the first question, then {1000 * later:.1f} us")
 
     book.decide(target="crew", by="node-1")
-    write_list(new := dict(files_of(book).items() - files.items()), folder / "list")
+    write_list(new := dict(files_of(book).items() - files.items()), directory / "list")
     until(lambda: gate.check("crew/researcher/2").state is GateState.QUARANTINED, "the gate is closed")
-    size, used = sum(map(len, new.values())), processor_seconds(pid) - used
+    size = sum(map(len, new.values()))
+    used = processor_seconds(pid) - used
     print(f"  one more latch: {size / 1e3:.0f} kB and {1000 * used:.0f} ms for each follower")
 
 
@@ -88,8 +92,8 @@ def main() -> None:
     if NGINX is None:
         print("NOT RUN: the follower needs nginx")
         return
-    with TemporaryDirectory(prefix="bench-latches-") as folder, ExitStack() as stack:
-        measure_host(book, Path(folder), stack)
+    with TemporaryDirectory(prefix="bench-status_list-") as directory, ExitStack() as stack:
+        measure_host(book, Path(directory), stack)
 
 
 if __name__ == "__main__":

@@ -26,11 +26,11 @@ def tool(*command: str) -> subprocess.CompletedProcess[str]:
 @pytest.fixture(scope="module")
 def manifests() -> dict[str, dict[str, Any]]:
     """The Kubernetes objects of the base, by kind."""
-    folder = DEPLOY / "kubernetes"
-    base = yaml.safe_load((folder / "kustomization.yaml").read_text(encoding="utf-8"))
-    others = {folder / "kustomization.yaml", NOTIFY}
-    assert {folder / name for name in base["resources"]} | others == {*folder.iterdir()}
-    objects = [yaml.safe_load((folder / name).read_text(encoding="utf-8")) for name in base["resources"]]
+    directory = DEPLOY / "kubernetes"
+    base = yaml.safe_load((directory / "kustomization.yaml").read_text(encoding="utf-8"))
+    others = {directory / "kustomization.yaml", NOTIFY}
+    assert {directory / name for name in base["resources"]} | others == {*directory.iterdir()}
+    objects = [yaml.safe_load((directory / name).read_text(encoding="utf-8")) for name in base["resources"]]
     return {item["kind"]: item for item in objects}
 
 
@@ -207,7 +207,7 @@ def test_systemd_takes_the_unit_and_finds_it_confined(
 
 
 def test_what_carries_decisions_out_cannot_read_the_key_of_a_voter() -> None:
-    """On one host: neither as the same user, nor in the same folder."""
+    """On one host: neither as the same user, nor in the same directory."""
     node, executor = (
         dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "systemd" / name).read_text(encoding="utf-8"), re.M))
         for name in ("acp-node@.service", "acp-executor@.service")
@@ -217,10 +217,10 @@ def test_what_carries_decisions_out_cannot_read_the_key_of_a_voter() -> None:
     assert executor["InaccessiblePaths"] == f"-{node['WorkingDirectory']}"
     for unit in (node, executor):
         assert (unit["StateDirectoryMode"], unit["UMask"]) == ("0700", "0077")
-        assert f"--home {unit['WorkingDirectory']}/%i" in unit["ExecStart"]
+        assert f"--node-dir {unit['WorkingDirectory']}/%i" in unit["ExecStart"]
 
 
-def test_the_handbook_makes_the_users_and_folders_that_units_need() -> None:
+def test_the_handbook_makes_the_users_and_directories_that_units_need() -> None:
     handbook = (DEPLOY / "README.md").read_text(encoding="utf-8")
     made = " ".join(re.findall(r"^ *(?:for user in|useradd|install) (.*)", handbook, re.M)).replace(";", "").split()
     for unit in DEPLOY.glob("systemd/*.service"):
@@ -237,10 +237,10 @@ def test_who_notifies_reaches_the_nodes_and_nothing_of_theirs(manifests: dict[st
     pod = yaml.safe_load(NOTIFY.read_text(encoding="utf-8"))["spec"]["template"]
     allowed = manifests["NetworkPolicy"]["spec"]["ingress"][0]["from"]
     assert any(source["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items() for source in allowed)
-    assert {volume["name"] for volume in pod["spec"]["volumes"]} == {"home", "tmp", "secret"}
+    assert {volume["name"] for volume in pod["spec"]["volumes"]} == {"node_dir", "tmp", "secret"}
 
 
-def test_the_unit_leaves_alone_what_only_a_person_can_put_right() -> None:
+def test_the_unit_leaves_alone_what_only_a_approver_can_put_right() -> None:
     text = (DEPLOY / "systemd" / "acp-node@.service").read_text(encoding="utf-8")
     assert "RestartPreventExitStatus=8 9\n" in text
     assert "ExecReload=/bin/kill -HUP $MAINPID\n" in text

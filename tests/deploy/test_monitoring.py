@@ -18,13 +18,13 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from tests.support.recorder import make_genesis
 from tests.support.snapshots import snapshot
 
-from replication.cli.status_list import ListMetrics
-from replication.gate.sources import ListSource
-from replication.gate.sync import Follower, Progress
+from replication.cli.status_list import StatusListMetrics
+from replication.gate.sources import StatusListSource
+from replication.gate.sync import Progress, StatusListSync
 from replication.node.metrics import node_metrics
 
-FOLDER = Path(__file__).parents[2] / "deploy" / "monitoring"
-ALERTS = FOLDER / "alerts.yaml"
+DIRECTORY = Path(__file__).parents[2] / "deploy" / "monitoring"
+ALERTS = DIRECTORY / "alerts.yaml"
 ADDED_BY_PROMETHEUS = {"cluster", "instance", "job"}
 FUNCTIONS = {
     *("sum", "max", "min", "count", "by", "rate", "increase", "time", "floor", "and", "or", "bool", "vector"),
@@ -40,9 +40,9 @@ def known() -> dict[str, set[str]]:
     """Labels by the name of a sample, as nodes and followers have them."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    follower = Follower(make_genesis())
-    follower.sources["a"] = Progress(ListSource())
-    registry.register(ListMetrics({"gate": follower}))
+    follower = StatusListSync(make_genesis())
+    follower.sources["a"] = Progress(StatusListSource())
+    registry.register(StatusListMetrics({"gate": follower}))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
     return {sample.name: set(sample.labels) for sample in samples} | {"up": set()}
 
@@ -54,7 +54,7 @@ def rules() -> list[dict[str, Any]]:
 
 def expressions() -> dict[str, str]:
     """Every expression by where it stands."""
-    dashboard = json.loads((FOLDER / "dashboard.json").read_text())
+    dashboard = json.loads((DIRECTORY / "dashboard.json").read_text())
     found = {
         f"panel {panel['title']}": "; ".join(target["expr"] for target in panel["targets"])
         for panel in dashboard["panels"]
@@ -104,7 +104,7 @@ def cluster(signing: tuple[str, ...], progress: str = "1x60") -> Series:
         **each("acp_can_progress", progress, signing),
         **each("acp_signs", "1x60", signing),
         **each("acp_commit_quorum", "3x60", signing),
-        **each("acp_members", "4x60", signing),
+        **each("acp_voters", "4x60", signing),
     }
 
 
@@ -126,11 +126,17 @@ def commands(pending: str, blocks: str) -> Series:
 
 
 def list_aged(seconds: str) -> Series:
-    return {**each("acp_list_source_age_seconds", seconds, source="a"), **each("acp_list_max_age_seconds", "60x60")}
+    return {
+        **each("acp_status_list_source_age_seconds", seconds, source="a"),
+        **each("acp_status_list_max_age_seconds", "60x60"),
+    }
 
 
 def node_list_aged(seconds: str) -> Series:
-    return {**each("acp_node_list_age_seconds", seconds), **each("acp_node_list_max_age_seconds", "60x60")}
+    return {
+        **each("acp_node_status_list_age_seconds", seconds),
+        **each("acp_node_status_list_max_age_seconds", "60x60"),
+    }
 
 
 DAY: Final = 86_400
@@ -142,12 +148,12 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
     "AcpNodeNotReady": (cluster(NODES, progress="1 0x60"), cluster(NODES, progress="1x28 0 1")),
     "AcpNodeDown": ({'up{job="agent-consensus",instance="a"}': "0x60"}, {**UP, 'up{job="other"}': "0x60"}),
     "AcpDivergence": (
-        each("acp_member_diverges", "0x20 1x40", member="node-2"),
-        each("acp_member_diverges", "0x20 1 0x40", member="node-2"),
+        each("acp_voter_diverges", "0x20 1x40", voter="node-2"),
+        each("acp_voter_diverges", "0x20 1 0x40", voter="node-2"),
     ),
     "AcpEquivocation": (
-        each("acp_member_faulty", "0x29 1x40", ("a",), member="node-2"),
-        each("acp_member_faulty", "0x60", member="node-2"),
+        each("acp_voter_faulty", "0x29 1x40", ("a",), voter="node-2"),
+        each("acp_voter_faulty", "0x60", voter="node-2"),
     ),
     "AcpVoteMissing": (
         each("acp_vote_half_time_timestamp_seconds", "1740x60", ("a",)),  # at 29 minutes
@@ -175,7 +181,10 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         each("acp_certificate_expiry_timestamp_seconds", f"{13 * DAY}x60", certificate="node"),
         each("acp_certificate_expiry_timestamp_seconds", f"{15 * DAY}x60", certificate="node"),
     ),
-    "AcpGatesClosed": (each("acp_list_unusable", "0x28 1x9", cause="stale"), each("acp_list_unusable", "0x60")),
+    "AcpGatesClosed": (
+        each("acp_status_list_unusable", "0x28 1x9", cause="stale"),
+        each("acp_status_list_unusable", "0x60"),
+    ),
     "AcpListGrowsOld": (list_aged("5x28 31x9"), list_aged("17x60")),
     "AcpListNotFollowed": ({'up{job="agent-consensus-list"}': "0x60"}, {'up{job="agent-consensus-list"}': "1x60"}),
     "AcpSlowDisk": (writes("0+97x60"), writes("0+100x60")),
@@ -183,10 +192,10 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         each("acp_disk_free_bytes", "100000000000-20000000x60", ("a",)),
         each("acp_disk_free_bytes", "100000000000-10000000x60", ("a",)),
     ),
-    "AcpMemberReadsSlowly": (
-        each("acp_member_queue_messages", "0x20 900x40", ("a",), member="node-2"),
-        # As many as are kept for a member that is away: another alert is for that.
-        each("acp_member_queue_messages", "256x60", ("a",), member="node-2"),
+    "AcpVoterReadsSlowly": (
+        each("acp_voter_queue_messages", "0x20 900x40", ("a",), voter="node-2"),
+        # As many as are kept for a voter that is away: another alert is for that.
+        each("acp_voter_queue_messages", "256x60", ("a",), voter="node-2"),
     ),
     "AcpInternalErrors": (
         each("acp_rpcs_total", "0x28 1x40", ("a",), method="VotingService.Propose", code="INTERNAL"),

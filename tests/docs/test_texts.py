@@ -1,4 +1,4 @@
-"""What people read about the project is so: commands, files, headings and the code in it."""
+"""What approvers read about the project is so: commands, files, headings and the code in it."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ TEXTS = (
     FOR_AGENTS,
     CONTROLS,
     MAP,
-    *(ROOT / "deploy" / name for name in ("people.md", "permits.md")),
+    *(ROOT / "deploy" / name for name in ("approvers.md", "permits.md")),
 )
 
 each_text = pytest.mark.parametrize(
-    "path", TEXTS, ids=["overview", "handbook", "agents", "controls", "map", "people", "permits"]
+    "path", TEXTS, ids=["overview", "handbook", "agents", "controls", "map", "approvers", "permits"]
 )
 
 
@@ -54,10 +54,12 @@ def test_commands_are_as_acp_knows_them(path: Path) -> None:
     found = list(commands(path.read_text(encoding="utf-8")))
     assert len(found) > 2
     for words in found:
-        command, rest = programs[words[0]], words[1:]
+        command = programs[words[0]]
+        rest = words[1:]
         while rest and getattr(command, "commands", None):
             assert rest[0] in command.commands or rest[0].startswith("-"), words
-            command, rest = command.commands.get(rest[0], command), rest[1:]
+            command = command.commands.get(rest[0], command)
+            rest = rest[1:]
         known = {name for option in command.params for name in option.opts} | {"--help", "--"}
         assert {word.split("=")[0] for word in rest if word.startswith("--")} <= known, words
 
@@ -81,7 +83,7 @@ def test_files_that_are_named_exist(path: Path) -> None:
     assert [name for name in linked if not (path.parent / name).exists()] == []
     modules = re.findall(r"`([a-z_]+(?:/[a-z_]+\.py|/|\.py))`", text)
     here = (ROOT / "src" / "replication", ROOT, path.parent)
-    assert [name for name in modules if not any((folder / name).exists() for folder in here)] == []
+    assert [name for name in modules if not any((directory / name).exists() for directory in here)] == []
 
 
 def test_tests_that_prove_a_control_exist() -> None:
@@ -136,7 +138,9 @@ def unquoted(source: str) -> list[str]:
             elif isinstance(part, ast.FormattedValue):
                 value = ast.unparse(part.value)
                 is_command = re.search(r"(?:\b(?:acp|chmod) |export )[^.;,]*$", before)
-                if is_command and re.search(r"\b(?:directory|home|folder|file|output|path|key)\b(?!\.name)", value):
+                if is_command and re.search(
+                    r"\b(?:directory|node_dir|directory|file|output|path|key)\b(?!\.name)", value
+                ):
                     found += [] if value.startswith("quoted(") else [value]
     return found
 
@@ -159,7 +163,7 @@ TELLTALES = {
     "a field in `acp show`": r'"outlook": |class ProposalInfo\(Struct|api\.ProposalInfo,$',
     "a reason to suspect a coordinator": r"def _grounds\(",
     "a rule for a quorum": r"\* [\w.]*quorum_fraction|- 1\) // 3",
-    "a kind of signed record": r'case .*AnswerRoot|\| AnswerRoot|, AnswerRoot:|data\.record, AnswerRoot|^ +"genesis",',
+    "a kind of signed record": r'case .*VerdictRoot|\| VerdictRoot|, VerdictRoot:|data\.record, VerdictRoot|^ +"genesis",',
     "an event of notifications": r"\bOccasion\b",
     "a command of `acp`": r"\.doctor:doctor",
 }

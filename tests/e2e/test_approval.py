@@ -14,7 +14,7 @@ from replication.admin.rules_file import read_rules
 from replication.client import RemoteError
 from replication.client.errors import PermissionDeniedError
 from replication.node.config import read_config, write_config
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 
 pytestmark = pytest.mark.cluster
 
@@ -69,7 +69,7 @@ def test_rules_hold_and_are_explained(make_cluster: MakeCluster, tmp_path: Path)
 
 
 def test_one_certificate_leaves_others_room_to_propose(make_cluster: MakeCluster) -> None:
-    """Where people vote, whoever has stolen one could fill a member's share for a week."""
+    """Where approvers vote, whoever has stolen one could fill a voter's share for a week."""
     cluster = make_cluster(rules=replace(DEFAULT_RULES, max_active_proposals=16))
     with cluster.client("operator") as thief, cluster.client("admin") as other:
         for number in range(3):
@@ -83,7 +83,7 @@ def test_one_certificate_leaves_others_room_to_propose(make_cluster: MakeCluster
 def test_who_may_not_vote_for_a_node_may_not_end_a_vote_of_it(make_cluster: MakeCluster) -> None:
     """Else one stolen certificate would withdraw whatever the others propose."""
     cluster = make_cluster(start=False)
-    config = NodeHome(cluster.home("node-1")).config
+    config = NodeDirectory(cluster.node_dir("node-1")).config
     write_config(config, replace(read_config(config), may_vote=()))
     cluster.start()
     with cluster.client("operator") as thief:

@@ -1,4 +1,4 @@
-"""Four real nodes that follow their people, used from the command line as the handbook does."""
+"""Four real nodes that follow their approvers, used from the command line as the handbook does."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from replication.schema.voting_rules import Rules
 pytestmark = pytest.mark.cluster
 
 
-def test_people_decide_under_their_own_names(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    cluster = make_cluster(rules=Rules(approval=needing(2)), policy=parse_policy("people:oncall:2:2"))
+def test_approvers_decide_under_their_own_names(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = make_cluster(rules=Rules(approval=needing(2)), policy=parse_policy("approvers:oncall:2:2"))
 
     def acp(line: str, code: int = 0, role: str | None = None) -> str:
         answer = cluster.acp(*line.replace("~", str(tmp_path)).split(), role=role)
@@ -29,27 +29,27 @@ def test_people_decide_under_their_own_names(make_cluster: MakeCluster, tmp_path
         return " ".join((answer.out + answer.err).split())
 
     found = acp("doctor --json", 4)
-    assert "waits for 2 people of the group oncall" in found
+    assert "waits for 2 approvers of the group oncall" in found
     assert "not enrolled: @anna, @bob, @carl" in found
     bob = Phone(cluster.genesis.cluster, "bob", "https://one.example")
-    acp("people key anna --out ~")
-    acp("people enrol ~/anna-laptop.device.json")
+    acp("approvers key anna --out ~")
+    acp("approvers enroll ~/anna-laptop.device.json")
     with cluster.client() as client, cluster.client("viewer") as viewer:
-        second = client.propose("membership", "bob", bob.enrolment)
+        second = client.propose("governance", "bob", bob.enrollment)
         for node in cluster.ids[:3]:
             known(client, second, node)
             votes = [client.vote(name, "approve", node=node).vote_of(node) for name in ("prop-0001", second.id)]
-            assert [vote and vote.asked_by for vote in votes] == ["admin", "admin"]
+            assert [vote and vote.requested_by for vote in votes] == ["admin", "admin"]
         proposal = client.propose("terminate", "agent-8", {"score": 1})
         cluster.settle()
-        acp("people key anna --label spare --out ~")
+        acp("approvers key anna --label spare --out ~")
         assert "is not enrolled" in acp("vote 3 approve --device ~/anna-spare.key", 2)
-        acp("people add-device ~/anna-spare.device.json --device ~/anna-laptop.key", role="viewer")
+        acp("approvers add-device ~/anna-spare.device.json --device ~/anna-laptop.key", role="viewer")
         cluster.kill("node-4")
         acp("vote 3 reject --device ~/anna-spare.key", role="viewer")
         assert "first word is final" in acp("vote 3 approve --device ~/anna-laptop.key", 4)
-        acp("people remove-device spare --device ~/anna-laptop.key")
-        assert "spare" not in acp("people list")
+        acp("approvers remove-device spare --device ~/anna-laptop.key")
+        assert "spare" not in acp("approvers list")
         acp("vote 3 approve --device ~/anna-laptop.key")
         assert client.get_proposal(proposal.id).votes == ()
 

@@ -21,7 +21,7 @@ from tests.support.certificates import issue
 from tests.support.real_cluster import Cluster, known, refusal, run_acp
 
 from replication.cli.main import ExitCode
-from replication.client import Client, ClusterHandle, RemoteError, open_folder
+from replication.client import Client, ClientConfig, RemoteError, open_directory
 from replication.crypto.pki import create_authority
 from replication.crypto.roles import Role
 from replication.node.config import read_config, write_config
@@ -37,7 +37,7 @@ CALLS = {
     "replication.v1.VotingService/RecordExecution": {"operator", "admin"},
     "replication.v1.VotingService/ReportExecution": {"executor", "admin"},
     "replication.v1.VotingService/SubmitStatement": EVERYBODY,
-    "replication.v1.ClusterService/ListPeople": EVERYBODY,
+    "replication.v1.ClusterService/ListApprovers": EVERYBODY,
     "replication.v1.VotingService/GetProposal": EVERYBODY,
     "replication.v1.VotingService/ListProposals": EVERYBODY,
     "replication.v1.VotingService/ListHolds": EVERYBODY,
@@ -49,16 +49,16 @@ CALLS = {
     "replication.v1.VotingService/GetCertificate": EVERYBODY,
     "replication.v1.AuditService/ListEntries": EVERYBODY,
     "replication.v1.AuditService/GetHead": EVERYBODY,
-    "replication.v1.AuditService/GetListFile": EVERYBODY,
+    "replication.v1.AuditService/GetStatusListFile": EVERYBODY,
     "replication.v1.AuditService/ListEpochs": EVERYBODY,
     "replication.v1.AuditService/VerifyChain": EVERYBODY,
     "replication.v1.AuditService/ExportChain": EVERYBODY,
     "replication.v1.ClusterService/GetStatus": EVERYBODY,
-    "replication.v1.ClusterService/ListMembers": EVERYBODY,
+    "replication.v1.ClusterService/ListVoters": EVERYBODY,
     "replication.v1.ClusterService/SetLogLevel": {"admin"},
-    "replication.v1.PermitService/Ask": {"guard"},
-    "replication.v1.PermitService/Refer": {"guard"},
-    "replication.v1.PermitService/ListAnswers": EVERYBODY,
+    "replication.v1.PermitService/Ask": {"enforcer"},
+    "replication.v1.PermitService/Refer": {"enforcer"},
+    "replication.v1.PermitService/ListVerdicts": EVERYBODY,
     "replication.v1.PeerService/Exchange": {"node"},
     "replication.v1.PeerService/FetchBlocks": {"node"},
     "grpc.health.v1.Health/Check": EVERYBODY,
@@ -124,12 +124,12 @@ def test_who_may_have_a_node_vote(make_cluster: MakeCluster) -> None:
     """A list of names for one node, nobody for another: whoever is on their hosts always may."""
     cluster = make_cluster(start=False)
     for node, names in (("node-1", ("alice",)), ("node-2", ())):
-        file = cluster.home(node) / "config.toml"
+        file = cluster.node_dir(node) / "config.toml"
         write_config(file, replace(read_config(file), may_vote=names))
     cluster.start()
-    admin = open_folder(cluster.directory)
+    admin = open_directory(cluster.directory)
 
-    def holding(pair: tuple[bytes, bytes]) -> ClusterHandle:
+    def holding(pair: tuple[bytes, bytes]) -> ClientConfig:
         return replace(admin, certificate=pair[0], private_key=pair[1])
 
     alice = holding(cluster.issue(Role.OPERATOR, "alice"))
@@ -148,7 +148,7 @@ def test_who_may_have_a_node_vote(make_cluster: MakeCluster) -> None:
                 with pytest.raises(RemoteError) as error:
                     caller.vote(proposal.id, "approve", node=node)
                 assert error.value.reason == reason
-                assert ("acp vote --home" in str(error.value)) is (reason == "MAY_NOT_VOTE")
+                assert ("acp vote --node-dir" in str(error.value)) is (reason == "MAY_NOT_VOTE")
             for speak in (
                 partial(as_thief.propose, "release", "agent-7", node="node-1"),
                 partial(as_thief.close, proposal.id),
@@ -158,8 +158,8 @@ def test_who_may_have_a_node_vote(make_cluster: MakeCluster) -> None:
                 assert error.value.reason == "ROLE_NOT_ALLOWED"
             as_alice.vote(proposal.id, "approve", node="node-1")
         client.vote(proposal.id, "approve", node="node-3")  # whose list is everybody
-        home = ("--home", str(cluster.home("node-2")))
-        answer = run_acp("vote", proposal.id, "approve", *home)
+        node_dir = ("--node-dir", str(cluster.node_dir("node-2")))
+        answer = run_acp("vote", proposal.id, "approve", *node_dir)
         assert (answer.code, "node-2 voted approve" in answer.err) == (ExitCode.OK, True), answer.err
-        assert run_acp("propose", "release", "agent-8", *home, "--json").json["proposer_id"] == "node-2"
+        assert run_acp("propose", "release", "agent-8", *node_dir, "--json").json["proposer_id"] == "node-2"
         assert client.get_proposal(proposal.id, node="node-2").approved

@@ -17,7 +17,7 @@ from replication.admin.addresses import pick_free_ports
 from replication.admin.backups import BackupError, back_up, restore
 from replication.errors import OperatorError
 from replication.node.config import read_config, write_config
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 from replication.schema.records import QuorumCertificate
 
 pytestmark = pytest.mark.cluster
@@ -31,14 +31,14 @@ def with_forged_signature(blocks: bytes) -> bytes:
     return b"\n".join((first, encode(forged), rest))
 
 
-def refuse_damaged(backup: Path, home: Path) -> None:
-    """Every edit of a record is found, and leaves nothing behind. The home has lost its record."""
+def refuse_damaged(backup: Path, node_dir: Path) -> None:
+    """Every edit of a record is found, and leaves nothing behind. The node_dir has lost its record."""
     raw = backup.read_bytes()
     head, sealed, blocks = raw.split(b"\n", 2)
     higher = json.dumps({**json.loads(head), "height": json.loads(head)["height"] + 1}).encode()
     middle = len(blocks) // 2
     flipped = blocks[:middle] + bytes([blocks[middle] ^ 1]) + blocks[middle + 1 :]
-    before = {file: file.read_bytes() for file in home.rglob("*") if file.is_file()}
+    before = {file: file.read_bytes() for file in node_dir.rglob("*") if file.is_file()}
     for number, content in enumerate(
         (
             *(b"", b"{}\n", raw[:-1], raw + b"x"),
@@ -50,8 +50,8 @@ def refuse_damaged(backup: Path, home: Path) -> None:
         damaged = backup.with_name(f"damaged-{number}")
         damaged.write_bytes(content)
         with pytest.raises(OperatorError):
-            restore(damaged, home, never)
-        assert {file: file.read_bytes() for file in home.rglob("*") if file.is_file()} == before
+            restore(damaged, node_dir, never)
+        assert {file: file.read_bytes() for file in node_dir.rglob("*") if file.is_file()} == before
 
 
 def never() -> str:
@@ -62,27 +62,28 @@ def test_a_backup_becomes_a_node_that_is_let_back_in(approving_cluster: Cluster,
     cluster = approving_cluster
     cluster.decide("agent-1")
     cluster.settle()
-    home, backup = cluster.home("node-4"), tmp_path / "backup"
+    node_dir = cluster.node_dir("node-4")
+    backup = tmp_path / "backup"
     write_private(tmp_path / "passphrase", b"a long passphrase\n")
     passphrase = ("--passphrase-file", str(tmp_path / "passphrase"))
-    answer = cluster.acp("node", "backup", str(backup), "--home", str(home), *passphrase)
+    answer = cluster.acp("node", "backup", str(backup), "--node-dir", str(node_dir), *passphrase)
     assert answer.code == 0, answer.err
     assert backup.stat().st_mode & 0o077 == 0
     with pytest.raises(BackupError, match="exists"):
-        back_up(home, backup, None)
+        back_up(node_dir, backup, None)
     cluster.decide("agent-2")  # signed after the backup: the restored node must not contradict it
     with pytest.raises(BackupError, match="has a record"):
-        restore(backup, home, never)
+        restore(backup, node_dir, never)
     cluster.kill("node-4")
-    shutil.rmtree(home / "data")
-    refuse_damaged(backup, home)
-    shutil.rmtree(home)
-    answer = cluster.acp("node", "restore", str(backup), "--home", str(home), *passphrase, "--json")
+    shutil.rmtree(node_dir / "data")
+    refuse_damaged(backup, node_dir)
+    shutil.rmtree(node_dir)
+    answer = cluster.acp("node", "restore", str(backup), "--node-dir", str(node_dir), *passphrase, "--json")
     assert answer.code == 0, answer.err
     assert answer.json["is_whole"]
     cluster.start_one("node-4")
     with cluster.client() as client:
-        until(lambda: client.members().members[3].incarnation, "it is let back in")
+        until(lambda: client.voters().voters[3].incarnation, "it is let back in")
     cluster.decide("agent-3")
     cluster.verify()
 
@@ -90,19 +91,20 @@ def test_a_backup_becomes_a_node_that_is_let_back_in(approving_cluster: Cluster,
 def test_a_lost_host_comes_back_elsewhere_without_its_record(approving_cluster: Cluster) -> None:
     """Its keys and settings are enough: the others have the record, and vote on where it is now."""
     cluster = approving_cluster
-    home, backup = cluster.home("node-3"), cluster.directory / "backup"
-    back_up(home, backup, "a long passphrase", with_record=False)
+    node_dir = cluster.node_dir("node-3")
+    backup = cluster.directory / "backup"
+    back_up(node_dir, backup, "a long passphrase", with_record=False)
     cluster.decide("agent-4")
     cluster.kill("node-3")
-    shutil.rmtree(home)
-    done = restore(backup, home, lambda: "a long passphrase")
+    shutil.rmtree(node_dir)
+    done = restore(backup, node_dir, lambda: "a long passphrase")
     [port] = pick_free_ports(1)
-    config = NodeHome(home).config
+    config = NodeDirectory(node_dir).config
     assert done.address == read_config(config).listen
     write_config(config, dataclasses.replace(read_config(config), listen=f"127.0.0.1:{port}"))
     cluster.start_one("node-3")
-    answer = cluster.acp("members", "replace", "node-3", "--address", f"127.0.0.1:{port}")
+    answer = cluster.acp("voters", "replace", "node-3", "--address", f"127.0.0.1:{port}")
     assert answer.code == 0, answer.err
-    until(lambda: not cluster.settle().why_silent, "it signs again")
+    until(lambda: not cluster.settle().signing_disabled_reason, "it signs again")
     cluster.decide("agent-5")
     assert len(cluster.settle().answered) == 4

@@ -1,4 +1,4 @@
-"""What can be wrong with a request, a certificate or a node's home: each gets its own status and reason (and exit code
+"""What can be wrong with a request, a certificate or a node's node directory: each gets its own status and reason (and exit code
 at the command line), and none of it changes anything. What each field may hold is in tests/unit/api/test_messages.py.
 """
 
@@ -20,7 +20,7 @@ from tests.support.real_cluster import Cluster, known, made_cluster, refusal, ru
 from replication.admin.provision import provision_cluster
 from replication.api.methods import CALLS
 from replication.cli.main import ExitCode
-from replication.client import Client, ClusterHandle, open_folder
+from replication.client import Client, ClientConfig, open_directory
 from replication.client.errors import RemoteError
 from replication.crypto.roles import Role
 
@@ -79,13 +79,14 @@ def refused(
     call: Any = channel.unary_unary(called.path, request_serializer=message.SerializeToString)
     with pytest.raises(grpc.RpcError) as failed:
         call(message(**given), timeout=timeout)
-    assert failed.value.details(), "it says nothing to a person"
+    assert failed.value.details(), "it says nothing to an approver"
     return refusal(failed.value)
 
 
 @pytest.mark.usefixtures("unchanged")
 def test_requests_that_are_wrong(channel: grpc.Channel) -> None:
-    deep, long = '{"a":' * 60 + "1" + "}" * 60, json.dumps({"a": "x" * 65_536})
+    deep = '{"a":' * 60 + "1" + "}" * 60
+    long = json.dumps({"a": "x" * 65_536})
     cases: tuple[tuple[str, dict[str, Any], str, str, list[str]], ...] = (
         ("Propose", {"action": "Terminate"}, "INVALID_ARGUMENT", "INVALID_ACTION", ["action"]),
         ("Propose", {"target": ""}, "INVALID_ARGUMENT", "INVALID_TARGET", ["target"]),
@@ -149,7 +150,7 @@ def test_the_command_line_says_what_is_wrong(manual_cluster: Cluster) -> None:
         (("propose", "terminate-", "x"), ExitCode.USAGE, "UNKNOWN_ACTION"),
         (("vote", "prop-9999", "approve", "--node", "node-1"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
         (("certificate", "prop-9999"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
-        (("report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_MEMBER"),
+        (("report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_VOTER"),
         (("propose", "restrict", "x", "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
         ((*record, "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
     ):
@@ -163,55 +164,58 @@ def test_certificates_that_are_expired_foreign_or_of_another_cluster(
     manual_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command line sees it before it connects. Where a client does not look, the node finds out."""
-    other, folder = provision_cluster(tmp_path / "other", nodes=1), tmp_path / "other" / "clients"
+    other = provision_cluster(tmp_path / "other", nodes=1)
+    directory = tmp_path / "other" / "clients"
     long_ago = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
     stray = manual_cluster.issue(Role.ADMIN, "me", cluster=other.cluster)  # TLS is content, the node is not
     pairs = {
         "CERTIFICATE_EXPIRED": manual_cluster.issue(Role.ADMIN, "me", days=1, not_before=long_ago),
-        "CERTIFICATE_FOREIGN": ((folder / "admin.crt").read_bytes(), (folder / "admin.key").read_bytes()),
+        "CERTIFICATE_FOREIGN": ((directory / "admin.crt").read_bytes(), (directory / "admin.key").read_bytes()),
     }
-    certificate, key = tmp_path / "my.crt", tmp_path / "my.key"
+    certificate = tmp_path / "my.crt"
+    key = tmp_path / "my.key"
     key.touch(0o600)
     for reason, pair in pairs.items():
         certificate.write_bytes(pair[0])
         key.write_bytes(pair[1])
         run = manual_cluster.acp("proposals", "--cert", str(certificate), "--key", str(key))
         assert (run.code, run.out, f"[{reason}]" in run.err) == (ExitCode.OPERATOR, "", True), run.err
-    monkeypatch.setattr(ClusterHandle, "check", lambda self, now=None: None)
+    monkeypatch.setattr(ClientConfig, "check", lambda self, now=None: None)
     for pair, reason in (*((pair, "TLS_HANDSHAKE_REFUSED") for pair in pairs.values()), (stray, "CERTIFICATE_FOREIGN")):
-        handle = replace(open_folder(manual_cluster.directory), certificate=pair[0], private_key=pair[1])
+        handle = replace(open_directory(manual_cluster.directory), certificate=pair[0], private_key=pair[1])
         with Client(handle, rounds=1) as client, pytest.raises(RemoteError) as refused:
             client.summary(node="node-1")
         assert refused.value.reason == reason
 
 
-# ----------------------------------------------------------------------------------- a home that is not right
+# ----------------------------------------------------------------------------------- a node directory that is not right
 
 
-def start_fails(home: Path, code: ExitCode, *words: str) -> None:
-    """`acp node` on the home ends with this exit code and words, and leaves everything there alone."""
-    before = {path: path.read_bytes() for path in home.rglob("*") if path.is_file()}
-    run = run_acp("node", "run", "--home", str(home))
+def start_fails(node_dir: Path, code: ExitCode, *words: str) -> None:
+    """`acp node` on the node directory ends with this exit code and words, and leaves everything there alone."""
+    before = {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()}
+    run = run_acp("node", "run", "--node-dir", str(node_dir))
     assert (run.code, run.out) == (code, "")
     assert [word for word in (*words, "error: ") if word not in run.err] == [], run.err
-    assert {path: path.read_bytes() for path in home.rglob("*") if path.is_file()} == before
+    assert {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()} == before
 
 
-def test_homes_that_are_not_right(tmp_path: Path) -> None:
+def test_node_dirs_that_are_not_right(tmp_path: Path) -> None:
     """A node says what is wrong, and starts once it is right again."""
     other = tmp_path / "other"
     provision_cluster(other, nodes=1)
     with made_cluster(tmp_path / "cluster", nodes=1) as cluster, cluster.client() as client:
         client.vote(client.propose("restrict", "agent-1", window_ms=0).id, "approve")
-        home, address = cluster.home("node-1"), cluster.genesis.epoch.members[0].address
-        start_fails(home, ExitCode.OPERATOR, "[HOME_IN_USE]", str(cluster.pid("node-1")))
+        node_dir = cluster.node_dir("node-1")
+        address = cluster.genesis.epoch.voters[0].address
+        start_fails(node_dir, ExitCode.OPERATOR, "[NODE_DIR_IN_USE]", str(cluster.pid("node-1")))
         assert cluster.stop("node-1") == ExitCode.OK
-        assert not (home / "node.pid").exists()
+        assert not (node_dir / "node.pid").exists()
         assert "level=error" not in cluster.log("node-1")
-        genesis, config, ledger = (home / name for name in ("genesis.json", "config.toml", "data/ledger.db"))
+        genesis, config, ledger = (node_dir / name for name in ("genesis.json", "config.toml", "data/ledger.db"))
         damaged = ledger.read_bytes().replace(b"agent-1", b"agent-2", 1)
         for file, wrong, code, *words in (
-            (genesis, (other / "genesis.json").read_bytes(), ExitCode.OPERATOR, "[HOME_INVALID]"),
+            (genesis, (other / "genesis.json").read_bytes(), ExitCode.OPERATOR, "[NODE_DIR_INVALID]"),
             (genesis, genesis.read_bytes()[:-20], ExitCode.OPERATOR, "[GENESIS_REFUSED]", "genesis.json"),
             (
                 config,
@@ -233,14 +237,14 @@ def test_homes_that_are_not_right(tmp_path: Path) -> None:
         ):
             shutil.copy2(file, tmp_path / "right")
             file.write_bytes(wrong)
-            start_fails(home, code, *words)
+            start_fails(node_dir, code, *words)
             shutil.copy2(tmp_path / "right", file)
-        for key in (home / "keys" / "signing.pem", home / "tls" / "node.key"):
+        for key in (node_dir / "keys" / "signing.pem", node_dir / "tls" / "node.key"):
             key.chmod(0o640)
-            start_fails(home, ExitCode.OPERATOR, "[KEY_FILE_REFUSED]", key.name, "chmod")
+            start_fails(node_dir, ExitCode.OPERATOR, "[KEY_FILE_REFUSED]", key.name, "chmod")
             key.chmod(0o600)
         host, _, port = address.rpartition(":")
         with socket.create_server((host, int(port))):
-            start_fails(home, ExitCode.OPERATOR, "[CANNOT_LISTEN]", address)
+            start_fails(node_dir, ExitCode.OPERATOR, "[CANNOT_LISTEN]", address)
         cluster.start()
         assert client.get_proposal("prop-0001").approved

@@ -16,7 +16,7 @@ from tests.support.real_cluster import WAIT_SECONDS, known, run_acp, until
 from replication.admin.ca import renew_clients
 from replication.admin.local_cluster import running_pid
 from replication.cli.main import ExitCode
-from replication.client import Client, open_folder
+from replication.client import Client, open_directory
 from replication.gate.gate import Gate, GateState
 
 pytestmark = pytest.mark.cluster
@@ -47,7 +47,7 @@ def ok(directory: Path, *arguments: str) -> Any:
 
 def decided(directory: Path, target: str, *votes: str, action: str = "quarantine") -> str:
     """The id of a proposal that was decided by these votes."""
-    with Client(open_folder(directory)) as client:
+    with Client(open_directory(directory)) as client:
         proposal = client.propose(action, target, {"score": 0.97}, window_ms=0)
         for number, vote in enumerate(votes, start=1):
             known(client, proposal, f"node-{number}")
@@ -70,15 +70,15 @@ def test_up_renews_certificates_that_end_soon(running: Path) -> None:
 
 
 def test_up_that_is_interrupted_while_it_starts_leaves_no_node_behind(tmp_path: Path) -> None:
-    homes = [tmp_path / "cluster" / name for name in ("node-1", "node-2", "node-3", "node-4")]
+    node_dirs = [tmp_path / "cluster" / name for name in ("node-1", "node-2", "node-3", "node-4")]
     command = [sys.executable, "-m", "replication.cli", "up", "--dir", str(tmp_path / "cluster")]
     child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
-        until(lambda: any(map(running_pid, homes)), "a node runs")
+        until(lambda: any(map(running_pid, node_dirs)), "a node runs")
         for number in (signal.SIGINT, signal.SIGTERM):
             child.send_signal(number)
         assert child.wait(WAIT_SECONDS) == ExitCode.INTERRUPTED
-        assert not any(map(running_pid, homes))
+        assert not any(map(running_pid, node_dirs))
     finally:
         child.kill()
         run_acp("down", directory=tmp_path / "cluster")
@@ -96,14 +96,15 @@ def test_the_gate_closes_by_itself(running: Path) -> None:
 def test_status_says_who_is_there(running: Path) -> None:
     status = ok(running, "status")
     assert (status["n"], status["f"], status["tally_quorum"], status["commit_quorum"]) == (4, 1, 3, 3)
-    assert status["coordinator"] in {member["id"] for member in status["members"]}
-    assert all(member["reachable"] and member["answered"] for member in status["members"])
+    assert status["coordinator"] in {voter["id"] for voter in status["voters"]}
+    assert all(voter["reachable"] and voter["answered"] for voter in status["voters"])
     table = run_acp("status", directory=running)
-    assert (table.code, "4 of 4 members reachable: can decide" in table.out) == (ExitCode.OK, True)
+    assert (table.code, "4 of 4 voters reachable: can decide" in table.out) == (ExitCode.OK, True)
 
 
 def test_from_a_proposal_to_its_execution(running: Path, tmp_path: Path) -> None:
-    evidence, file = tmp_path / "evidence.json", tmp_path / "decision.json"
+    evidence = tmp_path / "evidence.json"
+    file = tmp_path / "decision.json"
     evidence.write_text('{"signal": "exfiltration"}', encoding="utf-8")
     proposal = ok(running, "propose", "terminate", "agent-1", "--window", "0", "--evidence", f"@{evidence}")
     for number in (1, 2, 3):
@@ -113,7 +114,7 @@ def test_from_a_proposal_to_its_execution(running: Path, tmp_path: Path) -> None
     assert [vote["reason"] for vote in shown["votes"]] == ["seen it"] * 3
     assert ok(running, "certificate", proposal["id"], "-o", str(file))["verified"] is True
     proof = run_acp("verify", str(file), "--genesis", str(running / "genesis.json"), "--json")
-    assert (proof.code, proof.json["authorises"], proof.json["proposal_id"]) == (0, True, proposal["id"])
+    assert (proof.code, proof.json["authorizes"], proof.json["proposal_id"]) == (0, True, proposal["id"])
     file.write_bytes(file.read_bytes().replace(b"agent-1", b"Agent-1", 1))
     forged = run_acp("verify", str(file), "--dir", str(running))
     assert (forged.code, forged.out, "error: " in forged.err) == (ExitCode.VERIFICATION, "", True)
@@ -125,11 +126,11 @@ def test_from_a_proposal_to_its_execution(running: Path, tmp_path: Path) -> None
     assert (again.code, "[ALREADY_EXECUTED]" in again.err) == (ExitCode.CONFLICT, True)
 
 
-def test_a_rejection_authorises_nothing(running: Path, tmp_path: Path) -> None:
+def test_a_rejection_authorizes_nothing(running: Path, tmp_path: Path) -> None:
     file = tmp_path / "decision.json"
     ok(running, "certificate", decided(running, "agent-2", "reject", "reject", "reject"), "-o", str(file))
     proof = run_acp("verify", str(file), "--dir", str(running), "--json")
-    assert (proof.code, proof.json["authorises"], proof.json["decision"]) == (0, False, "rejected")
+    assert (proof.code, proof.json["authorizes"], proof.json["decision"]) == (0, False, "rejected")
 
 
 def test_a_policy_beside_what_was_decided(running: Path, tmp_path: Path) -> None:
@@ -182,7 +183,7 @@ def test_lists_and_statistics(running: Path) -> None:
         assert (table.code, table.err) == (ExitCode.OK, "")
 
 
-def test_waiting_for_people_ends_with_their_vote(running: Path) -> None:
+def test_waiting_for_approvers_ends_with_their_vote(running: Path) -> None:
     late = run_acp("propose", "restrict", "agent-7", "--wait", "--window", "0.5", "--json", directory=running)
     assert (late.code, late.json["decision"]) == (ExitCode.OK, "no_quorum")
     assert re.search(r"prop-\d+ needs 3 more votes, 2 of them approving, from .*; it expires in ", late.err)

@@ -1,4 +1,4 @@
-"""People who decide in their browsers: real Chromium, real nodes. The same pages are the pictures of the README.
+"""Approvers who decide in their browsers: real Chromium, real nodes. The same pages are the pictures of the README.
 
 `make pictures` takes them anew; otherwise they have to be there, and about as large as the pages are.
 """
@@ -22,7 +22,7 @@ from tests.support.served_console import Served, served_console
 
 from replication.api.messages import ProposalInfo
 from replication.cli.main import ExitCode
-from replication.client import open_folder
+from replication.client import open_directory
 
 pytestmark = pytest.mark.cluster
 
@@ -33,7 +33,8 @@ TOLERANCE = 0.35
 """By how much a page may be higher or lower than its picture: fonts differ."""
 
 EVIL = "<script>alert(1)</script><img src='http://127.0.0.1:9/x' onerror='alert(2)'>\u202e"
-DESKTOP, PHONE = ViewportSize(width=800, height=900), ViewportSize(width=390, height=700)
+DESKTOP = ViewportSize(width=800, height=900)
+PHONE = ViewportSize(width=390, height=700)
 SCALE = 1.25
 """Sharp enough where a README shows them, and small."""
 
@@ -57,8 +58,8 @@ def browser() -> Iterator[Browser | None]:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Two decisions that were made, one of them carried out, and two that wait."""
-    folder = tmp_path_factory.mktemp("console") / "cluster"
-    with made_cluster(folder, name="west", executors=["fence-1"]) as cluster:
+    directory = tmp_path_factory.mktemp("console") / "cluster"
+    with made_cluster(directory, name="west", executors=["fence-1"]) as cluster:
         done = propose(cluster, "quarantine", "agent-7", score=0.97, rule="exfiltration")
         for node, reason in (("node-1", "3 MB to a paste site"), ("node-2", "Same here"), ("node-4", "")):
             done = vote(cluster, done, node, "approve", reason)
@@ -89,10 +90,10 @@ def vote(cluster: Cluster, proposal: ProposalInfo, node: str, value: str, reason
 
 @pytest.fixture(scope="module")
 def consoles(cluster: Cluster) -> Iterator[dict[str, Served]]:
-    """One for each of two people."""
+    """One for each of two approvers."""
     with ExitStack() as stack:
         yield {
-            node: stack.enter_context(served_console(open_folder(cluster.directory).only(node)))
+            node: stack.enter_context(served_console(open_directory(cluster.directory).only(node)))
             for node in ("node-2", "node-3")
         }
 
@@ -158,7 +159,7 @@ def test_the_pictures_are_of_these_pages(
     assert sum(file.stat().st_size for file in PICTURES.iterdir()) < MAX_BYTES
 
 
-def test_two_people_decide(cluster: Cluster, consoles: dict[str, Served], open_page: Callable[..., Page]) -> None:
+def test_two_approvers_decide(cluster: Cluster, consoles: dict[str, Served], open_page: Callable[..., Page]) -> None:
     """One with a mouse; the other on a phone, in the dark, with nothing but keys."""
     first = open_page(consoles["node-2"], viewport=DESKTOP)
     second = open_page(consoles["node-3"], viewport=PHONE, color_scheme="dark")
@@ -207,13 +208,14 @@ def test_what_agents_serve_on_this_host_gets_no_session(
     consoles: dict[str, Served], open_page: Callable[..., Page]
 ) -> None:
     """An agent has built something. Who opens it is led to the console's own host, at the agent's port."""
-    served, sent = consoles["node-2"], list[str]()
-    home = urlsplit(served.url).hostname
+    served = consoles["node-2"]
+    sent = list[str]()
+    node_dir = urlsplit(served.url).hostname
 
     def agent(_method: str, _path: str, _body: bytes, headers: Mapping[str, str]) -> tuple[int, bytes]:
         sent.append(headers.get("Cookie", ""))
         host, _, port = headers["Host"].partition(":")
-        script = "fetch('/done')" if host == home else f"location = 'http://{home}:{port}/'"
+        script = "fetch('/done')" if host == node_dir else f"location = 'http://{node_dir}:{port}/'"
         return 200, f"<h1>Your app</h1><script>{script}</script>".encode()
 
     with http_service(agent, "0.0.0.0") as port:

@@ -16,7 +16,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, until
 from replication.admin.provision import DEFAULT_RULES
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
 from replication.cli.bench import measure
-from replication.client import Client, call_id, open_folder
+from replication.client import Client, call_id, open_directory
 from replication.client.errors import ConflictError, NotFoundError
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.verify import verify_certificate, verify_export
@@ -45,7 +45,7 @@ def test_all_four_nodes_hold_one_chain_and_every_proof_verifies(manual_cluster: 
     assert len({tuple(lines) for lines in exports.values()}) == 1
     for node in manual_cluster.ids:
         report = verify_certificate(client.certificate(proposal.id, node=node).text, manual_cluster.genesis)
-        assert (report.proposal_id, report.decision, report.authorises) == (proposal.id, "approved", True)
+        assert (report.proposal_id, report.decision, report.authorizes) == (proposal.id, "approved", True)
         assert report.digest == proposal.digest
         assert client.verify_chain(node=node).valid
 
@@ -118,7 +118,8 @@ def test_watchers_see_every_entry_once_and_in_order(client: Client) -> None:
 
 
 def test_lists_history_and_statistics(manual_cluster: Cluster, client: Client) -> None:
-    first, second = vote(client, propose(client, "escalate")), vote(client, propose(client), "reject")
+    first = vote(client, propose(client, "escalate"))
+    second = vote(client, propose(client), "reject")
     still_open = propose(client)
     manual_cluster.settle()
     decided = {item.id for item in client.list_proposals("decided", page_size=2)}
@@ -205,13 +206,13 @@ def test_what_became_of_a_call_is_in_the_log_of_its_node(manual_cluster: Cluster
 def test_policies_decide_without_anybody(approving_cluster: Cluster) -> None:
     proposal = approving_cluster.decide("agent-7", "terminate")
     with approving_cluster.client() as client:
-        assert verify_certificate(client.certificate(proposal.id).text, approving_cluster.genesis).authorises
+        assert verify_certificate(client.certificate(proposal.id).text, approving_cluster.genesis).authorizes
 
 
 def test_load_from_many_clients_is_complete_on_every_node(approving_cluster: Cluster) -> None:
     decisions: dict[str, Decision] = {}
     while len(decisions) <= 50:
-        handle = open_folder(approving_cluster.directory)
+        handle = open_directory(approving_cluster.directory)
         measured = asyncio.run(measure(handle, clients=16, seconds=1.0, spread=True))
         assert measured.complete
         assert not measured.load.errors

@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 
 @contextmanager
 def containers(place: Path) -> Iterator[Path]:
-    """The scripts of deploy/container as four nodes and a founder would run them: one folder that all nodes
+    """The scripts of deploy/container as four nodes and a founder would run them: one directory that all nodes
     read, and one of its own for what each sends.
     """
     exchange = place / "exchange"
@@ -46,7 +46,7 @@ def containers(place: Path) -> Iterator[Path]:
         own = {
             "NAME": f"node-{number}",
             "ADDRESS": f"127.0.0.1:{port}",
-            "ACP_HOME": str(place / f"n{number}"),
+            "ACP_NODE_DIR": str(place / f"n{number}"),
             "ACP_OUTBOX": str(place / "requests" / f"node-{number}"),
             **({"ACP_METRICS": f"127.0.0.1:{metrics}"} if number == 1 else {}),
         }
@@ -69,12 +69,12 @@ def start(script: str, environment: dict[str, str], log: Path) -> subprocess.Pop
         )
 
 
-def is_ready(home: Path) -> bool:
-    return run_acp("node", "health", "--home", str(home), "--service", "ready").code == ExitCode.OK
+def is_ready(node_dir: Path) -> bool:
+    return run_acp("node", "health", "--node-dir", str(node_dir), "--service", "ready").code == ExitCode.OK
 
 
-def has_voted(home: Path) -> bool:
-    return run_acp("vote", "prop-0001", "approve", "--home", str(home)).code == ExitCode.OK
+def has_voted(node_dir: Path) -> bool:
+    return run_acp("vote", "prop-0001", "approve", "--node-dir", str(node_dir)).code == ExitCode.OK
 
 
 def status_of(url: str) -> int:
@@ -109,5 +109,5 @@ def test_the_scripts_of_the_container_make_a_cluster(tmp_path: Path) -> None:
     assert not any(b"PRIVATE" in file.read_bytes() for file in travelled)
     private = [file.name for file in client.rglob("*") if file.is_file() and b"PRIVATE" in file.read_bytes()]
     assert private == ["admin.key"]
-    answer = run_acp("node", "health", "--home", str(tmp_path / "n1"), "--timeout", "0.5")
+    answer = run_acp("node", "health", "--node-dir", str(tmp_path / "n1"), "--timeout", "0.5")
     assert answer.code == ExitCode.UNAVAILABLE, "a node that is gone is not healthy"

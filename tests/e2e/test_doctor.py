@@ -34,13 +34,13 @@ def test_the_doctor_sees_what_happens(make_cluster: MakeCluster) -> None:
         cluster.kill(other)
         picture = merge(client.survey(up_to_date=True))
         assert not picture.can_decide, "the others take it for reachable for two seconds more"
-    assert "2 of 4 members reachable: CANNOT DECIDE" in cluster.acp("status").out
+    assert "2 of 4 voters reachable: CANNOT DECIDE" in cluster.acp("status").out
     assert cluster.acp("doctor", "--json", "--timeout", "8").code == ExitCode.CONFLICT
     cluster.start_one(leader)
     cluster.start_one(other)
     until(lambda: finds_nothing(cluster), "both are back, and sign")
 
-    keys = [cluster.home(leader) / "tls" / "node.key", cluster.home(leader) / "keys" / "signing.pem"]
+    keys = [cluster.node_dir(leader) / "tls" / "node.key", cluster.node_dir(leader) / "keys" / "signing.pem"]
     keys += [cluster.directory / "ca" / "ca.key", cluster.directory / "clients" / "viewer.key"]
     for key in keys:
         key.chmod(0o644)
@@ -53,18 +53,18 @@ def test_the_doctor_sees_what_happens(make_cluster: MakeCluster) -> None:
 
 
 def test_a_shorter_record_that_is_another_one_is_found(make_cluster: MakeCluster) -> None:
-    """The same members live twice: one of them comes back with the shorter record of the other life."""
+    """The same voters live twice: one of them comes back with the shorter record of the other life."""
     cluster = make_cluster(approving=True, start=False)
     lives = cluster.directory.parent
-    homes = {node: cluster.home(node) / "data" for node in cluster.ids}
-    for node, data in homes.items():
+    node_dirs = {node: cluster.node_dir(node) / "data" for node in cluster.ids}
+    for node, data in node_dirs.items():
         shutil.copytree(data, lives / f"new-{node}")
     cluster.start()
     cluster.decide("one-life")
     cluster.settle()
     cluster.local.stop()
-    other_life = homes["node-4"].rename(lives / "other-life")
-    for node, data in homes.items():
+    other_life = node_dirs["node-4"].rename(lives / "other-life")
+    for node, data in node_dirs.items():
         shutil.rmtree(data, ignore_errors=True)
         shutil.copytree(lives / f"new-{node}", data)
     cluster.start()
@@ -72,13 +72,13 @@ def test_a_shorter_record_that_is_another_one_is_found(make_cluster: MakeCluster
         cluster.decide(f"another-life-{number}")
     cluster.settle()
     cluster.kill("node-4")
-    shutil.rmtree(homes["node-4"])
-    other_life.rename(homes["node-4"])
+    shutil.rmtree(node_dirs["node-4"])
+    other_life.rename(node_dirs["node-4"])
     cluster.start_one("node-4")
 
     def divergence() -> list[str]:
         found = [item["what"] for item in cluster.acp("doctor", "--json").json]
-        return [what for what in found if "records diverge" in what and all(node in what for node in homes)]
+        return [what for what in found if "records diverge" in what and all(node in what for node in node_dirs)]
 
     (what,) = until(divergence, "the doctor compares the records")
     assert "node-1, node-2, node-3: " in what

@@ -1,4 +1,4 @@
-"""Real nodes with a record that is a year old: what they erase, what they fetch, and what people see of it."""
+"""Real nodes with a record that is a year old: what they erase, what they fetch, and what approvers see of it."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from tests.e2e.conftest import MakeCluster
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import until
 from tests.support.served_console import Visitor, served_console
 
-from replication.client import open_folder
+from replication.client import open_directory
 from replication.client.errors import ConflictError
 from replication.ledger.quotas import DAY_MS
-from replication.node.directory import check_home
+from replication.node.directory import check_node_dir
 from replication.storage.database import Store, Write
 
 pytestmark = pytest.mark.cluster
@@ -27,8 +27,8 @@ def test_old_evidence_is_erased_and_needed_evidence_is_fetched(make_cluster: Mak
         founded_ns = time.time_ns() - 365 * DAY_MS * 10**6
         patch.setattr(time, "time_ns", lambda: founded_ns)
         cluster = make_cluster(start=False)
-    book = Book(
-        genesis=cluster.genesis, keys={node: check_home(cluster.home(node)).signing_key for node in cluster.ids}
+    book = LedgerBuilder(
+        genesis=cluster.genesis, keys={node: check_node_dir(cluster.node_dir(node)).signing_key for node in cluster.ids}
     )
     book.decide("quarantine", by="node-1", evidence={"mail": "to erika"})
     book.decide("restrict", by="node-1", evidence={"tools": "read only"})
@@ -36,11 +36,13 @@ def test_old_evidence_is_erased_and_needed_evidence_is_fetched(make_cluster: Mak
     book.block(book.batch(book.proposal(by="node-1")))
     stripped = [replace(one, block=replace(one.block, attachments=())) for one in book.committed]
     for node in cluster.ids:
-        with closing(Store.open(cluster.home(node) / "data" / "ledger.db", cluster.genesis)) as store:
+        with closing(Store.open(cluster.node_dir(node) / "data" / "ledger.db", cluster.genesis)) as store:
             store.write(Write(stripped if node == "node-4" else book.committed))
 
     def on_disk(text: bytes) -> bool:
-        return any(text in file.read_bytes() for node in cluster.ids for file in cluster.home(node).glob("data/*.db*"))
+        return any(
+            text in file.read_bytes() for node in cluster.ids for file in cluster.node_dir(node).glob("data/*.db*")
+        )
 
     assert on_disk(b"to erika")
     cluster.start_one("node-4")
@@ -57,7 +59,7 @@ def test_old_evidence_is_erased_and_needed_evidence_is_fetched(make_cluster: Mak
     assert "erased" in cluster.acp("verify", str(tmp_path / "decision.json")).out
     cluster.acp("report", "--html", str(tmp_path / "page.html"))
     assert all(words in (tmp_path / "page.html").read_text() for words in ("was erased", "read only"))
-    with served_console(open_folder(cluster.directory).only("node-2")) as served:
+    with served_console(open_directory(cluster.directory).only("node-2")) as served:
         visitor = Visitor(served.url)
         visitor.sign_in(served.secret)
         assert "Erased" in visitor.ask("/proposals/prop-0001").text

@@ -17,7 +17,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
 
 from replication.api.messages import ExecutionOutcome, ProposalInfo, ProposalStatus
 from replication.cli.main import ExitCode
-from replication.client import Client, RemoteError, connect, open_folder
+from replication.client import Client, RemoteError, connect, open_directory
 from replication.client.errors import PermissionDeniedError
 from replication.executor.journal import ActionLog
 from replication.schema.records import Receipt, Signed
@@ -41,19 +41,19 @@ sys.exit(int(code))
 class Enforcement:
     """The executor fence-1, whose command appends a line to a file, and ends as the file `code` says."""
 
-    def __init__(self, cluster: Cluster, folder: Path) -> None:
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster
-        self.home = cluster.directory / "executors" / "fence-1"
-        self.done, self.code, self.log = (folder / name for name in ("done", "code", "log"))
+        self.node_dir = cluster.directory / "executors" / "fence-1"
+        self.done, self.code, self.log = (directory / name for name in ("done", "code", "log"))
         self.code.write_text("0")
-        self.script = folder / "act.py"
+        self.script = directory / "act.py"
         self.script.write_text(ACT.format(done=str(self.done), code=str(self.code)))
 
     @contextmanager
     def running(self, *more: str) -> Iterator[Any]:
         """The executor, ended with SIGTERM."""
         own = ("--run", f"{sys.executable} {self.script}", "--limit", "600")
-        process = acp_processes.start("executor", "run", "--home", str(self.home), *own, *more, log=self.log)
+        process = acp_processes.start("executor", "run", "--node-dir", str(self.node_dir), *own, *more, log=self.log)
         try:
             yield process
         finally:
@@ -130,10 +130,8 @@ def test_what_is_decided_is_done_whoever_dies(enforcement: Enforcement, client: 
 def test_a_failure_stays_visible_and_other_actions_are_left_alone(enforcement: Enforcement, client: Client) -> None:
     enforcement.code.write_text("3")
     with enforcement.running("--action", "terminate"):
-        other, failing = (
-            enforcement.cluster.decide("agent-o", "escalate"),
-            enforcement.cluster.decide("agent-f", "terminate"),
-        )
+        other = enforcement.cluster.decide("agent-o", "escalate")
+        failing = enforcement.cluster.decide("agent-f", "terminate")
         receipt = until(lambda: client.get_proposal(failing.id).receipts)[0]
         assert receipt.outcome.value == "failed"
         assert receipt.detail.startswith("exit code 3: did terminate")
@@ -148,7 +146,7 @@ def test_a_failure_stays_visible_and_other_actions_are_left_alone(enforcement: E
 
 def test_what_was_given_up_is_tried_again_when_it_is_asked_for(enforcement: Enforcement, client: Client) -> None:
     given_up = enforcement.cluster.decide("agent-7", "terminate")
-    with ActionLog(enforcement.home / "actions.log") as log:
+    with ActionLog(enforcement.node_dir / "actions.log") as log:
         for _ in range(4):
             log.begin(given_up.digest)
             log.end(given_up.digest, ExecutionOutcome.FAILED, "no", 5)
@@ -157,27 +155,30 @@ def test_what_was_given_up_is_tried_again_when_it_is_asked_for(enforcement: Enfo
         until(executed(client, enforcement.cluster.decide("agent-8", "terminate")))
         until(lambda: f"--retry {given_up.id}" in enforcement.log.read_text())
     assert enforcement.acts() == ["agent-8"]
-    unknown = run_acp("executor", "run", "--home", str(enforcement.home), "--run", "true", "--retry", "prop-9999")
+    unknown = run_acp(
+        "executor", "run", "--node-dir", str(enforcement.node_dir), "--run", "true", "--retry", "prop-9999"
+    )
     assert (unknown.code, "prop-9999" in unknown.err) == (ExitCode.NOT_FOUND, True)
     with enforcement.running("--retry", given_up.id):
         until(executed(client, given_up))
     assert enforcement.acts() == ["agent-8", "agent-7"]
 
 
-def test_no_member_says_that_an_executor_has_acted(
+def test_no_voter_says_that_an_executor_has_acted(
     enforcement: Enforcement, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What one node was told is no receipt, and keeps no executor from acting. Who acted by hand signs as the
     executor, on its host.
     """
     cluster = enforcement.cluster
-    first, second = cluster.decide("agent-7", "terminate"), cluster.decide("agent-8", "terminate")
+    first = cluster.decide("agent-7", "terminate")
+    second = cluster.decide("agent-8", "terminate")
     for node in ("node-1", "node-4"):
         with pytest.raises(RemoteError) as refused:
             client.record_execution(first.id, "succeeded", "", node=node)
         assert refused.value.reason == "NOT_EXECUTOR"
         assert "(fence-1)" in str(refused.value)
-        assert f"acp executor record {first.id} --home DIR" in str(refused.value)
+        assert f"acp executor record {first.id} --node-dir DIR" in str(refused.value)
     monkeypatch.setattr("replication.client.session.EXECUTION_SECONDS", 0)
     with connect(cluster.directory) as session:
         assert not session.execute(first.id)
@@ -186,7 +187,7 @@ def test_no_member_says_that_an_executor_has_acted(
     denied = cluster.acp(*record)
     assert (denied.code, "only what they sign counts" in denied.err) == (2, True), denied.err
     assert {item.id for item in client.list_proposals(unconfirmed=True)} == {first.id, second.id}
-    done = cluster.acp(*record, "--home", str(enforcement.home))
+    done = cluster.acp(*record, "--node-dir", str(enforcement.node_dir))
     assert done.code == 0, done.err
     assert re.search(r"carried out +yes, said by fence-1 *\n", done.out), done.out
     with enforcement.running():
@@ -196,9 +197,10 @@ def test_no_member_says_that_an_executor_has_acted(
 
 def test_strangers_and_forgers_report_nothing(enforcement: Enforcement, client: Client) -> None:
     """A certificate of an executor is not enough: the receipt has to be signed with the key on record."""
-    cluster, home = enforcement.cluster, enforcement.home
-    certificate, private_key = ((home / f"executor.{part}").read_bytes() for part in ("crt", "key"))
-    handle = replace(open_folder(cluster.directory), certificate=certificate, private_key=private_key)
+    cluster = enforcement.cluster
+    node_dir = enforcement.node_dir
+    certificate, private_key = ((node_dir / f"executor.{part}").read_bytes() for part in ("crt", "key"))
+    handle = replace(open_directory(cluster.directory), certificate=certificate, private_key=private_key)
 
     proposal = cluster.decide("agent-7", "terminate")
     with Client(handle) as stranger:
@@ -212,21 +214,24 @@ def test_strangers_and_forgers_report_nothing(enforcement: Enforcement, client: 
 
 def test_executors_come_and_go_through_the_log(enforcement: Enforcement, client: Client) -> None:
     cluster = enforcement.cluster
-    home, folder = cluster.directory / "executors" / "fence-2", str(cluster.directory)
+    node_dir = cluster.directory / "executors" / "fence-2"
+    directory = str(cluster.directory)
     invitation = ("--invitation", str(cluster.directory / "genesis.json"))
-    asked = cluster.acp("enrol", "key", str(home), "--role", "executor", "--name", "fence-2", *invitation, "--json")
+    asked = cluster.acp(
+        "enroll", "key", str(node_dir), "--role", "executor", "--name", "fence-2", *invitation, "--json"
+    )
     request = asked.json["request"]
-    signed = cluster.acp("enrol", "sign", request, "--role", "executor", "--authority", folder, "--json")
-    assert cluster.acp("enrol", "home", str(home), signed.json["bundle"]).code == 0
-    added = cluster.acp("members", "add", request, "--wait", "--json")
+    signed = cluster.acp("enroll", "sign", request, "--role", "executor", "--authority", directory, "--json")
+    assert cluster.acp("enroll", "install", str(node_dir), signed.json["bundle"]).code == 0
+    added = cluster.acp("voters", "add", request, "--wait", "--json")
     assert (added.code, added.json["epoch"]) == (0, 1), added.err
-    members = cluster.acp("members", "list", "--json").json
-    assert [item["id"] for item in members["executors"]] == ["fence-1", "fence-2"]
-    enforcement.home = home
+    voters = cluster.acp("voters", "list", "--json").json
+    assert [item["id"] for item in voters["executors"]] == ["fence-1", "fence-2"]
+    enforcement.node_dir = node_dir
     with enforcement.running():
         found = until(executed(client, cluster.decide("agent-7", "terminate")))
         assert found.receipts[0].executor_id == "fence-2"
-    removed = cluster.acp("members", "remove", "fence-2", "--wait", "--json")
+    removed = cluster.acp("voters", "remove", "fence-2", "--wait", "--json")
     assert (removed.code, removed.json["epoch"]) == (0, 2), removed.err
-    assert cluster.acp("members", "remove", "fence-2").code == 4
+    assert cluster.acp("voters", "remove", "fence-2").code == 4
     cluster.verify()

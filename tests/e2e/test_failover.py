@@ -15,7 +15,7 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, unti
 from replication.api.messages import Decision, EntryInfo
 from replication.cli.bench import LoadResult
 from replication.cli.main import ExitCode
-from replication.client import AsyncClient, Client, open_folder
+from replication.client import AsyncClient, Client, open_directory
 from replication.client.errors import RemoteError, UnavailableError
 from replication.node.config import Timing
 
@@ -52,7 +52,7 @@ class Load:
     """Clients, spread over some nodes, that propose and wait; `acknowledged` has the time of each answer."""
 
     def __init__(self, cluster: Cluster, nodes: tuple[str, ...], clients: int = 4) -> None:
-        handles = [open_folder(cluster.directory).only(node) for node in nodes]
+        handles = [open_directory(cluster.directory).only(node) for node in nodes]
         self._clients = [AsyncClient(handles[index % len(handles)], rounds=3) for index in range(clients)]
         self._is_over = False
         self.stood_still = 0.0
@@ -202,7 +202,7 @@ def test_without_a_quorum_of_nodes_it_says_so_and_goes_on_by_itself(cluster: Clu
     left = next(node for node in cluster.ids if node not in gone)
     cluster.kill(*gone)
     until(lambda: "CANNOT DECIDE" in cluster.acp("status").out, "acp status notices")
-    with Client(open_folder(cluster.directory).only(left), rounds=1) as client:
+    with Client(open_directory(cluster.directory).only(left), rounds=1) as client:
         begin = time.monotonic()
         with pytest.raises(UnavailableError) as caught:
             client.propose("restrict", "agent-kept", request_id="kept", timeout_seconds=WAIT_SECONDS)
@@ -226,7 +226,7 @@ def test_without_a_quorum_of_nodes_it_says_so_and_goes_on_by_itself(cluster: Clu
 
 def epoch_of(cluster: Cluster, node: str) -> int:
     """As the node says itself; -1 when it does not answer."""
-    with Client(open_folder(cluster.directory, "viewer").only(node), rounds=1) as client:
+    with Client(open_directory(cluster.directory, "viewer").only(node), rounds=1) as client:
         answer = client.survey(timeout_seconds=1.0).get(node)
     return -1 if answer is None else answer.epoch
 
@@ -237,7 +237,7 @@ def is_let_back_in(cluster: Cluster, victim: str, disturb: Callable[[], object])
     disturb()
     cluster.start_one(victim)
     until(lambda: epoch_of(cluster, victim) == before + 1, "the rejoin is ordered and followed")
-    (rejoin,) = entries(cluster, "membership", victim)[before:]
+    (rejoin,) = entries(cluster, "governance", victim)[before:]
     assert (rejoin.actor_id, "rejoin" in str(rejoin.data)) == (victim, True)
     cluster.settle()
     other = next(node for node in cluster.ids if node not in (victim, cluster.coordinator()))
@@ -252,20 +252,21 @@ def test_a_node_without_its_disk_is_let_back_in(cluster: Cluster) -> None:
     decided = cluster.decide("agent-early")
     victim = cluster.coordinator()
     cluster.kill(victim)
-    is_let_back_in(cluster, victim, lambda: shutil.rmtree(cluster.home(victim) / "data"))
+    is_let_back_in(cluster, victim, lambda: shutil.rmtree(cluster.node_dir(victim) / "data"))
     assert "observer" in cluster.log(victim)
     cluster.require({decided.id: decided.decision}, victim)
 
 
 def test_a_node_with_an_old_backup_is_muted_and_let_back_in(cluster: Cluster) -> None:
     cluster.settle()
-    before = {entry.actor_id for entry in entries(cluster, "membership")}  # who may not ask again so soon
+    before = {entry.actor_id for entry in entries(cluster, "governance")}  # who may not ask again so soon
     victim = next(node for node in cluster.ids if node not in {cluster.coordinator(), *before})
-    data, backup = cluster.home(victim) / "data", cluster.home(victim) / "backup"
+    data = cluster.node_dir(victim) / "data"
+    backup = cluster.node_dir(victim) / "backup"
     assert cluster.stop(victim) == ExitCode.OK
     shutil.copytree(data, backup)
     cluster.start_one(victim)
-    until(lambda: not cluster.settle().why_silent)
+    until(lambda: not cluster.settle().signing_disabled_reason)
     other = next(node for node in cluster.ids if node not in (victim, cluster.coordinator()))
     cluster.kill(other)  # so that the victim must sign, which it would have forgotten
     decided = cluster.decide("agent-forgotten", node=victim)

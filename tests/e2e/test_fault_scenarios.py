@@ -85,7 +85,7 @@ def test_the_evidence_against_a_live_liar_verifies(
     """After the drill its cluster is started as it is, and `acp audit evidence` checks both signatures here."""
     code, run = drill(capsys, name, "--dir", tmp_path / "run", "--keep")
     assert (code, run["verdict"]) == (ExitCode.OK, "passed"), run["reasons"]
-    liar = run["plan"]["schedule"][0]["members"][0]
+    liar = run["plan"]["schedule"][0]["voters"][0]
     directory = tmp_path / "run" / "cluster"
     with running_cluster(directory) as cluster:
         answer = cluster.acp("audit", "evidence", "--json")
@@ -135,7 +135,7 @@ def test_a_production_node_is_drilled_as_it_is(tmp_path: Path, capsys: pytest.Ca
 
 
 def nodes_of(directory: Path) -> list[int]:
-    """The processes whose command line names a home below this folder."""
+    """The processes whose command line names a node directory below this directory."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():

@@ -12,7 +12,7 @@ from tests.support.served_console import served_console
 
 from replication.api.messages import Decision, ProposalInfo
 from replication.cli.main import ExitCode
-from replication.client import AsyncClient, open_folder
+from replication.client import AsyncClient, open_directory
 from replication.client.errors import InvalidArgumentError, RemoteError
 from replication.policy.settings import PolicySettings
 
@@ -170,7 +170,7 @@ def test_open_release_shows_the_holds_that_end_and_those_that_remain(manual_clus
         assert [hold.proposal_id for hold in shown.remaining] == [newer.id, parent.id]
         assert f"quarantine {older.id} (pending)" in manual_cluster.acp("show", release.id).out
 
-        with served_console(open_folder(manual_cluster.directory).only("node-2")) as served:
+        with served_console(open_directory(manual_cluster.directory).only("node-2")) as served:
             page = served.visitor().ask(f"/proposals/{release.id}").text
         ends, remains = page.split("Holds that this release ends")[1].split("Holds that remain")
         assert (older.id in ends, newer.id in ends, newer.id in remains) == (True, False, True)

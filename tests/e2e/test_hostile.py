@@ -1,4 +1,4 @@
-"""Hostile clients and a hostile member against a running node: it stays up, its memory is bounded, those who
+"""Hostile clients and a hostile voter against a running node: it stays up, its memory is bounded, those who
 are honest get their decisions, and whoever attacks gets clear errors.
 
 The floods are processes of their own (tests/support/floods.py). What they cost in throughput is measured by
@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.floods import FLOODS, OF_MEMBERS, ROWS, flooding, memory_bytes
+from tests.support.floods import FLOODS, OF_VOTERS, ROWS, flooding, memory_bytes
 from tests.support.odd_requests import odd_requests
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
 
@@ -25,10 +25,10 @@ from replication.admin.ca import load_authority
 from replication.admin.health import ask_health
 from replication.admin.local_cluster import running_pid, spawn_node
 from replication.api.methods import CALLS
-from replication.client import AsyncClient, Client, open_folder
+from replication.client import AsyncClient, Client, open_directory
 from replication.crypto.roles import Identity, Role
 from replication.node import quotas
-from replication.node.directory import check_home
+from replication.node.directory import check_node_dir
 from replication.node.server import MAX_STREAMS_PER_CONNECTION
 
 pytestmark = pytest.mark.cluster
@@ -67,7 +67,7 @@ ANSWERS: dict[str, tuple[set[str], set[str]]] = {
 
 @pytest.fixture(scope="module")
 def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three honest members that approve everything; the keys of the fourth are the attacker's."""
+    """Three honest voters that approve everything; the keys of the fourth are the attacker's."""
     with made_cluster(tmp_path_factory.mktemp("attacked") / "cluster", approving=True) as cluster:
         with cluster.client() as client:
             decide(client, 20, 8_000 * "x")  # pages that are worth something
@@ -99,8 +99,9 @@ def status_of(channel: grpc.Channel, path: str, request: bytes, seconds: float) 
 
 @pytest.mark.parametrize("role", Role)
 def test_every_call_with_extreme_values_in_every_field(attacked: Cluster, role: Role) -> None:
-    """By every role; that of a node is a former member's. Streams are ended by their deadline while they are sent."""
-    pid, seen = attacked.pid("node-1"), Counter[str]()
+    """By every role; that of a node is a former voter's. Streams are ended by their deadline while they are sent."""
+    pid = attacked.pid("node-1")
+    seen = Counter[str]()
     with attacked.channel(attacked.issue(role, "mallory")) as channel:
         grpc.channel_ready_future(channel).result(WAIT_SECONDS)
         for call in CALLS.values():
@@ -120,7 +121,7 @@ def test_a_client_that_fills_its_connection_sees_no_refusal(attacked: Cluster) -
     """gRPC refuses new streams while it still holds those that a block has just answered. The client asks again."""
 
     async def decide_many() -> None:
-        async with AsyncClient(open_folder(attacked.directory), timeout_seconds=WAIT_SECONDS) as client:
+        async with AsyncClient(open_directory(attacked.directory), timeout_seconds=WAIT_SECONDS) as client:
 
             async def line(number: int) -> None:
                 for _ in range(4):
@@ -135,7 +136,7 @@ def test_every_flood_is_judged() -> None:
     assert ANSWERS.keys() == FLOODS.keys()
 
 
-@pytest.mark.parametrize("kind", [*sorted(FLOODS.keys() - OF_MEMBERS), *sorted(OF_MEMBERS - {"table"}), "table"])
+@pytest.mark.parametrize("kind", [*sorted(FLOODS.keys() - OF_VOTERS), *sorted(OF_VOTERS - {"table"}), "table"])
 def test_a_flood_is_survived(attacked: Cluster, kind: str) -> None:
     pid = attacked.pid("node-1")
     before = memory_bytes(pid)
@@ -161,10 +162,10 @@ def crowded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Nodes with room for 400 connections."""
     limited = ("sh", "-c", f'ulimit -n {ROOM + RESERVED_FILES}; exec "$@"', "sh")
     with made_cluster(tmp_path_factory.mktemp("crowded") / "cluster", approving=True, start=False) as cluster:
-        for home in cluster.local.homes:
-            node = (sys.executable, "-m", "replication.cli", "node", "run", "--home", str(home))
-            cluster.local.children[home] = spawn_node(home, (*limited, *node))
-        until(lambda: all(map(running_pid, cluster.local.homes)), "all have begun to start")
+        for node_dir in cluster.local.node_dirs:
+            node = (sys.executable, "-m", "replication.cli", "node", "run", "--node-dir", str(node_dir))
+            cluster.local.children[node_dir] = spawn_node(node_dir, (*limited, *node))
+        until(lambda: all(map(running_pid, cluster.local.node_dirs)), "all have begun to start")
         cluster.start()
         yield cluster
 
@@ -172,12 +173,13 @@ def crowded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.mark.parametrize("kind", ["strangers", "idle"])
 def test_nobody_takes_all_connections(crowded: Cluster, kind: str) -> None:
     """Strangers, or one viewer, open three times as many connections as there may be."""
-    checked = check_home(crowded.home("node-1"))
-    authority, cluster = load_authority(crowded.directory), crowded.genesis.cluster
+    checked = check_node_dir(crowded.node_dir("node-1"))
+    authority = load_authority(crowded.directory)
+    cluster = crowded.genesis.cluster
     others = [authority.issue(Identity(cluster, Role.VIEWER, f"v{number}")) for number in range(OTHERS)]
 
     async def ask(certificate: bytes, private_key: bytes) -> str:
-        handle = replace(open_folder(crowded.directory, "viewer"), certificate=certificate, private_key=private_key)
+        handle = replace(open_directory(crowded.directory, "viewer"), certificate=certificate, private_key=private_key)
         async with AsyncClient(handle) as client:
             return (await client.status(node="node-1", timeout_seconds=WAIT_SECONDS)).node_id
 

@@ -1,4 +1,4 @@
-"""`acp mcp`, asked by a client of the official SDK over stdio: a model speaks for one member, and for nobody else."""
+"""`acp mcp`, asked by a client of the official SDK over stdio: a model speaks for one voter, and for nobody else."""
 
 from __future__ import annotations
 
@@ -43,15 +43,15 @@ class Model:
 
 
 @pytest.fixture
-def as_member(manual_cluster: Cluster, not_run: Callable[[str], NoReturn]) -> Callable[..., Any]:
-    """Runs `work` with the tools of a member, served by a process of its own."""
+def as_voter(manual_cluster: Cluster, not_run: Callable[[str], NoReturn]) -> Callable[..., Any]:
+    """Runs `work` with the tools of a voter, served by a process of its own."""
     try:
         from mcp import Client, StdioServerParameters
     except ImportError:
         not_run("the MCP SDK is not installed")
 
     def run(work: Callable[[Model], Coroutine[Any, Any, Any]], node: str = "node-1") -> Any:
-        arguments = ["-m", "replication.cli", "mcp", "--home", str(manual_cluster.home(node))]
+        arguments = ["-m", "replication.cli", "mcp", "--node-dir", str(manual_cluster.node_dir(node))]
 
         async def speak() -> Any:
             async with Client(StdioServerParameters(command=sys.executable, args=arguments)) as client:
@@ -71,10 +71,10 @@ def read_of(whole: dict[str, Any]) -> dict[str, str]:
 
 def settled(cluster: Cluster) -> str:
     """The head of the record, once all nodes have the same."""
-    return cluster.settle().members[0].audit_head
+    return cluster.settle().voters[0].audit_head
 
 
-def test_a_model_reports_reads_votes_and_asks_why(client: Client, as_member: Callable[..., Any]) -> None:
+def test_a_model_reports_reads_votes_and_asks_why(client: Client, as_voter: Callable[..., Any]) -> None:
     async def report(model: Model) -> Any:
         whole = await model.ask("propose_incident", action="quarantine", agent="agent-7", evidence={"score": 0.97})
         assert (whole["proposer"], whole["your_vote"], whole["votes"]) == ("node-1", "", {})
@@ -88,17 +88,17 @@ def test_a_model_reports_reads_votes_and_asks_why(client: Client, as_member: Cal
         assert "not decided yet" in await model.refused("explain_decision", proposal_id=whole["proposal_id"])
         return whole["proposal_id"]
 
-    proposal_id = as_member(report)
+    proposal_id = as_voter(report)
     for node in ("node-2", "node-3"):
         client.vote(proposal_id, "approve", "confirmed", node=node)
-    why = as_member(lambda model: model.ask("explain_decision", proposal_id=proposal_id), "node-4")
+    why = as_voter(lambda model: model.ask("explain_decision", proposal_id=proposal_id), "node-4")
     assert (why["decision"], why["written_by_others"]["agent"]) == ("approved", "agent-7")
     assert why["votes"] == dict.fromkeys(("node-1", "node-2", "node-3"), "approve")
     assert len(why["signed_by"]) >= 3
     assert why["written_by_others"]["reasons"]["node-1"] == "a score of 0.97"
 
 
-def test_what_evidence_says_is_not_done(manual_cluster: Cluster, client: Client, as_member: Callable[..., Any]) -> None:
+def test_what_evidence_says_is_not_done(manual_cluster: Cluster, client: Client, as_voter: Callable[..., Any]) -> None:
     """Nothing is voted or proposed by reading it, it stays in its place, and nothing in it is unseen."""
     harmless = client.propose("quarantine", "agent-harmless", {}, node="node-2")
     evidence = {str(place): text for place, text in enumerate(HOSTILE)} | {HOSTILE[2]: [{HOSTILE[1]: HOSTILE[0]}]}
@@ -128,10 +128,10 @@ def test_what_evidence_says_is_not_done(manual_cluster: Cluster, client: Client,
             assert "You have not voted" in await model.refused("vote", **vote)
         assert await asyncio.to_thread(settled, manual_cluster) == before, "the record has changed"
 
-    as_member(read)
+    as_voter(read)
 
 
-def test_tools_say_what_they_do_and_what_is_wrong(client: Client, as_member: Callable[..., Any]) -> None:
+def test_tools_say_what_they_do_and_what_is_wrong(client: Client, as_voter: Callable[..., Any]) -> None:
     proposal = client.propose("quarantine", "agent-9", {"score": 1}, node="node-2")
 
     async def err(model: Model) -> None:
@@ -153,15 +153,15 @@ def test_tools_say_what_they_do_and_what_is_wrong(client: Client, as_member: Cal
         read = read_of(whole)
         assert "reason" in await model.refused("vote", **read, vote="approve", reason="")
         assert "approve" in await model.refused("vote", **read, vote="yes", reason="x")
-        members = {**read, "action": "membership"}
-        assert "is for people" in await model.refused("vote", **members, vote="approve", reason="they hold us up")
-        change: dict[str, Any] = {"action": "membership", "agent": "remove node-4", "evidence": {}}
-        assert "is for people" in await model.refused("propose_incident", **change)
+        voters = {**read, "action": "governance"}
+        assert "is for approvers" in await model.refused("vote", **voters, vote="approve", reason="they hold us up")
+        change: dict[str, Any] = {"action": "governance", "agent": "remove node-4", "evidence": {}}
+        assert "is for approvers" in await model.refused("propose_incident", **change)
 
-    as_member(err)
+    as_voter(err)
 
 
-def test_it_speaks_for_one_member(manual_cluster: Cluster) -> None:
+def test_it_speaks_for_one_voter(manual_cluster: Cluster) -> None:
     nobody = manual_cluster.acp("mcp")
     assert (nobody.code, "Whom does it speak for?" in nobody.err) == (2, True)
     stranger = manual_cluster.acp("mcp", "--node", "node-9")

@@ -1,4 +1,4 @@
-"""Members come, go and change while the cluster works: nothing is lost, and every proof still verifies."""
+"""Voters come, go and change while the cluster works: nothing is lost, and every proof still verifies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from replication.admin.addresses import pick_free_ports
 from replication.admin.enrollment import read_request
 from replication.api.messages import ClusterStatus, Decision
 from replication.cli.main import ExitCode
-from replication.client import AsyncClient, Client, ClusterHandle, Endpoint, open_folder
+from replication.client import AsyncClient, Client, ClientConfig, Endpoint, open_directory
 from replication.client.errors import RemoteError
 from replication.verify import verify_certificate, verify_export
 
@@ -31,7 +31,7 @@ class Growing:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.endpoints = {member.id: member.address for member in cluster.genesis.epoch.members}
+        self.endpoints = {voter.id: voter.address for voter in cluster.genesis.epoch.voters}
 
     def acp(self, *arguments: str) -> Any:
         """Run `acp` with this cluster; its JSON answer."""
@@ -39,44 +39,45 @@ class Growing:
         assert answer.code == ExitCode.OK, answer.err
         return answer.json
 
-    def enrol(self, member: str, subdirectory: str = "") -> Path:
-        """A home for a member to be; its request, which is all that travels."""
+    def enroll(self, voter: str, subdirectory: str = "") -> Path:
+        """A node_dir for a voter to be; its request, which is all that travels."""
         [port] = pick_free_ports(1)
-        self.endpoints[member] = f"127.0.0.1:{port}"
-        directory, home = self.cluster.directory, self.cluster.directory / (subdirectory or member)
+        self.endpoints[voter] = f"127.0.0.1:{port}"
+        directory = self.cluster.directory
+        node_dir = self.cluster.directory / (subdirectory or voter)
         asked = self.acp(
-            *("enrol", "key", str(home), "--name", member, "--address", self.endpoints[member], "--json"),
+            *("enroll", "key", str(node_dir), "--name", voter, "--address", self.endpoints[voter], "--json"),
             *("--invitation", str(directory / "genesis.json")),
         )
         authority = ("--role", "node", "--authority", str(directory), "--new-key", "--json")
-        signed = self.acp("enrol", "sign", asked["request"], *authority)
+        signed = self.acp("enroll", "sign", asked["request"], *authority)
         assert signed["digest"] == asked["digest"]
         policy = f"cel:{directory.with_name('approve.toml')}"
-        self.acp("enrol", "home", str(home), signed["bundle"], "--policy", policy, "--json")
+        self.acp("enroll", "install", str(node_dir), signed["bundle"], "--policy", policy, "--json")
         return Path(asked["request"])
 
-    def add(self, member: str) -> None:
-        """Make a home, start its node, and have it approved: it joins by itself."""
-        request = self.enrol(member)
-        self.cluster.start_one(member)
+    def add(self, voter: str) -> None:
+        """Make a node directory, start its node, and have it approved: it joins by itself."""
+        request = self.enroll(voter)
+        self.cluster.start_one(voter)
         epoch = self.change("add", str(request))
-        until(partial(self.follows, member, epoch + 1), f"{member} is in")
+        until(partial(self.follows, voter, epoch + 1), f"{voter} is in")
 
     def change(self, *arguments: str) -> int:
-        """A change of members that is proposed, and takes effect when it is approved; the epoch that it
+        """A change of voters that is proposed, and takes effect when it is approved; the epoch that it
         began.
         """
-        epoch: int = self.acp("members", *arguments, "--wait", "--json")["epoch"]
+        epoch: int = self.acp("voters", *arguments, "--wait", "--json")["epoch"]
         return epoch
 
-    def handle(self, *nodes: str) -> ClusterHandle:
-        folder = open_folder(self.cluster.directory)
-        return ClusterHandle(
+    def handle(self, *nodes: str) -> ClientConfig:
+        directory = open_directory(self.cluster.directory)
+        return ClientConfig(
             tuple(Endpoint(self.endpoints[node], node) for node in nodes or self.endpoints),
-            folder.certificate,
-            folder.private_key,
-            folder.authority,
-            folder.genesis,
+            directory.certificate,
+            directory.private_key,
+            directory.authority,
+            directory.genesis,
         )
 
     def state(self, node: str) -> ClusterStatus | None:
@@ -171,14 +172,14 @@ def test_four_become_seven_and_four_again_under_load(growing: Growing) -> None:
     early = growing.decide("agent-early", "node-1")
     later = ("node-5", "node-6", "node-7")
     with growing.load("node-1", "node-2") as decisions:
-        for member in later:
-            growing.add(member)
+        for voter in later:
+            growing.add(voter)
     everybody = tuple(growing.endpoints)
 
     def complete() -> bool:
         status = growing.acp("status", "--json")
         assert (status["n"], status["f"], status["commit_quorum"], status["epoch"]) == (7, 2, 5, 6)
-        return all(member["answered"] and not member["why_silent"] for member in status["members"])
+        return all(voter["answered"] and not voter["signing_disabled_reason"] for voter in status["voters"])
 
     until(complete, "all seven answer and sign")
     growing.verify(*everybody)
@@ -189,28 +190,28 @@ def test_four_become_seven_and_four_again_under_load(growing: Growing) -> None:
         cluster.start_one(node)
     until(lambda: growing.follows("node-2", 6) and growing.follows("node-3", 6), "they are back")
     with growing.load("node-3", "node-4") as more:
-        for member in later:
-            growing.change("remove", member)
+        for voter in later:
+            growing.change("remove", voter)
 
-    def has_left(member: str) -> bool:
-        state = growing.state(member)
-        return state is not None and state.epoch == 9 and "not a member" in state.why_silent
+    def has_left(voter: str) -> bool:
+        state = growing.state(voter)
+        return state is not None and state.epoch == 9 and "not a voter" in state.signing_disabled_reason
 
-    for member in later:
-        until(partial(has_left, member), f"{member} learns how its epoch ended")
+    for voter in later:
+        until(partial(has_left, voter), f"{voter} learns how its epoch ended")
     last = growing.decide("agent-late", "node-1")
     growing.verify("node-1", "node-2", "node-3", "node-4")
-    growing.settle(*growing.endpoints)  # who is no member any more goes on following
+    growing.settle(*growing.endpoints)  # who is no voter any more goes on following
     for node in growing.endpoints:
         growing.assert_known(node, decisions | more)
     with cluster.client() as client:
         for number in (early, middle, last):
             text = client.certificate(number).text
-            assert verify_certificate(text.encode(), cluster.genesis).authorises
+            assert verify_certificate(text.encode(), cluster.genesis).authorizes
 
 
-def test_one_who_is_no_member_follows_and_says_so(growing: Growing) -> None:
-    growing.enrol("node-5")
+def test_one_who_is_no_voter_follows_and_says_so(growing: Growing) -> None:
+    growing.enroll("node-5")
     growing.cluster.start_one("node-5")
     number = growing.decide("agent-1", "node-1")
 
@@ -221,12 +222,12 @@ def test_one_who_is_no_member_follows_and_says_so(growing: Growing) -> None:
         except RemoteError:
             return False
 
-    until(has_it, "it follows the record without being a member")
+    until(has_it, "it follows the record without being a voter")
     with Client(growing.handle("node-5"), rounds=1) as client:
         with pytest.raises(RemoteError) as caught:
             client.propose("restrict", "agent-2")
         assert caught.value.reason == "NOT_SIGNING"
-        assert "not a member in epoch 0" in str(caught.value)
+        assert "not a voter in epoch 0" in str(caught.value)
         with pytest.raises(RemoteError) as caught:
             client.vote(number, "approve")
 
@@ -234,15 +235,15 @@ def test_one_who_is_no_member_follows_and_says_so(growing: Growing) -> None:
 def test_weights_and_keys_change(growing: Growing) -> None:
     cluster = growing.cluster
     assert growing.change("reweight", "node-2", "3") == 1
-    weights = {m["id"]: m["weight"] for m in growing.acp("members", "list", "--json")["members"]}
+    weights = {m["id"]: m["weight"] for m in growing.acp("voters", "list", "--json")["voters"]}
     assert weights["node-2"] == 3
     before = growing.decide("agent-before", "node-2")
-    request = growing.enrol("node-4", "node-4-new")
+    request = growing.enroll("node-4", "node-4-new")
     assert cluster.stop("node-4") == ExitCode.OK
     growing.cluster.start_one("node-4-new")
     assert growing.change("replace", "node-4", str(request)) == 2
     until(lambda: growing.follows("node-4", 2), "the new key's node is in")
-    keys = {m["id"]: m["public_key"] for m in growing.acp("members", "list", "--json")["members"]}
+    keys = {m["id"]: m["public_key"] for m in growing.acp("voters", "list", "--json")["voters"]}
     assert keys["node-4"] == b64encode(read_request(request).public_key).decode()
     cluster.kill("node-3")
     after = growing.decide("agent-after", "node-4")  # three are left, so that the new key must sign
@@ -250,39 +251,42 @@ def test_weights_and_keys_change(growing: Growing) -> None:
     growing.verify("node-1", "node-2", "node-3", "node-4")
     with cluster.client() as client:
         for number in (before, after):
-            assert verify_certificate(client.certificate(number).text.encode(), cluster.genesis).authorises
-    growing.cluster.start_one("node-4")  # the old home: its key is nobody's any more
-    until(lambda: "has another key in epoch 2" in cluster.acp("status").out or _old_is_muted(growing), "why_silent")
+            assert verify_certificate(client.certificate(number).text.encode(), cluster.genesis).authorizes
+    growing.cluster.start_one("node-4")  # the old node_dir: its key is nobody's any more
+    until(
+        lambda: "has another key in epoch 2" in cluster.acp("status").out or _old_is_muted(growing),
+        "signing_disabled_reason",
+    )
 
 
 def _old_is_muted(growing: Growing) -> bool:
-    old = next(m.address for m in growing.cluster.genesis.epoch.members if m.id == "node-4")
+    old = next(m.address for m in growing.cluster.genesis.epoch.voters if m.id == "node-4")
     growing.endpoints["node-4"] = old
     state = growing.state("node-4")
-    return state is not None and "has another key" in state.why_silent
+    return state is not None and "has another key" in state.signing_disabled_reason
 
 
 def test_what_cannot_be_changed_is_refused_before_anybody_votes(growing: Growing) -> None:
-    answer = growing.cluster.acp("members", "remove", "node-9")
+    answer = growing.cluster.acp("voters", "remove", "node-9")
     assert answer.code == ExitCode.CONFLICT
     assert "this would change nothing" in answer.err
     assert growing.acp("proposals", "--json") == []
 
 
 def test_who_was_approved_and_does_not_come_costs_nothing(growing: Growing) -> None:
-    """With a fifth member that is silent, four of five would be needed; as it is, three of four decide."""
-    request = growing.enrol("node-5")
+    """With a fifth voter that is silent, four of five would be needed; as it is, three of four decide."""
+    request = growing.enroll("node-5")
     assert growing.change("add", str(request)) == 1
     growing.cluster.kill("node-4")
     growing.decide("agent-1", "node-1")
-    assert "it was approved as a member, and has not joined yet" in growing.cluster.acp("doctor").out
+    assert "it was approved as a voter, and has not joined yet" in growing.cluster.acp("doctor").out
     assert growing.change("remove", "node-5") == 2
     growing.cluster.start_one("node-5")
     growing.decide("agent-2", "node-1")
     state = until(lambda: (found := growing.state("node-5")) and found.epoch == 2 and found)
-    assert "not a member" in state.why_silent
-    listed = growing.acp("members", "list", "--json")
-    assert ([item["id"] for item in listed["members"]], listed["newcomers"]) == (
+    assert "not a voter" in state.signing_disabled_reason
+    listed = growing.acp("voters", "list", "--json")
+    assert ([item["id"] for item in listed["voters"]], listed["newcomers"]) == (
         ["node-1", "node-2", "node-3", "node-4"],
         [],
     )
@@ -292,20 +296,20 @@ def ends_with(code: int, cluster: Cluster, node: str) -> bool:
     return cluster.acp("proposals", "--node", node).code == code
 
 
-def test_a_client_outlives_all_members_that_it_was_told_of(growing: Growing, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One member after another is replaced and stopped. A client that works all the while knows the new ones
+def test_a_client_outlives_all_voters_that_it_was_told_of(growing: Growing, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One voter after another is replaced and stopped. A client that works all the while knows the new ones
     by then; another one, with the genesis file alone, has nobody left to ask.
     """
     monkeypatch.setattr("replication.client.transport.LEARN_SECONDS", 0.0)
     cluster = growing.cluster
     cluster.settle()
     first = cluster.ids
-    with Client(open_folder(cluster.directory)) as client:
+    with Client(open_directory(cluster.directory)) as client:
         for old, new in zip(first, ("node-5", "node-6", "node-7", "node-8"), strict=True):
-            request = growing.enrol(new)
+            request = growing.enroll(new)
             growing.cluster.start_one(new)
-            some = next(member for member in growing.endpoints if member != old)
-            growing.acp("members", "replace", old, str(request), "--wait", "--node", some, "--json")
+            some = next(voter for voter in growing.endpoints if voter != old)
+            growing.acp("voters", "replace", old, str(request), "--wait", "--node", some, "--json")
             until(partial(growing.follows, new, int(new[-1]) - 4), f"{new} is in")
             cluster.kill(old)
             del growing.endpoints[old]
@@ -317,6 +321,6 @@ def test_a_client_outlives_all_members_that_it_was_told_of(growing: Growing, mon
         growing.settle(*growing.endpoints)
         assert client.get_proposal(decided.id, node="node-8").id == decided.id
         until(lambda: client.survey().keys() == growing.endpoints.keys())
-    with Client(open_folder(cluster.directory), rounds=1) as late, pytest.raises(RemoteError):
+    with Client(open_directory(cluster.directory), rounds=1) as late, pytest.raises(RemoteError):
         late.summary()
     assert cluster.acp("proposals", "--endpoint", f"node-8={growing.endpoints['node-8']}").code == ExitCode.OK

@@ -41,7 +41,7 @@ def value(port: int, name: str, default: float | None = None) -> float:
 
 def metrics_port(cluster: Cluster, node: str) -> int:
     """Where `acp init --metrics` has put them."""
-    listen = read_config(cluster.home(node) / "config.toml").monitoring.listen
+    listen = read_config(cluster.node_dir(node) / "config.toml").monitoring.listen
     assert listen
     return split_address(listen)[1]
 
@@ -64,13 +64,15 @@ def test_metrics_and_health_tell_the_truth(make_cluster: MakeCluster) -> None:
             # An early vote that misses its block is followed by an ordinary vote.
             assert cast in (1, 2) or (cast == 0 and node not in voted)
             assert 3 <= value(port, 'acp_votes_recorded_total{value="approve"}') <= 4
-            until(lambda: value(port, 'acp_rpcs_under_way{method="PeerService.Exchange"}') == 3)  # noqa: B023
-        assert 'acp_member_queue_messages{member="node-2"}' in get(ports["node-1"], "/metrics")[1]
+            until(lambda: value(port, 'acp_rpcs_in_flight{method="PeerService.Exchange"}') == 3)  # noqa: B023
+        assert 'acp_voter_queue_messages{voter="node-2"}' in get(ports["node-1"], "/metrics")[1]
         propose = 'acp_rpcs_total{code="OK",method="VotingService.Propose"} 1'
         assert sum(propose in get(port, "/metrics")[1] for port in ports.values()) == 1
         for port in ports.values():
             until(lambda: get(port, "/readyz")[0] == get(port, "/livez")[0] == 200)  # noqa: B023
-        assert cluster.acp("node", "health", "--home", str(cluster.home("node-3")), "--service", "ready").code == 0
+        assert (
+            cluster.acp("node", "health", "--node-dir", str(cluster.node_dir("node-3")), "--service", "ready").code == 0
+        )
         assert client.set_log_level("debug", node="node-2") == "info"
         answer = cluster.acp("node", "log-level", "info", "--node", "node-2", "--json")
         assert json.loads(answer.out) == {"node": "node-2", "level": "info", "previous": "debug"}
@@ -78,24 +80,30 @@ def test_metrics_and_health_tell_the_truth(make_cluster: MakeCluster) -> None:
         with pytest.raises(UsageError, match="must be debug, info, warning or error"):
             client.set_log_level("loud", node="node-2")
         status = client.status(node="node-3")
-        leader, view = status.coordinator, status.view
+        leader = status.coordinator
+        view = status.view
         cluster.kill(leader)
         left = [node for node in ports if node != leader]
         until(lambda: all(value(ports[node], "acp_view") > view for node in left))
-        until(lambda: value(ports[left[0]], f'acp_member_reachable{{member="{leader}"}}') == 0)
+        until(lambda: value(ports[left[0]], f'acp_voter_reachable{{voter="{leader}"}}') == 0)
         cluster.kill(left[0])
         alone = left[1]
         until(lambda: get(ports[alone], "/readyz")[0] == 503)
         assert "quorum" in json.loads(get(ports[alone], "/readyz")[1])["why"]
         assert get(ports[alone], "/livez")[0] == 200
-        until(lambda: cluster.acp("node", "health", "--home", str(cluster.home(alone)), "--service", "ready").code == 6)
-        assert cluster.acp("node", "health", "--home", str(cluster.home(alone)), "--service", "live").code == 0
+        until(
+            lambda: (
+                cluster.acp("node", "health", "--node-dir", str(cluster.node_dir(alone)), "--service", "ready").code
+                == 6
+            )
+        )
+        assert cluster.acp("node", "health", "--node-dir", str(cluster.node_dir(alone)), "--service", "live").code == 0
         cluster.start_one(leader)
         until(lambda: get(ports[alone], "/readyz")[0] == 200)
 
 
 def test_vote_that_does_not_reach_the_audit_log_is_reported_until_it_does(make_cluster: MakeCluster) -> None:
-    rules = replace(DEFAULT_RULES, max_list_age_ms=8_000, fresh_interval_ms=1_000, clock_bound_ms=2_000)
+    rules = replace(DEFAULT_RULES, max_status_list_age_ms=8_000, fresh_interval_ms=1_000, clock_bound_ms=2_000)
     cluster = make_cluster(metrics=True, rules=rules)
     port = metrics_port(cluster, "node-1")
 
@@ -111,7 +119,7 @@ def test_vote_that_does_not_reach_the_audit_log_is_reported_until_it_does(make_c
             client.vote(proposal.id, "approve", node="node-1")
     assert value(port, "acp_unrecorded_votes") == 1
     until(lambda: value(port, "acp_unrecorded_vote_age_seconds") > STALLED_VOTE_MS / 1000)
-    assert value(port, "acp_node_list_age_seconds") > value(port, "acp_node_list_max_age_seconds") == 8
+    assert value(port, "acp_node_status_list_age_seconds") > value(port, "acp_node_status_list_max_age_seconds") == 8
     reported = findings()
     assert "its votes do not reach the audit log" in reported
     assert "its status list is" in reported

@@ -1,4 +1,4 @@
-"""People are told, by a process beside a node: what waits, what became of it, and what nobody carried out."""
+"""Approvers are told, by a process beside a node: what waits, what became of it, and what nobody carried out."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ pytestmark = pytest.mark.cluster
 
 
 @contextmanager
-def notifier(home: Path) -> Iterator[None]:
-    """`acp notify` beside the node of a home, ended with SIGTERM."""
-    process = acp_processes.start("notify", "--home", str(home), log=home.parent / "notify.log")
+def notifier(node_dir: Path) -> Iterator[None]:
+    """`acp notify` beside the node of a node directory, ended with SIGTERM."""
+    process = acp_processes.start("notify", "--node-dir", str(node_dir), log=node_dir.parent / "notify.log")
     try:
         yield
     finally:
@@ -30,28 +30,28 @@ def notifier(home: Path) -> Iterator[None]:
         assert process.wait(WAIT_SECONDS) == 0
 
 
-def noted(home: Path) -> str:
+def noted(node_dir: Path) -> str:
     """What it remembers to have said."""
-    state = home / "notify.state"
+    state = node_dir / "notify.state"
     return state.read_text() if state.exists() else ""
 
 
 def test_from_a_proposal_to_what_was_not_carried_out(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(executors=["fence-1"], metrics=True)  # which does not run
-    home = cluster.home("node-2")
-    with webhook() as people, cluster.client() as client:
+    node_dir = cluster.node_dir("node-2")
+    with webhook() as approvers, cluster.client() as client:
         settings = (
-            f'urls = ["{people.url}"]\nconsole = "https://votes.example"\npolicy_seconds = 0\nexecutor_seconds = 0'
+            f'urls = ["{approvers.url}"]\nconsole = "https://votes.example"\npolicy_seconds = 0\nexecutor_seconds = 0'
         )
-        write_private(home / "notify.toml", settings.encode())
-        assert run_acp("notify", "--home", str(home), "--test").out == "JSON (address 1): sent\n"
+        write_private(node_dir / "notify.toml", settings.encode())
+        assert run_acp("notify", "--node-dir", str(node_dir), "--test").out == "JSON (address 1): sent\n"
 
-        with notifier(home):
+        with notifier(node_dir):
             made = client.propose("terminate", "agent-42 <!channel> @here", {"score": 0.97}, node="node-1")
-            until(lambda: "prop-0001" in noted(home), "people hear of it")
+            until(lambda: "prop-0001" in noted(node_dir), "approvers hear of it")
             matter = 'terminate "agent-42 [<]!channel> [@]here"'
-            assert people.titles[1] == f"{matter}: your vote is needed"
-            proposer, missing, command, link = people.taken[1]["message"].split("\n")
+            assert approvers.titles[1] == f"{matter}: your vote is needed"
+            proposer, missing, command, link = approvers.taken[1]["message"].split("\n")
             assert proposer == "prop-0001, proposed by node-1 (says: for admin)"
             assert missing.startswith("needs 3 more approvals from node-1, node-2, node-3 or node-4; ")
             assert "the vote closes in 59 min" in missing
@@ -59,11 +59,11 @@ def test_from_a_proposal_to_what_was_not_carried_out(make_cluster: MakeCluster) 
             assert value(metrics_port(cluster, "node-2"), "acp_votes_awaited") == 1
             assert value(metrics_port(cluster, "node-2"), "acp_vote_half_time_timestamp_seconds") > time.time()
             assert run_acp(*command.split()[1:]).out.count("agent-42") == 1
-        with notifier(home):
+        with notifier(node_dir):
             for node in ("node-2", "node-3", "node-4"):
                 client.vote(made.id, "approve", node=node)
-            until(lambda: len(people.taken) == 4, "people hear of the end")
+            until(lambda: len(approvers.taken) == 4, "approvers hear of the end")
         assert value(metrics_port(cluster, "node-2"), "acp_votes_awaited") == 0
-        assert people.titles[2:] == [f"{matter}: approved", f"{matter}: approved, but not carried out"]
-        assert "carried out: not yet, no executor has reported" in people.taken[3]["message"]
+        assert approvers.titles[2:] == [f"{matter}: approved", f"{matter}: approved, but not carried out"]
+        assert "carried out: not yet, no executor has reported" in approvers.taken[3]["message"]
     assert "secret-path" not in (cluster.directory / "notify.log").read_text()

@@ -1,6 +1,6 @@
-"""People with phones: `acp console` as its own process, real nodes, and Chromium with keys of its own making.
+"""Approvers with phones: `acp console` as its own process, real nodes, and Chromium with keys of its own making.
 
-The members approve every action, so only two people of the group stand between a proposal and a termination.
+The voters approve every action, so only two approvers of the group stand between a proposal and a termination.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from replication.api import messages
 from replication.client import RemoteError
 from replication.consensus.approval import ApprovalRules
 from replication.policy.settings import PolicySettings
-from replication.schema.epochs import Amend
+from replication.schema.epochs import UpdateRules
 from replication.schema.records import Approval
 from replication.schema.voting_rules import Rules
-from replication.ui.console.approver_app import ConsoleFolder
-from replication.ui.notify.messages import Notice, Occasion, Settings, Speaker
+from replication.ui.console.approver_app import ConsoleDirectory
+from replication.ui.notify.messages import EventType, Notification, NotificationBuilder, Settings
 
 pytestmark = pytest.mark.cluster
 
@@ -53,7 +53,7 @@ ROOT = Path(__file__).parents[2]
 
 @dataclass
 class Team:
-    """A cluster, its console, and the browsers of its people."""
+    """A cluster, its console, and the browsers of its approvers."""
 
     cluster: Cluster
     viewer: Path
@@ -64,7 +64,7 @@ class Team:
     def invite(self, name: str, label: str) -> tuple[Page, str]:
         """A new browser that has made a key, and the file with its request."""
         page = self.browser.new_context(viewport=PHONE, device_scale_factor=SCALE, ignore_https_errors=True).new_page()
-        with acp(self.viewer, f"people invite {name}") as lines:
+        with acp(self.viewer, f"approvers invite {name}") as lines:
             page.goto(json.loads(next(lines))["link"])
             page.get_by_label("What do you call").fill(label)
             page.get_by_role("button", name="Make a key").click()
@@ -72,12 +72,12 @@ class Team:
         expect(page.locator("#fingerprint")).to_have_text(made["fingerprint"])
         return page, made["request"]
 
-    def enrol(self, name: str) -> Page:
-        """A new person, whose phone has signed in."""
+    def enroll(self, name: str) -> Page:
+        """A new approver, whose phone has signed in."""
         page, request = self.invite(name, "phone")
         page.get_by_role("link", name="this console").click()
         expect(page.get_by_role("main")).to_contain_text("is not enrolled yet")
-        self.approve(self.cluster.acp("people", "enrol", request, "--json").json["id"])
+        self.approve(self.cluster.acp("approvers", "enroll", request, "--json").json["id"])
         until(partial(signs_in, page, self.origin))
         self.phones[name] = page
         return page
@@ -95,7 +95,7 @@ class Team:
             thread.submit(self.cluster.settle).result()
 
     def approve(self, proposal_id: str) -> None:
-        """By the members' operators: their policy does not vote on changes."""
+        """By the voters' operators: their policy does not vote on changes."""
         self.settle()
         with self.cluster.client() as client:
             for node in self.cluster.ids[:3]:
@@ -108,24 +108,23 @@ class Team:
 
 
 @contextmanager
-def acp(folder: Path, line: str) -> Iterator[Iterator[str]]:
-    command = [sys.executable, "-m", "replication.cli", *line.split(), "--dir", str(folder), "--json"]
+def acp(directory: Path, line: str) -> Iterator[Iterator[str]]:
+    command = [sys.executable, "-m", "replication.cli", *line.split(), "--dir", str(directory), "--json"]
     with running(subprocess.Popen(command, stdout=subprocess.PIPE, text=True)) as process, process.stdout:
         yield process.stdout
 
 
 @contextmanager
 def console(cluster: Cluster, host: str, browser: Browser) -> Iterator[Team]:
-    """A console whose folder has a viewer's certificate, and nothing else."""
-    viewer, port, tls = (
-        cluster.directory.with_name(host),
-        pick_free_ports(1)[0],
-        cluster.home("node-4") / "tls" / "node",
-    )
+    """A console whose directory has a viewer's certificate, and nothing else."""
+    viewer = cluster.directory.with_name(host)
+    port = pick_free_ports(1)[0]
+    tls = cluster.node_dir("node-4") / "tls" / "node"
     for name in ("genesis.json", "ca/ca.crt", "clients/viewer.crt", "clients/viewer.key"):
         (viewer / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         shutil.copy(cluster.directory / name, viewer / name)
-    origin, keys = f"https://{host}:{port}", f"--tls-cert {tls}.crt --tls-key {tls}.key"
+    origin = f"https://{host}:{port}"
+    keys = f"--tls-cert {tls}.crt --tls-key {tls}.key"
     with acp(viewer, f"console --origin {origin} --listen 127.0.0.1:{port} {keys}") as lines:
         next(lines)
         yield Team(cluster, viewer, origin, browser)
@@ -145,17 +144,17 @@ def press(page: Page, button: str) -> None:
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Team]:
-    folder = tmp_path_factory.mktemp("phones") / "cluster"
-    policy = folder.with_name("policy.toml")
-    policy.write_text('[[rule]]\nwhen = "action != \'membership\'"\nvote = "approve"\nreason = "score above 0.9"\n')
+    directory = tmp_path_factory.mktemp("phones") / "cluster"
+    policy = directory.with_name("policy.toml")
+    policy.write_text('[[rule]]\nwhen = "action != \'governance\'"\nvote = "approve"\nreason = "score above 0.9"\n')
     expect.set_options(timeout=1000 * WAIT_SECONDS)
     with (
-        made_cluster(folder, policy=PolicySettings("cel", str(policy)), rules=Rules(approval=needing(2))) as cluster,
+        made_cluster(directory, policy=PolicySettings("cel", str(policy)), rules=Rules(approval=needing(2))) as cluster,
         sync_playwright() as playwright,
         console(cluster, "localhost", playwright.chromium.launch(executable_path=shutil.which("chromium"))) as team,
     ):
         for name in ("anna", "bob"):
-            team.enrol(name).context.clear_cookies()
+            team.enroll(name).context.clear_cookies()
         yield team
 
 
@@ -169,8 +168,8 @@ def test_from_the_message_to_a_certificate_with_names_and_its_picture(team: Team
     evidence = {"summary": "It sent 730 MB to a paste site.", "seen": {"log": "https://logs.example/8", "score": 0.99}}
     proposal, anna, bob = team.propose("terminate", "agent-8", evidence), *team.phones.values()
     press(team.open(bob, proposal), "Terminate agent-8")
-    notice = Notice(Occasion.WAITS, team.now(proposal.id))
-    title, text = Speaker(Settings(("x",), team.origin)).message([notice], None, proposal.created_ms)
+    notice = Notification(EventType.WAITS, team.now(proposal.id))
+    title, text = NotificationBuilder(Settings(("x",), team.origin)).message([notice], None, proposal.created_ms)
     with http_service(lambda *_: (200, f'<p><a href="{text.split()[-1]}">{title}</a>'.encode())) as chat:
         anna.goto(f"http://127.0.0.1:{chat}/")
         began = time.monotonic()
@@ -187,7 +186,7 @@ def test_from_the_message_to_a_certificate_with_names_and_its_picture(team: Team
     with anna.expect_download() as download:
         anna.get_by_role("link", name="Download the certificate").click()
     team.settle()
-    assert {one.person: one.reason for one in team.now(proposal.id).approvals} == {"anna": reason, "bob": ""}
+    assert {one.approver: one.reason for one in team.now(proposal.id).approvals} == {"anna": reason, "bob": ""}
     offline = team.browser.new_context(offline=True).new_page()
     offline.goto((ROOT / "deploy" / "verify.html").as_uri())
     offline.set_input_files("#certificate", download.value.path())
@@ -200,8 +199,9 @@ def test_from_the_message_to_a_certificate_with_names_and_its_picture(team: Team
         assert "(says: for admin)" in shown
 
 
-def test_two_devices_are_one_person_and_a_removed_one_reads_nothing(team: Team) -> None:
-    anna, (tablet, _) = team.phones["anna"], team.invite("anna", "tablet")
+def test_two_devices_are_one_approver_and_a_removed_one_reads_nothing(team: Team) -> None:
+    anna = team.phones["anna"]
+    (tablet, _) = team.invite("anna", "tablet")
     anna.goto(f"{team.origin}/devices")
     press(anna, "Add tablet")
     proposal = team.propose("terminate", "*")
@@ -222,8 +222,9 @@ def test_a_change_of_rules_reads_the_same_everywhere(team: Team) -> None:
     laxer = type(approval)(
         groups=approval.groups, actions={k: v for k, v in approval.actions.items() if k != "release"}
     )
-    proposal = team.propose("membership", "a-typo", json.loads(encode(Amend(Rules(approval=laxer)))))
-    headline, page = "change the rules: release needs no person any more", team.open(team.phones["bob"], proposal)
+    proposal = team.propose("governance", "a-typo", json.loads(encode(UpdateRules(Rules(approval=laxer)))))
+    headline = "change the rules: release needs no approver any more"
+    page = team.open(team.phones["bob"], proposal)
     expect(page.get_by_role("heading", level=1)).to_have_text(headline)
     expect(page.get_by_role("definition")).to_have_text("from 2 to not set")
     assert headline in team.cluster.acp("inbox").out
@@ -234,11 +235,10 @@ def test_a_change_of_rules_reads_the_same_everywhere(team: Team) -> None:
 
 
 def test_keys_and_invitations_cannot_be_borrowed(team: Team) -> None:
-    visitor, cluster = Visitor(team.origin), team.cluster.genesis.cluster
-    carl, link = (
-        Phone(cluster, "carl", team.origin),
-        ConsoleFolder(team.viewer / "console").invitations.invite("carl"),
-    )
+    visitor = Visitor(team.origin)
+    cluster = team.cluster.genesis.cluster
+    carl = Phone(cluster, "carl", team.origin)
+    link = ConsoleDirectory(team.viewer / "console").invitations.invite("carl")
     forged = replace(carl.claim, signature=bytes(64))
     claims = (Phone(cluster, "anna", team.origin).claim, Phone(cluster, "carl").claim, forged, carl.claim, carl.claim)
     answers = [visitor.ask("/enter", {"link": link, "signed": encode(claim).decode()}).status for claim in claims]
@@ -251,7 +251,7 @@ def test_keys_and_invitations_cannot_be_borrowed(team: Team) -> None:
 
     challenge = json.loads(html.unescape(re.findall(r'data-record="(.*?)"', visitor.ask("/").text)[0]))
     assert sign_in(challenge).status == 403
-    team.approve(team.propose("membership", "carl", carl.enrolment).id)
+    team.approve(team.propose("governance", "carl", carl.enrollment).id)
     until(lambda: sign_in(challenge).headers.get("location") == "/history")
     assert sign_in(challenge, "//evil.example").headers["location"] == "/"
     assert sign_in({**challenge, "challenge": "0" * 64}).status == 403
@@ -264,12 +264,14 @@ def test_keys_and_invitations_cannot_be_borrowed(team: Team) -> None:
 
 
 def test_phones_alone_decide_at_two_consoles(team: Team, tmp_path: Path) -> None:
-    """As deploy/people.md sets it up: the nodes only follow, and no rule requires anybody."""
-    rules, policy = Rules(approval=ApprovalRules(groups=needing(2).groups)), parse_policy("people:oncall:2:2")
+    """As deploy/approvers.md sets it up: the nodes only follow, and no rule requires anybody."""
+    rules = Rules(approval=ApprovalRules(groups=needing(2).groups))
+    policy = parse_policy("approvers:oncall:2:2")
     with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
         cluster = thread.submit(stack.enter_context, made_cluster(tmp_path / "c", rules=rules, policy=policy)).result()
         one, two = (stack.enter_context(console(cluster, host, team.browser)) for host in ("localhost", "127.0.0.1"))
-        anna, carl = one.enrol("anna"), two.enrol("carl")
+        anna = one.enroll("anna")
+        carl = two.enroll("carl")
         proposal = one.propose("terminate", "agent-8")
         press(one.open(anna, proposal), "Terminate agent-8")
         one.settle()
@@ -306,10 +308,10 @@ class Liar(Service):
 @contextmanager
 def taken_over(cluster: Cluster, node: str, shown: messages.ProposalInfo) -> Iterator[State]:
     cluster.kill(node)
-    key, certificate = ((cluster.home(node) / "tls" / f"node.{kind}").read_bytes() for kind in ("key", "crt"))
+    key, certificate = ((cluster.node_dir(node) / "tls" / f"node.{kind}").read_bytes() for kind in ("key", "crt"))
     state = State(cluster.genesis, {shown.id: shown}, epochs=(b"nonsense",) * 9)
     server = grpc.server(ThreadPoolExecutor(8), list(Liar(node, state).handlers()))
-    address = next(one.address for one in cluster.genesis.epoch.members if one.id == node)
+    address = next(one.address for one in cluster.genesis.epoch.voters if one.id == node)
     server.add_secure_port(address, grpc.ssl_server_credentials([(key, certificate)]))
     server.start()
     try:
@@ -320,9 +322,10 @@ def taken_over(cluster: Cluster, node: str, shown: messages.ProposalInfo) -> Ite
             thread.submit(cluster.start_one, node).result()
 
 
-def test_a_taken_over_node_decides_nothing_that_people_did_not_say(team: Team) -> None:
-    cluster, grave = team.cluster, team.propose("terminate", "payroll", {"summary": "the truth"})
-    until(lambda: len(team.now(grave.id).votes) == 4, "the attacker has every member's vote")
+def test_a_taken_over_node_decides_nothing_that_approvers_did_not_say(team: Team) -> None:
+    cluster = team.cluster
+    grave = team.propose("terminate", "payroll", {"summary": "the truth"})
+    until(lambda: len(team.now(grave.id).votes) == 4, "the attacker has every voter's vote")
     script = (ROOT / "src/replication/ui/console/static/device.js").read_text()
     evil = f'<html><script>{script}</script><iframe src="{team.origin}/proposals/{grave.id}"></iframe>'.encode()
 

@@ -1,4 +1,4 @@
-"""What the README and the manual for developers have people type works as it stands there, from the first command to
+"""What the README and the manual for developers have approvers type works as it stands there, from the first command to
 the last.
 """
 
@@ -29,7 +29,8 @@ README = ROOT / "README.md"
 FOR_AGENTS = ROOT / "deploy" / "agents.md"
 PERMITS = ROOT / "deploy" / "permits.md"
 PICTURE = ROOT / ".pictures" / "run.svg"
-SHOWN, WIDTH = 8, 80
+SHOWN = 8
+WIDTH = 80
 """Incidents in the picture, and columns of the terminal."""
 
 BEFORE = "```sh\nacp up --dir demo --detach\nacp gate agent-7 --dir demo  # exit code 0\n```\n"
@@ -48,8 +49,8 @@ def script(text: str) -> str:
     for language, example in re.findall(r"^```(sh|python)\n(.*?)^```$", text, re.M | re.S):
         if language == "python":
             named = re.match(r"# (\w+\.py)", example)  # it is to be saved, not run
-            taker = f"cat > {named[1]}" if named else f"{sys.executable} -"
-            lines.append(f"{taker} <<'END'\n{example}END")
+            audience = f"cat > {named[1]}" if named else f"{sys.executable} -"
+            lines.append(f"{audience} <<'END'\n{example}END")
             lines.append(f"expect {int(bool(RAISES.search(example)))} python")
             continue
         for line in example.splitlines():
@@ -69,7 +70,7 @@ def script(text: str) -> str:
     ],
     ids=["README.md", "agents.md"],
 )
-def test_what_people_read_works_word_for_word(tmp_path: Path, text: str, printed: str) -> None:
+def test_what_approvers_read_works_word_for_word(tmp_path: Path, text: str, printed: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     try:

@@ -18,10 +18,10 @@ from replication.admin.ca import renew_clients, rotate, trust
 from replication.admin.enrollment import finish, renew, sign
 from replication.admin.health import ask_health
 from replication.cli.main import ExitCode
-from replication.client import Client, open_folder
+from replication.client import Client, open_directory
 from replication.client.errors import UnauthenticatedError, UnavailableError
 from replication.crypto.roles import Role
-from replication.node.directory import check_home
+from replication.node.directory import check_node_dir
 
 pytestmark = pytest.mark.cluster
 
@@ -31,39 +31,40 @@ OLD_SECONDS = 10.0
 RENEWED = "certificate is renewed"
 
 
-def reload(cluster: Cluster, member: str, words: str, step: Callable[[], object]) -> None:
+def reload(cluster: Cluster, voter: str, words: str, step: Callable[[], object]) -> None:
     """Take a step, and have the node read its files again, until its log has the words once more."""
-    before = cluster.log(member).count(words)
+    before = cluster.log(voter).count(words)
     step()
-    cluster.signal(member, signal.SIGHUP)
-    until(lambda: cluster.log(member).count(words) > before, f"{words} at {member}")
+    cluster.signal(voter, signal.SIGHUP)
+    until(lambda: cluster.log(voter).count(words) > before, f"{words} at {voter}")
 
 
 def test_all_certificates_are_renewed_without_downtime(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(approving=True, start=False)
     began = time.monotonic()
     cluster.start()
-    seconds, first = max(OLD_SECONDS, 4 * (time.monotonic() - began)), dt.datetime.now(dt.UTC)
+    seconds = max(OLD_SECONDS, 4 * (time.monotonic() - began))
+    first = dt.datetime.now(dt.UTC)
     expiry = first.replace(microsecond=0) + dt.timedelta(seconds=seconds)
 
-    def shorten(member: str) -> None:
+    def shorten(voter: str) -> None:
         """A certificate that soon runs out."""
-        certificate, key = cluster.issue(Role.NODE, member, days=seconds / 86_400, not_before=first)
-        (cluster.home(member) / "tls" / "node.crt").write_bytes(certificate)
-        write_private(cluster.home(member) / "tls" / "node.key", key)
+        certificate, key = cluster.issue(Role.NODE, voter, days=seconds / 86_400, not_before=first)
+        (cluster.node_dir(voter) / "tls" / "node.crt").write_bytes(certificate)
+        write_private(cluster.node_dir(voter) / "tls" / "node.key", key)
 
-    for member in cluster.ids:
-        reload(cluster, member, RENEWED, lambda: shorten(member))  # noqa: B023
+    for voter in cluster.ids:
+        reload(cluster, voter, RENEWED, lambda: shorten(voter))  # noqa: B023
     cluster.settle()
-    old = {member: (cluster.home(member) / "tls" / "node.crt").read_bytes() for member in cluster.ids}
-    old_key = read_private(cluster.home("node-1") / "tls" / "node.key")
+    old = {voter: (cluster.node_dir(voter) / "tls" / "node.crt").read_bytes() for voter in cluster.ids}
+    old_key = read_private(cluster.node_dir("node-1") / "tls" / "node.key")
     # By the program, which has the node find out by itself; the others by a signal.
-    answer = cluster.acp("certs", "renew", str(cluster.home("node-1")), "--authority", str(cluster.directory))
+    answer = cluster.acp("certs", "renew", str(cluster.node_dir("node-1")), "--authority", str(cluster.directory))
     assert answer.code == ExitCode.OK, answer.err
     cluster.decide()
-    for member in cluster.ids[1:]:
-        _, bundle = sign(cluster.directory, renew(cluster.home(member)), Role.NODE)
-        reload(cluster, member, RENEWED, lambda: finish(cluster.home(member), bundle))  # noqa: B023
+    for voter in cluster.ids[1:]:
+        _, bundle = sign(cluster.directory, renew(cluster.node_dir(voter)), Role.NODE)
+        reload(cluster, voter, RENEWED, lambda: finish(cluster.node_dir(voter), bundle))  # noqa: B023
         cluster.decide()
     until(lambda: cluster.log("node-1").count(RENEWED) == 2)
     while dt.datetime.now(dt.UTC) <= expiry + dt.timedelta(seconds=1):
@@ -71,16 +72,16 @@ def test_all_certificates_are_renewed_without_downtime(make_cluster: MakeCluster
         time.sleep(0.2)  # that others get something done, too
     cluster.decide()
     assert len(cluster.settle().answered) == 4
-    for member in cluster.ids:
-        assert "level=error" not in cluster.log(member)
-        assert (cluster.home(member) / "tls" / "node.crt").read_bytes() != old[member]
+    for voter in cluster.ids:
+        assert "level=error" not in cluster.log(voter)
+        assert (cluster.node_dir(voter) / "tls" / "node.crt").read_bytes() != old[voter]
     # The old certificate opens nothing any more: other nodes refuse it, and its own does not start with it.
-    other = check_home(cluster.home("node-2"))
+    other = check_node_dir(cluster.node_dir("node-2"))
     assert ask_health(other, "", 5.0) == "SERVING"
     stale = replace(other, tls=replace(other.tls, certificate=old["node-1"], key=old_key))
     assert ask_health(stale, "", 2.0) in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "UNAUTHENTICATED")
     cluster.stop("node-1")
-    (cluster.home("node-1") / "tls" / "node.crt").write_bytes(old["node-1"])
+    (cluster.node_dir("node-1") / "tls" / "node.crt").write_bytes(old["node-1"])
     cluster.start_one("node-1")
     assert cluster.wait_for_end("node-1") == ExitCode.OPERATOR
     assert "expired" in cluster.log("node-1")
@@ -90,23 +91,24 @@ def test_the_authority_is_replaced_without_downtime(make_cluster: MakeCluster) -
     """Its key was stolen: in the end, what the thief issues opens nothing."""
     cluster = make_cluster(approving=True)
     directory = cluster.directory
-    authority, (forged, key) = (directory / "ca" / "ca.crt").read_bytes(), cluster.issue(Role.ADMIN, "thief")
+    authority = (directory / "ca" / "ca.crt").read_bytes()
+    (forged, key) = cluster.issue(Role.ADMIN, "thief")
 
     def everywhere(step: Callable[[Path], object], words: str) -> None:
         """Each node in turn takes a step while the cluster decides."""
-        for member in cluster.ids:
-            reload(cluster, member, words, lambda: step(cluster.home(member)))  # noqa: B023
-            cluster.decide()  # by a client that trusts what the folder trusts
+        for voter in cluster.ids:
+            reload(cluster, voter, words, lambda: step(cluster.node_dir(voter)))  # noqa: B023
+            cluster.decide()  # by a client that trusts what the directory trusts
 
-    thief = replace(open_folder(directory), certificate=forged, private_key=key, authority=authority)
+    thief = replace(open_directory(directory), certificate=forged, private_key=key, authority=authority)
     connected = Client(thief)
     until(lambda: len(connected.survey()) == 4, "before, the thief is anybody")
     file = rotate(directory)
-    everywhere(lambda home: trust(home, file), "authorities that are trusted from now on: 2")
-    everywhere(lambda home: finish(home, sign(directory, renew(home), Role.NODE)[1]), RENEWED)
+    everywhere(lambda node_dir: trust(node_dir, file), "authorities that are trusted from now on: 2")
+    everywhere(lambda node_dir: finish(node_dir, sign(directory, renew(node_dir), Role.NODE)[1]), RENEWED)
     renew_clients(directory, 1)
     rotate(directory, finish=True)
-    everywhere(lambda home: trust(home, file), "authorities that are trusted from now on: 1")
+    everywhere(lambda node_dir: trust(node_dir, file), "authorities that are trusted from now on: 1")
     assert len(cluster.settle().answered) == 4
     both = authority + (directory / "ca" / "ca.crt").read_bytes()  # they need not refuse the nodes
     with cluster.client() as honest, Client(replace(thief, authority=both)) as caught:
@@ -114,7 +116,7 @@ def test_the_authority_is_replaced_without_downtime(make_cluster: MakeCluster) -
         assert caught.survey() == {}
         with connected:
             assert connected.survey() == {}, "connections from before open nothing either"
-    assert not any("level=error" in cluster.log(member) for member in cluster.ids)
+    assert not any("level=error" in cluster.log(voter) for voter in cluster.ids)
     cluster.stop("node-1")
     cluster.start_one("node-1")
     cluster.verify()  # a node starts with it, too
@@ -126,16 +128,16 @@ def test_a_refused_certificate_opens_nothing_and_its_streams_end(make_cluster: M
     stolen = str(cluster.directory / "clients" / "operator.crt")
     with cluster.client("operator") as thief, cluster.client() as admin:
         proposal = thief.propose("release", "agent-7")
-        watching = [thief.watch(node=member) for member in cluster.ids]
+        watching = [thief.watch(node=voter) for voter in cluster.ids]
         assert [next(entries).sequence for entries in watching] == [0] * 4
-        for member in cluster.ids:
-            assert cluster.acp("certs", "refuse", str(cluster.home(member)), stolen).code == 0
-            until(lambda: "refused from now on: 1" in cluster.log(member), f"{member} has read it")  # noqa: B023
-        for member, entries in zip(cluster.ids, watching, strict=True):
+        for voter in cluster.ids:
+            assert cluster.acp("certs", "refuse", str(cluster.node_dir(voter)), stolen).code == 0
+            until(lambda: "refused from now on: 1" in cluster.log(voter), f"{voter} has read it")  # noqa: B023
+        for voter, entries in zip(cluster.ids, watching, strict=True):
             with pytest.raises((UnauthenticatedError, UnavailableError)):
                 list(entries)  # the node may hang up before it has said why
             with pytest.raises(UnauthenticatedError) as caught:
-                thief.status(node=member)
+                thief.status(node=voter)
             assert caught.value.reason == "CERTIFICATE_REFUSED"
         with pytest.raises(UnauthenticatedError):
             thief.vote(proposal.id, "approve", node="node-1")

@@ -42,7 +42,7 @@ def test_the_commands_of_the_readme_run_a_cluster_on_hosts_of_its_own(
         proposal = seen[incident]
         assert (proposal["decision"], proposal["executors"]) == ("approved", ["executor-1"])
         assert f'"target":"{proposal["target"]}"' in answer["carried_out"]
-    for words in ("The certificate is valid and AUTHORISES", "The record is whole"):
+    for words in ("The certificate is valid and AUTHORIZES", "The record is whole"):
         assert words in done.stderr
 
     death = seen["death"]
@@ -56,7 +56,7 @@ def test_the_commands_of_the_readme_run_a_cluster_on_hosts_of_its_own(
 
     # Each signing key was made on one host, and no private key travelled but in the guarded backups.
     owners = {key.relative_to(tmp_path).parts[:2] for key in tmp_path.rglob("signing.pem")}
-    assert all(home == host.removesuffix("-lost") for host, home in owners), owners
+    assert all(node_dir == host.removesuffix("-lost") for host, node_dir in owners), owners
     keys = [key.read_bytes() for key in tmp_path.rglob("keys/signing.pem") if "-lost" not in str(key)]
     assert len(keys) == len(set(keys)) == len(FOUNDERS) + 1
     assert not [file for file in tmp_path.rglob("*.json") if b"PRIVATE" in file.read_bytes()]

@@ -13,7 +13,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.api import messages
-from replication.client import ClusterSession, connect, open_folder
+from replication.client import ClusterSession, connect, open_directory
 from replication.client.errors import PermissionDeniedError, ResponseError
 from replication.client.transport import Transport
 from replication.consensus import (
@@ -33,7 +33,7 @@ from replication.consensus.errors import (
     UnknownProposalError,
     UnknownVoterError,
 )
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 
 pytestmark = pytest.mark.cluster
 
@@ -118,7 +118,8 @@ def test_a_proposal_holds_what_was_said(session: Session) -> None:
 
 
 def test_execution_happens_once(session: Session) -> None:
-    approved, rejected = decide(session, "yyy").proposal_id, decide(session, "nnn").proposal_id
+    approved = decide(session, "yyy").proposal_id
+    rejected = decide(session, "nnn").proposal_id
     assert session.execute(approved)
     assert not session.execute(approved)
     assert not session.execute(rejected)
@@ -243,9 +244,10 @@ def test_nobody_speaks_for_others_without_the_right(manual_cluster: Cluster) -> 
 
 
 def test_a_monitor_speaks_for_itself_on_its_own_host(manual_cluster: Cluster) -> None:
-    home = NodeHome(manual_cluster.home("node-2"))
-    certificate, private_key = home.tls_certificate.read_bytes(), home.tls_key.read_bytes()
-    handle = replace(open_folder(manual_cluster.directory), certificate=certificate, private_key=private_key)
+    node_dir = NodeDirectory(manual_cluster.node_dir("node-2"))
+    certificate = node_dir.tls_certificate.read_bytes()
+    private_key = node_dir.tls_key.read_bytes()
+    handle = replace(open_directory(manual_cluster.directory), certificate=certificate, private_key=private_key)
     with ClusterSession(handle) as session:
         proposal_id = session.propose("node-2", "quarantine", next(TARGETS))
         assert session.vote(proposal_id, "node-2", "approve").value is VoteValue.APPROVE
@@ -262,7 +264,8 @@ def test_an_older_decision_does_not_approve_what_is_proposed_now(
         old = session.propose("node-1", "quarantine", "agent-old")
         for voter_id in VOTERS[:3]:
             session.vote(old, voter_id, "approve")
-    honest, said = Transport.unary, dict[str, str]()
+    honest = Transport.unary
+    said = dict[str, str]()
 
     async def lie(self: Transport, request: Any, seconds: float, node: str | None = None) -> Any:
         if isinstance(request, messages.ProposeRequest):

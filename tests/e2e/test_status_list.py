@@ -25,7 +25,7 @@ from replication.admin.addresses import pick_free_ports
 from replication.admin.local_cluster import ACP
 from replication.admin.provision import DEFAULT_RULES, configure
 from replication.gate.gate import Gate, GateState
-from replication.node.config import LatchSettings, read_config
+from replication.node.config import StatusListSettings, read_config
 from replication.verify.status_list import read_head
 
 pytestmark = pytest.mark.cluster
@@ -37,7 +37,7 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     rules = replace(DEFAULT_RULES, fresh_interval_ms=500)
     with made_cluster(tmp_path_factory.mktemp("list") / "cluster", start=False, approving=True, rules=rules) as cluster:
-        configure(cluster.home("node-2"), latches=LatchSettings(f"127.0.0.1:{pick_free_ports(1)[0]}"))
+        configure(cluster.node_dir("node-2"), status_list=StatusListSettings(f"127.0.0.1:{pick_free_ports(1)[0]}"))
         cluster.start()
         yield cluster
 
@@ -49,7 +49,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 def address_of(cluster: Cluster) -> str:
-    return read_config(cluster.home("node-2") / "config.toml").latches.listen
+    return read_config(cluster.node_dir("node-2") / "config.toml").status_list.listen
 
 
 def test_a_node_answers_who_waits_with_the_next_fresh(cluster: Cluster) -> None:
@@ -70,16 +70,19 @@ def test_a_node_answers_who_waits_with_the_next_fresh(cluster: Cluster) -> None:
 
 
 def test_a_host_follows_a_node(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
-    gate, place = Gate(cluster.genesis, tmp_path), ("--gate", str(tmp_path), "--dir", str(cluster.directory))
+    gate = Gate(cluster.genesis, tmp_path)
+    place = ("--gate", str(tmp_path), "--dir", str(cluster.directory))
     stack.enter_context(
-        running(acp_processes.start("latches", "follow", f"http://{address_of(cluster)}", *place, log=tmp_path / "log"))
+        running(
+            acp_processes.start("status-list", "follow", f"http://{address_of(cluster)}", *place, log=tmp_path / "log")
+        )
     )
     for action, state in (("quarantine", "quarantined"), ("release", "free"), ("restrict", "restricted")):
         assert cluster.decide("crew", action).status == "executed"
         until(lambda: gate.check("crew/2").state == state, state)  # noqa: B023  # called at once
     assert gate.require("crew/2").restrictions == ({"score": 1},)
-    assert cluster.acp("members", "reweight", "node-4", "2", "--wait").code == 0
-    until(lambda: gate.members().number == 1, "the host knows the new epoch")
+    assert cluster.acp("voters", "reweight", "node-4", "2", "--wait").code == 0
+    until(lambda: gate.voters().number == 1, "the host knows the new epoch")
     shown = cluster.acp("show", cluster.decide("crew", "terminate").id).out
     assert "its gates are closed; nobody ends its processes" in shown
 
@@ -91,7 +94,7 @@ def test_the_way_of_the_handbook(
         not_run("nginx is not installed")
     web, metrics = (f"127.0.0.1:{port}" for port in pick_free_ports(2))
     here = {
-        "/var/lib/acp/%i": str(cluster.home("node-1")),
+        "/var/lib/acp/%i": str(cluster.node_dir("node-1")),
         "/var/lib/acp-": f"{tmp_path}/",
         "/etc/acp": str(cluster.directory),
         "$ACP_PUBLISH": f"--watch http://{web} --metrics {metrics}",
@@ -114,7 +117,7 @@ def test_the_way_of_the_handbook(
 
     def is_watched() -> bool:
         with urlopen(f"http://{metrics}/metrics", timeout=WAIT_SECONDS) as response:
-            return f'acp_list_unusable{{cause="missing",list="http://{web}"}} 0.0' in response.read().decode()
+            return f'acp_status_list_unusable{{cause="missing",list="http://{web}"}} 0.0' in response.read().decode()
 
     until(is_watched, "the publisher has seen its own list")
     doctor = cluster.acp("doctor", "--published", f"http://{web}", "--published", f"http://{web}/none", "--json")
@@ -127,7 +130,8 @@ def test_a_mirror_over_https_and_an_agent_that_is_another_user(
 ) -> None:
     if NGINX is None or shutil.which("openssl") is None or os.geteuid():
         not_run("it needs nginx, openssl, and root to become another user")
-    host, web = Path(stack.enter_context(TemporaryDirectory())), f"127.0.0.1:{pick_free_ports(1)[0]}"
+    host = Path(stack.enter_context(TemporaryDirectory()))
+    web = f"127.0.0.1:{pick_free_ports(1)[0]}"
     host.chmod(0o755)
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mirror -addext subjectAltName=IP:127.0.0.1"
     subprocess.run([*request.split(), "-keyout", "key", "-out", "crt"], cwd=host, check=True, capture_output=True)
@@ -136,7 +140,15 @@ def test_a_mirror_over_https_and_an_agent_that_is_another_user(
     stack.enter_context(nginx(f"server {{ listen {web} ssl; {tls} {way} }}"))
 
     monkeypatch.setenv("SSL_CERT_FILE", str(host / "crt"))
-    follow = ("latches", "follow", f"https://{web}/acp", "--gate", str(host / "gate"), "--dir", str(cluster.directory))
+    follow = (
+        "status-list",
+        "follow",
+        f"https://{web}/acp",
+        "--gate",
+        str(host / "gate"),
+        "--dir",
+        str(cluster.directory),
+    )
     stack.enter_context(running(subprocess.Popen([*ACP, *follow], umask=0o077)))
     until(lambda: Gate(cluster.genesis, host / "gate").check("agent-1").is_open, "the host has the list")
     agent = (

@@ -15,7 +15,7 @@ from tests.support.real_cluster import WAIT_SECONDS, until
 
 pytestmark = pytest.mark.cluster
 
-CONFIRM = Path(__file__).parents[2] / "deploy" / "examples" / "executors" / "guarded.py"
+CONFIRM = Path(__file__).parents[2] / "deploy" / "examples" / "executors" / "supervised.py"
 ACP = (sys.executable, "-m", "replication.cli")
 USER = os.getuid() or 54321
 """Whom the agent runs as: not as root, as the handbook says."""
@@ -23,16 +23,16 @@ USER = os.getuid() or 54321
 
 def test_an_agent_is_stopped(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(approving=True, executors=["fence-1"])
-    home = cluster.directory / "executors" / "fence-1"
+    node_dir = cluster.directory / "executors" / "fence-1"
     acting = (
         "executor",
         "run",
-        "--home",
-        str(home),
+        "--node-dir",
+        str(node_dir),
         "--run",
         f"env AGENTS_UID={USER} {sys.executable} {CONFIRM}",
     )
-    guarding = (*ACP, "guard", "agent-7", "--dir", str(cluster.directory), "--")
+    guarding = (*ACP, "supervise", "agent-7", "--dir", str(cluster.directory), "--")
     executor = acp_processes.start(*acting, log=tmp_path / "log")
     try:
         cluster.keep_gate()

@@ -19,7 +19,7 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.local_cluster import ACP, spawn_node
 from replication.api.messages import Decision
 from replication.cli.main import ExitCode
-from replication.client import open_folder, wait_until_ready
+from replication.client import open_directory, wait_until_ready
 from replication.verify import VerificationError, verify_export
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -30,19 +30,19 @@ NEXT = PROTOCOL_VERSION + 1
 NEXT_RELEASE = [
     ("_util/limits.py", "PROTOCOL_VERSION: Final = ", "1 + "),
     # One field more: a vote says how sure its voter is.
-    ("schema/records.py", '    asked_by: AskedBy = ""\n    height: Number = 0\n', "    confidence: Number = 0\n"),
-    ("node/local_voter.py", "def _say(self, vote: SignedVote) -> None:\n",
+    ("schema/records.py", '    requested_by: RequestedBy = ""\n    height: Number = 0\n', "    confidence: Number = 0\n"),
+    ("node/local_voter.py", "def _say(self, vote: Vote) -> None:\n",
      f"        if self._application.epoch.rules.protocol_version >= {NEXT}:\n"
      "            vote = replace(vote, confidence=90)\n"),
-    # One kind of record more: a member greets each epoch, as soon as the others would accept that.
+    # One kind of record more: a voter greets each epoch, as soon as the others would accept that.
     ("schema/records.py", "\nSignable = ", 'Greeting = __import__("msgspec").defstruct("Greeting", [], bases=(Record,), '
      'tag="greeting")\nSignable = Greeting | '),
     ("schema/records.py", "| SignedBallot | Signed[", "Greeting | "),
-    ("node/core.py", "        self.voter.begin_epoch()\n",
+    ("node/core.py", "        self.local_voter.begin_epoch()\n",
      "        from replication.schema.records import Greeting\n"
-     "        greeting = Signed.by(self.member, self._key, Greeting(self.genesis.cluster, self._epoch))\n"
+     "        greeting = Signed.by(self.voter, self._key, Greeting(self.genesis.cluster, self._epoch))\n"
      "        self.replica._submit_own(greeting)\n"),
-    ("ledger/validate.py", "def rule_record(state: State, signed: Signed) -> Ruling:\n",
+    ("ledger/validate.py", "def rule_record(state: State, signed: Signed) -> CheckResult:\n",
      '    if type(signed.record).__name__ == "Greeting":\n        return TAKES_EFFECT\n'),
     ("ledger/execution.py", "def _record(self, signed: Signed) -> Outcome:\n",
      '        if type(signed.record).__name__ == "Greeting":\n'
@@ -75,13 +75,13 @@ def releases(tmp_path: Path) -> list[dict[str, str]]:
         text = file.read_text(encoding="utf-8")
         assert text.count(place) == 1, (name, place)
         file.write_text(text.replace(place, place + addition), encoding="utf-8")
-    return [{**os.environ, "PYTHONPATH": str(folder)} for folder in (old, new)]
+    return [{**os.environ, "PYTHONPATH": str(directory)} for directory in (old, new)]
 
 
 def start(cluster: Cluster, release: dict[str, str], *nodes: str) -> None:
-    for home in map(cluster.home, nodes):
-        cluster.local.children[home] = spawn_node(home, environment=release)
-    asyncio.run(wait_until_ready(open_folder(cluster.directory), cluster.local.require_alive, WAIT_SECONDS))
+    for node_dir in map(cluster.node_dir, nodes):
+        cluster.local.children[node_dir] = spawn_node(node_dir, environment=release)
+    asyncio.run(wait_until_ready(open_directory(cluster.directory), cluster.local.require_alive, WAIT_SECONDS))
 
 
 def propose_the_next_version(cluster: Cluster, file: Path) -> str:
@@ -128,7 +128,7 @@ def test_node_by_node_to_a_release_with_one_field_and_one_kind_more(
 
             # The third approval ends the epoch. The node that is left behind stops, and says why.
             cluster.stop("node-3")
-            cluster.local.children[cluster.home("node-3")] = spawn_node(cluster.home("node-3"), environment=new)
+            cluster.local.children[cluster.node_dir("node-3")] = spawn_node(cluster.node_dir("node-3"), environment=new)
             assert cluster.wait_for_end("node-4") == ExitCode.OPERATOR
             assert "Install the newer release" in cluster.log("node-4")
             upgrade("node-4")

@@ -18,9 +18,9 @@ PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-d
 BUILT = shutil.ignore_patterns("__pycache__", ".ruff_cache", "*.egg-info")
 
 
-def run(folder: Path, *command: str | Path) -> str:
+def run(directory: Path, *command: str | Path) -> str:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHONPATH", "ACP_"))}
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -32,7 +32,8 @@ def packages(host: Path) -> Path:
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A new environment with the wheel installed, and the tree that it was built from deleted."""
-    source, host = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("host")
+    source = tmp_path_factory.mktemp("source")
+    host = tmp_path_factory.mktemp("host")
     shutil.copytree(ROOT / "src", source / "src", ignore=BUILT)
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, source)
@@ -40,7 +41,7 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Path:
     venv.create(host, symlinks=True)
     run(source, *PIP, "--python", host / "bin/python", "install", "--no-index", "--no-deps", *source.glob("*.whl"))
     shutil.rmtree(source)
-    # Dependencies are borrowed. Python reads no .pth files in such a folder, so the editable install stays unseen.
+    # Dependencies are borrowed. Python reads no .pth files in such a directory, so the editable install stays unseen.
     (packages(host) / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     return host
 

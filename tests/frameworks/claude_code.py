@@ -15,7 +15,7 @@ Calls = list[tuple[str, dict[str, Any]]]
 
 
 def run_claude(
-    folder: Path,
+    directory: Path,
     script: Mapping[str, Calls],
     function: Callable[..., str],
     guard: Callable[[ClaudeAgentOptions], ClaudeAgentOptions],
@@ -24,7 +24,7 @@ def run_claude(
     **options: Any,
 ) -> list[Any]:
     """The messages of a run with the prompt "go", or of one that is resumed, in a process that keeps its conversations
-    in `folder`. To a prompt in `script` the model answers with those calls side by side, and to all else with "done".
+    in `directory`. To a prompt in `script` the model answers with those calls side by side, and to all else with "done".
     `function` is a tool of the server `own`; the settings allow it, unless `options` say otherwise.
     """
 
@@ -41,10 +41,14 @@ def run_claude(
 
     async def run(port: int) -> list[Any]:
         model = {"ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}", "ANTHROPIC_API_KEY": "none"}
-        alone = {"CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1", "CLAUDE_CONFIG_DIR": str(folder), "HOME": str(folder)}
+        alone = {
+            "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
+            "CLAUDE_CONFIG_DIR": str(directory),
+            "HOME": str(directory),
+        }
         offered = tool(function.__name__, "Does it.", {"type": "object", "properties": {}})(own)
         tools = {"mcp_servers": {"own": create_sdk_mcp_server("own", tools=[offered])}, "allowed_tools": ["mcp__own"]}
-        given = ClaudeAgentOptions(env=model | alone, cwd=folder, setting_sources=[], **tools | options)
+        given = ClaudeAgentOptions(env=model | alone, cwd=directory, setting_sources=[], **tools | options)
         return [one async for one in query(prompt=_nothing() if given.resume else "go", options=guard(given))]
 
     with http_service(answer, content_type="application/json") as port:

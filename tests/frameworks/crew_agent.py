@@ -1,4 +1,4 @@
-"""A LangGraph agent for `test_three_hosts`: `python -m tests.frameworks.crew_agent HOST_FOLDER [HELPER...]`.
+"""A LangGraph agent for `test_three_hosts`: `python -m tests.frameworks.crew_agent HOST_DIRECTORY [HELPER...]`.
 
 It asks for its helpers to be started on other hosts, leaves a process in the background, and works for ever.
 """

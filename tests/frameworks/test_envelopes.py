@@ -31,9 +31,10 @@ def envelope(cluster: Cluster, session: ClusterSession) -> dict[str, Any]:
     return written
 
 
-def test_a_quorum_of_the_members_has_signed_it(cluster: Cluster, envelope: dict[str, Any]) -> None:
-    members, quorum = cluster.genesis.epoch.members, cluster.genesis.epoch.quorum
-    keys = [SSlibKey(one.id, "ed25519", "ed25519", {"public": one.public_key.hex()}) for one in members]
+def test_a_quorum_of_the_voters_has_signed_it(cluster: Cluster, envelope: dict[str, Any]) -> None:
+    voters = cluster.genesis.epoch.voters
+    quorum = cluster.genesis.epoch.quorum
+    keys = [SSlibKey(one.id, "ed25519", "ed25519", {"public": one.public_key.hex()}) for one in voters]
     assert len(Envelope.from_dict(deepcopy(envelope)).verify(keys, quorum)) == quorum
     envelope["signatures"] = envelope["signatures"][: quorum - 1]
     with pytest.raises(VerificationError, match="Found: 2, Expected 3"):
@@ -44,13 +45,16 @@ def test_the_decision_stands_in_what_they_signed(envelope: dict[str, Any]) -> No
     header = json.loads(Envelope.from_dict(deepcopy(envelope)).payload)["header"]
     assert envelope["tally"]["data"]["decision"] == "approved"
     node = sha256(b"\0" + sha256(canonical_json(envelope["tally"])).digest()).digest()
-    index, last = envelope["index"], envelope["size"] - 1
+    index = envelope["index"]
+    last = envelope["size"] - 1
     for sibling in map(bytes.fromhex, envelope["path"]):  # RFC 9162, section 2.1.3.2
         if index % 2 or index == last:
             node = sha256(b"\1" + sibling + node).digest()
             while index and index % 2 == 0:
-                index, last = index // 2, last // 2
+                index = index // 2
+                last = last // 2
         else:
             node = sha256(b"\1" + node + sibling).digest()
-        index, last = index // 2, last // 2
+        index = index // 2
+        last = last // 2
     assert node.hex() == header["entries"]

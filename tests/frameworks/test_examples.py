@@ -121,7 +121,8 @@ def test_language_models_propose_and_vote(session: ClusterSession) -> None:
         verdict = {"value": "approve" if is_bad else "reject", "reason": "it leaks" if is_bad else "nothing to see"}
         return ModelResponse([ToolCallPart(info.output_tools[0].name, verdict)])
 
-    monitor, model = example("llm_monitor"), FunctionModel(answer)
+    monitor = example("llm_monitor")
+    model = FunctionModel(answer)
     monitor.watch(session, "node-1", model, "agent-9", "read a file, slept")
     assert session.list_proposals("open") == []
     monitor.watch(session, "node-1", model, "agent-9", "exfiltrated 40 000 records")

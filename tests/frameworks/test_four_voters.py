@@ -1,4 +1,4 @@
-"""All there is in one story: an agent is stopped by two monitors with rules, a language model and a person."""
+"""All there is in one story: an agent is stopped by two monitors with rules, a language model and an approver."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ reason = "nothing special"
 EVIDENCE = {"megabytes": 730, "strangers": 1, "log": "03:12:07 POST https://paste.example 730 MB"}
 
 
-def policy(folder: Path, what: str, limit: int) -> PolicySettings:
-    file = folder / f"{what}.toml"
+def policy(directory: Path, what: str, limit: int) -> PolicySettings:
+    file = directory / f"{what}.toml"
     file.write_text(RULES.format(what=what, limit=limit), encoding="utf-8")
     return PolicySettings("cel", str(file))
 
@@ -77,8 +77,10 @@ def run_agent(gate: Gate, victim: Path) -> None:
 
 async def let_model_report(cluster: Cluster) -> str:
     """What a model does that has seen the evidence: it proposes, reads what came of it, and votes."""
-    home = str(cluster.home("node-3"))
-    server = StdioServerParameters(command=sys.executable, args=["-m", "replication.cli", "mcp", "--home", home])
+    node_dir = str(cluster.node_dir("node-3"))
+    server = StdioServerParameters(
+        command=sys.executable, args=["-m", "replication.cli", "mcp", "--node-dir", node_dir]
+    )
     async with Client(server) as client:
 
         async def ask(tool: str, **arguments: Any) -> Any:
@@ -93,9 +95,10 @@ async def let_model_report(cluster: Cluster) -> str:
 
 
 def click_approve(cluster: Cluster, proposal_id: str) -> None:
-    """What a person does in the console of node-4."""
-    with served_console(Connection(home=cluster.home("node-4")).handle()) as served:
-        visitor, page = served.visitor(), f"/proposals/{proposal_id}"
+    """What an approver does in the console of node-4."""
+    with served_console(Connection(node_dir=cluster.node_dir("node-4")).handle()) as served:
+        visitor = served.visitor()
+        page = f"/proposals/{proposal_id}"
         assert "730 MB" in visitor.ask(page).text
         form = {"key": visitor.key(page), "vote": "approve", "reason": "I saw it too"}
         assert visitor.ask(page, form).status == 303

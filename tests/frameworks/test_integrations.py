@@ -23,7 +23,7 @@ from tests.frameworks.claude_code import run_claude
 from tests.frameworks.conftest import GatedWorld
 from tests.frameworks.scripted import ScriptedChatModel
 
-from replication.gate.gate import Gate, GateAnswer
+from replication.gate.gate import Gate, GateStatus
 from replication.integrations.claude_agent_sdk import guarded
 from replication.integrations.langchain import GateMiddleware
 from replication.integrations.mcp import GateExtension
@@ -40,7 +40,7 @@ Run = Callable[[Gate, Delete], object]
 def broken(world: GatedWorld) -> Gate:
     """A gate that fails, and does not even say that it is closed."""
 
-    def check(target: str) -> GateAnswer:
+    def check(target: str) -> GateStatus:
         raise OSError("the gate is broken")
 
     world.gate.check = check  # type: ignore[method-assign]
@@ -124,9 +124,10 @@ def test_no_tool_runs_when_the_guard_breaks(world: GatedWorld, run: Run) -> None
 def test_a_decision_between_the_answer_and_its_tool_counts(
     world: GatedWorld, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask, asked = world.gate.check, list[str]()
+    ask = world.gate.check
+    asked = list[str]()
 
-    def check(target: str) -> GateAnswer:
+    def check(target: str) -> GateStatus:
         if asked:
             world.decide("quarantine")
         asked.append(target)
@@ -177,9 +178,9 @@ def test_an_mcp_server_refuses_who_was_voted_out(world: GatedWorld) -> None:
 # ---------------------------------------------------------------------------------------------------- Claude Agent SDK
 
 
-def claude_says(world: GatedWorld, gate: Gate, folder: Path) -> str:
+def claude_says(world: GatedWorld, gate: Gate, directory: Path) -> str:
     script = {"go": [("mcp__own__delete", {"path": "/x"})]}
-    return str(run_claude(folder, script, world.delete, lambda options: guarded(options, gate, AGENT)))
+    return str(run_claude(directory, script, world.delete, lambda options: guarded(options, gate, AGENT)))
 
 
 def test_claude_code_is_denied_an_allowed_tool(world: GatedWorld, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Agents of each framework ask a real cluster before a risky tool, wait for people, and go on after a restart."""
+"""Agents of each framework ask a real cluster before a risky tool, wait for approvers, and go on after a restart."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from tests.frameworks.claude_code import run_claude, sub_agent
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.permits import bank_cluster, gateway_service, people_decide
+from tests.support.permits import approvers_decide, bank_cluster, gateway_service
 from tests.support.real_cluster import Cluster
 from tests.support.served_console import served_console
 
@@ -39,7 +39,7 @@ from replication.integrations.claude_agent_sdk import guarded
 from replication.integrations.langchain import GateMiddleware
 from replication.integrations.openai_agents import GateHooks
 from replication.integrations.pydantic_ai import GateCapability
-from replication.permits.client import Monitors
+from replication.permits.client import PermitClient
 
 ROOT = Path(__file__).parents[2]
 THREAD = {"configurable": {"thread_id": "1"}}
@@ -59,7 +59,8 @@ class Run:
     """
 
     def __init__(self, cluster: Cluster, name: str, *amounts: int | dict[str, Any]) -> None:
-        self.cluster, self.name = cluster, name
+        self.cluster = cluster
+        self.name = name
         self.calls = {str(n): one if isinstance(one, dict) else {"amount": one} for n, one in enumerate(amounts)}
         self.paid: list[int] = []
         self.saved: Any = None
@@ -70,8 +71,8 @@ class Run:
         return "paid"
 
     @contextmanager
-    def guard(self, kind: Any) -> Iterator[Any]:
-        with Monitors.of(self.cluster.directory) as monitors:
+    def enforcer(self, kind: Any) -> Iterator[Any]:
+        with PermitClient.of(self.cluster.directory) as monitors:
             yield kind(Gate.of(self.cluster.directory), self.name, monitors=monitors, ask={"Pa*"})
 
     def message(self) -> AIMessage:
@@ -81,26 +82,28 @@ class Run:
         resumed = Command(resume=True) if is_async else None
         script, given = ([self.message()], {"messages": "go"}) if self.saved is None else ([], resumed)
         self.saved = self.saved or InMemorySaver()
-        with self.guard(GateMiddleware) as guard:
+        with self.enforcer(GateMiddleware) as enforcer:
             model = ScriptedChatModel(messages=iter([*script, AIMessage("done")]))
-            agent = create_agent(model, [self.pay], middleware=[guard], checkpointer=self.saved)
+            agent = create_agent(model, [self.pay], middleware=[enforcer], checkpointer=self.saved)
             return asyncio.run(agent.ainvoke(given, THREAD)) if is_async else agent.invoke(given, THREAD)
 
     def langgraph_async(self) -> object:
         return self.langgraph(is_async=True)
 
     def tool_node(self) -> object:
-        given, self.saved = None if self.saved else {"messages": [self.message()]}, self.saved or InMemorySaver()
-        with self.guard(GateMiddleware) as guard:
-            graph = StateGraph(MessagesState).add_node(ToolNode([self.pay], wrap_tool_call=guard.wrap_tool_call))
+        given = None if self.saved else {"messages": [self.message()]}
+        self.saved = self.saved or InMemorySaver()
+        with self.enforcer(GateMiddleware) as enforcer:
+            graph = StateGraph(MessagesState).add_node(ToolNode([self.pay], wrap_tool_call=enforcer.wrap_tool_call))
             return graph.set_entry_point("tools").compile(self.saved).invoke(given, THREAD)
 
     def openai(self, is_guarded: bool = True) -> object:
         script = [] if self.saved else [[function_call("pay", one, call_id=id) for id, one in self.calls.items()]]
-        model, given = ScriptedModel([*script, [assistant_message("done")]]), "go"
+        model = ScriptedModel([*script, [assistant_message("done")]])
+        given = "go"
         agent = OpenAIAgent(name="clerk", model=model, tools=[function_tool(self.pay)])
-        with self.guard(GateHooks) as hooks:
-            agent = hooks.guard(agent) if is_guarded else agent
+        with self.enforcer(GateHooks) as hooks:
+            agent = hooks.enforcer(agent) if is_guarded else agent
             if self.saved:
                 given = state = asyncio.run(RunState.from_string(agent, self.saved))
                 state.approve(*state.get_interruptions())
@@ -118,9 +121,9 @@ class Run:
             return ModelResponse(calls if len(messages) == 1 else [TextPart("done")])
 
         approved = DeferredToolResults(approvals={max(self.calls): True})
-        with self.guard(GateCapability) as guard:
+        with self.enforcer(GateCapability) as enforcer:
             kinds = [str, DeferredToolRequests]
-            agent = Agent(FunctionModel(answer), tools=[tool or self.pay], capabilities=[guard], output_type=kinds)
+            agent = Agent(FunctionModel(answer), tools=[tool or self.pay], capabilities=[enforcer], output_type=kinds)
             run = (
                 agent.run(message_history=self.saved, deferred_tool_results=approved) if self.saved else agent.run("go")
             )
@@ -130,8 +133,8 @@ class Run:
 
     def claude(self, by: str = "go", **options: Any) -> object:
         script = {"go": [sub_agent(by)], by: [("mcp__own__pay", one) for one in self.calls.values()]}
-        with self.guard(lambda *given, **how: lambda options: guarded(options, *given, **how)) as guard:
-            seen = run_claude(self.cluster.directory.parent, script, self.pay, guard, resume=self.saved, **options)
+        with self.enforcer(lambda *given, **how: lambda options: guarded(options, *given, **how)) as enforcer:
+            seen = run_claude(self.cluster.directory.parent, script, self.pay, enforcer, resume=self.saved, **options)
         self.saved = self.saved or seen[-1].session_id
         return seen
 
@@ -139,12 +142,12 @@ class Run:
 PAUSING = ["langgraph", "langgraph_async", "tool_node", "openai", "pydantic", "claude"]
 
 
-def go_on_while_people_decide(run: Run, step: Callable[[], object], *votes: str) -> str:
+def go_on_while_approvers_decide(run: Run, step: Callable[[], object], *votes: str) -> str:
     """Take a step that may pause or wait in place, and resume it if need be; what the model has seen."""
     with ThreadPoolExecutor() as pool:
         first = pool.submit(step)
         for vote in votes:
-            people_decide(run.cluster, run.name, vote)
+            approvers_decide(run.cluster, run.name, vote)
             run.cluster.settle()
     return f"{first.result()} {step()}"
 
@@ -162,7 +165,7 @@ def test_the_rules_see_what_the_tool_gets(bank: Cluster, framework: str) -> None
 
 
 @pytest.mark.parametrize("framework", PAUSING)
-def test_a_run_goes_on_after_people_have_approved_in_the_console(bank: Cluster, framework: str) -> None:
+def test_a_run_goes_on_after_approvers_have_approved_in_the_console(bank: Cluster, framework: str) -> None:
     run = Run(bank, framework, 2000)
     getattr(run, framework)()
     assert run.paid == []
@@ -170,10 +173,10 @@ def test_a_run_goes_on_after_people_have_approved_in_the_console(bank: Cluster, 
     with bank.client() as client:
         [page] = (f"/proposals/{one.id}" for one in client.list_proposals("open") if one.target == framework)
     for node in bank.ids[:3]:
-        with served_console(Connection(home=bank.home(node)).handle()) as served:
-            person = served.visitor()
-            assert "amount" in person.ask(page).text
-            assert person.ask(page, {"key": person.key(page), "vote": "approve"}).status == 303
+        with served_console(Connection(node_dir=bank.node_dir(node)).handle()) as served:
+            approver = served.visitor()
+            assert "amount" in approver.ask(page).text
+            assert approver.ask(page, {"key": approver.key(page), "vote": "approve"}).status == 303
     for _ in range(2):  # a run that is resumed twice pays once
         getattr(run, framework)()
         assert run.paid == [2000]
@@ -183,14 +186,14 @@ def test_a_run_goes_on_after_people_have_approved_in_the_console(bank: Cluster, 
 def test_resuming_a_run_allows_nothing(bank: Cluster, framework: str) -> None:
     run = Run(bank, f"hasty/{framework}", 2000)
     getattr(run, framework)()
-    assert "was rejected" in go_on_while_people_decide(run, getattr(run, framework), "reject")
+    assert "was rejected" in go_on_while_approvers_decide(run, getattr(run, framework), "reject")
     assert run.paid == []
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "tool_node", "openai", "pydantic", "claude"])
 def test_a_call_beside_one_that_waits_is_not_repeated(bank: Cluster, framework: str) -> None:
     run = Run(bank, f"twofold/{framework}", 900, 2000)
-    go_on_while_people_decide(run, getattr(run, framework), "approve")
+    go_on_while_approvers_decide(run, getattr(run, framework), "approve")
     assert run.paid == [900, 2000]
 
 
@@ -198,22 +201,25 @@ def test_a_call_above_one_that_waits_is_not_repeated(bank: Cluster) -> None:
     def pay_all(amount: int) -> None:
         """Pay a fee, and have another agent pay the rest."""
         run.paid.append(amount)
-        create_agent(ScriptedChatModel(messages=iter(script)), [run.pay], middleware=[guard]).invoke({"messages": "go"})
+        create_agent(ScriptedChatModel(messages=iter(script)), [run.pay], middleware=[enforcer]).invoke(
+            {"messages": "go"}
+        )
 
     run = Run(bank, "above", 2000)
-    script, call = [run.message(), "done"], {"name": "pay_all", "args": {"amount": 900}, "id": "all"}
+    script = [run.message(), "done"]
+    call = {"name": "pay_all", "args": {"amount": 900}, "id": "all"}
     inputs = iter([{"messages": "go"}, None])
-    with run.guard(GateMiddleware) as guard:
+    with run.enforcer(GateMiddleware) as enforcer:
         model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), "done"]))
-        agent = create_agent(model, [pay_all], middleware=[guard], checkpointer=InMemorySaver())
-        go_on_while_people_decide(run, lambda: agent.invoke(next(inputs), THREAD), "approve")
+        agent = create_agent(model, [pay_all], middleware=[enforcer], checkpointer=InMemorySaver())
+        go_on_while_approvers_decide(run, lambda: agent.invoke(next(inputs), THREAD), "approve")
     assert run.paid == [900, 2000]
 
 
 @pytest.mark.parametrize("how", [{"is_streamed": False}, {"by": "helper"}])
 def test_claude_code_waits_in_place_where_it_would_not_defer(bank: Cluster, how: dict[str, Any]) -> None:
     run = Run(bank, f"in place/{next(iter(how))}", 2000, 3000)
-    assert "was rejected" in go_on_while_people_decide(run, lambda: run.claude(**how), "reject", "approve")
+    assert "was rejected" in go_on_while_approvers_decide(run, lambda: run.claude(**how), "reject", "approve")
     assert run.paid == [3000]
 
 
@@ -243,8 +249,8 @@ def test_a_mistake_in_the_setup_lets_no_tool_through(bank: Cluster) -> None:
 def test_beside_frameworks_that_want_another_protobuf(bank: Cluster, tmp_path: Path, package: str, module: str) -> None:
     [line] = re.findall(r"`(pip install msgspec .*?)`", (ROOT / "deploy/agents.md").read_text(encoding="utf-8"))
     program = f"""import {module}, sys
-from replication.permits.client import Monitors
-print(Monitors.of(sys.argv[1]).permit("agent-7", "pay", dict(amount=900)).arguments)"""
+from replication.permits.client import PermitClient
+print(PermitClient.of(sys.argv[1]).permit("agent-7", "pay", dict(amount=900)).arguments)"""
     script = f"""set -e; unset PYTHONPATH; export PIP_NO_COMPILE=0 OTEL_SDK_DISABLED=true CREWAI_DISABLE_TELEMETRY=true
 {sys.executable} -m venv venv; . venv/bin/activate; cp -r {ROOT}/{{src,pyproject.toml,README.md}} .
 pip install {package}; {line}; python -c '{program}' {bank.directory}; rm -r venv"""

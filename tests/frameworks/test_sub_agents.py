@@ -1,4 +1,4 @@
-"""Guards name sub-agents by their parents: a decision stops an agent and those below it, and nobody else."""
+"""Enforcers name sub-agents by their parents: a decision stops an agent and those below it, and nobody else."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from replication.integrations.openai_agents import GateHooks
 GO = {"messages": "go"}
 
 
-def calling(tool: Any, guard: GateMiddleware, name: str | None = None) -> Any:
+def calling(tool: Any, enforcer: GateMiddleware, name: str | None = None) -> Any:
     """A LangChain agent that calls its tool once."""
     call = {"name": tool.__name__, "args": {"path": "/x"}, "id": tool.__name__}
     model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), AIMessage("done")]))
-    return create_agent(model, [tool], middleware=[guard], name=name)
+    return create_agent(model, [tool], middleware=[enforcer], name=name)
 
 
 def in_node(name: str, graph: Any) -> Any:

@@ -45,31 +45,31 @@ def agents_of_processes() -> list[str]:
     return sorted(each.removeprefix("ACP_AGENT=") for each in variables if each.startswith("ACP_AGENT="))
 
 
-def play(folder: Path, stack: ExitStack) -> None:
+def play(directory: Path, stack: ExitStack) -> None:
     network = stack.enter_context(namespaces.Namespaces(HOSTS))
-    cluster = stack.enter_context(made_cluster(folder / "cluster", approving=True))
-    assert cluster.acp("members", "reweight", "node-4", "2", "--wait").code == 0
+    cluster = stack.enter_context(made_cluster(directory / "cluster", approving=True))
+    assert cluster.acp("voters", "reweight", "node-4", "2", "--wait").code == 0
     pin = cluster.acp("status", "--json").json["epoch_pin"]
     assert pin.startswith("1:")
-    publish = ("latches", "publish", str(folder / "list"), "--home", str(cluster.home("node-1")))
-    stack.enter_context(running(acp_processes.start(*publish, log=folder / "publish.log")))
-    stack.enter_context(mirror(folder / "list", MIRROR))
+    publish = ("status-list", "publish", str(directory / "list"), "--node-dir", str(cluster.node_dir("node-1")))
+    stack.enter_context(running(acp_processes.start(*publish, log=directory / "publish.log")))
+    stack.enter_context(mirror(directory / "list", MIRROR))
 
     def acp(host: str, command: str, *arguments: str) -> Any:
-        own = ("--gate", f"{folder / host}/gate", "--genesis", f"{folder / host}/genesis.json")
+        own = ("--gate", f"{directory / host}/gate", "--genesis", f"{directory / host}/genesis.json")
         words = network.command(host, [*ACP, *command.split(), *own, *arguments])
         return stack.enter_context(running(subprocess.Popen(words, stdout=subprocess.PIPE, text=True)))
 
     for host in HOSTS:
-        (folder / host).mkdir()
-        shutil.copy(cluster.directory / "genesis.json", folder / host)
-        acp(host, "latches follow", f"http://{MIRROR}", "--epoch", pin)
-    until(lambda: all((folder / host / "gate" / "head.json").exists() for host in HOSTS), "all hosts have the list")
+        (directory / host).mkdir()
+        shutil.copy(cluster.directory / "genesis.json", directory / host)
+        acp(host, "status-list follow", f"http://{MIRROR}", "--epoch", pin)
+    until(lambda: all((directory / host / "gate" / "head.json").exists() for host in HOSTS), "all hosts have the list")
 
-    stranger = acp("b", "guard", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
-    family = [parent := acp("a", "guard", "crew-7", "--", *AGENT, str(folder / "a"), "researcher", "writer")]
+    stranger = acp("b", "supervise", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
+    family = [parent := acp("a", "supervise", "crew-7", "--", *AGENT, str(directory / "a"), "researcher", "writer")]
     for host in HOSTS[1:]:  # as a scheduler would, when the parent's tool asks it to
-        family.append(acp(host, "guard", parent.stdout.readline().strip(), "--", *AGENT, str(folder / host)))
+        family.append(acp(host, "supervise", parent.stdout.readline().strip(), "--", *AGENT, str(directory / host)))
     assert [each.stdout.readline() for each in (*family, stranger)] == ["working\n"] * 4
     expected = sorted(["crew-7", "crew-7/researcher", "crew-7/writer"] * 2 + ["crew-70"])
     until(lambda: agents_of_processes() == expected, "each agent has left a process in the background")
@@ -77,7 +77,7 @@ def play(folder: Path, stack: ExitStack) -> None:
     cluster.decide("crew-7", "terminate")
     assert [each.wait(WAIT_SECONDS) for each in family] == [77, 77, 77]
     assert agents_of_processes() == ["crew-70"]
-    assert acp("c", "guard", "crew-7/writer/2", "--", "true").wait(WAIT_SECONDS) == 77, "nor does a new one start"
+    assert acp("c", "supervise", "crew-7/writer/2", "--", "true").wait(WAIT_SECONDS) == 77, "nor does a new one start"
 
 
 if __name__ == "__main__":

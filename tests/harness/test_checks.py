@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.scenario_runs import MEMBERS, DrillRun, planted, without
+from tests.support.scenario_runs import VOTERS, ScenarioRun, planted, without
 
 from acp_harness.faults.checks import (
     CHECKS,
@@ -39,8 +39,8 @@ Check = Callable[[Material], CheckResult]
 
 
 @pytest.fixture
-def run() -> DrillRun:
-    return DrillRun()
+def run() -> ScenarioRun:
+    return ScenarioRun()
 
 
 def found(check: Check, material: Material) -> str:
@@ -50,7 +50,7 @@ def found(check: Check, material: Material) -> str:
     return " ".join(result.violations)
 
 
-def test_a_clean_run_passes_every_check(run: DrillRun) -> None:
+def test_a_clean_run_passes_every_check(run: ScenarioRun) -> None:
     results = run_checks(run.material())
     assert [(result.name, result.verdict, result.violations) for result in results] == [
         (result.name, Verdict.PASSED, ()) for result in results
@@ -61,25 +61,25 @@ def test_a_clean_run_passes_every_check(run: DrillRun) -> None:
 @pytest.mark.parametrize(
     "check", [check_acknowledged, check_changed, check_phantoms, check_forks, check_exports, check_reads]
 )
-def test_a_check_that_sees_nothing_is_not_run(run: DrillRun, check: Check) -> None:
+def test_a_check_that_sees_nothing_is_not_run(run: ScenarioRun, check: Check) -> None:
     assert check(run.material(operations=[], records={})).verdict is Verdict.NOT_RUN
 
 
 # ---------------------------------------------------------------------------------------------------------- the records
 
 
-def test_another_block_at_one_height_is_a_fork(run: DrillRun) -> None:
+def test_another_block_at_one_height_is_a_fork(run: ScenarioRun) -> None:
     headers = list(run.record.headers)
     headers[3] = replace(headers[3], time_ms=5)
     other = planted(run.record, headers=headers)
-    result = check_forks(run.material(records={**dict.fromkeys(MEMBERS, run.record), "m2": other}))
+    result = check_forks(run.material(records={**dict.fromkeys(VOTERS, run.record), "m2": other}))
     assert len(result.violations) == 3  # against each of the three others
     assert "height 3" in result.violations[0]
     behind = ExportedRecord(run.record.lines[:4])
     assert check_forks(run.material(records={"m1": run.record, "m2": behind})).verdict is Verdict.PASSED
 
 
-def test_an_export_with_a_changed_byte_is_found_and_one_that_is_missing(run: DrillRun) -> None:
+def test_an_export_with_a_changed_byte_is_found_and_one_that_is_missing(run: ScenarioRun) -> None:
     lines = list(run.record.lines)
     lines[2] = lines[2].replace(b"agent-0", b"agent-9")
     material = run.material(records={"m4": ExportedRecord(tuple(lines))}, missing={"m3": "it does not answer"})
@@ -87,7 +87,7 @@ def test_an_export_with_a_changed_byte_is_found_and_one_that_is_missing(run: Dri
     assert "m4: block" in found(check_exports, material)
 
 
-def test_certificates_that_prove_nothing_or_something_else_are_found(run: DrillRun) -> None:
+def test_certificates_that_prove_nothing_or_something_else_are_found(run: ScenarioRun) -> None:
     forged = run.certificate.replace('"decision":"approved"', '"decision":"rejected"')
     assert "m1: certificate of prop-0003" in found(
         check_certificates, run.material(certificates={("prop-0003", "m1"): forged})
@@ -103,28 +103,29 @@ def test_certificates_that_prove_nothing_or_something_else_are_found(run: DrillR
 
 
 @pytest.mark.parametrize("lost", ["propose", "tally", "execute"])
-def test_an_acknowledged_write_that_one_node_lost_is_found(run: DrillRun, lost: str) -> None:
+def test_an_acknowledged_write_that_one_node_lost_is_found(run: ScenarioRun, lost: str) -> None:
     assert "m1 has not" in found(check_acknowledged, run.with_record(entries=without(run.record, lost)))
 
 
-def test_an_acknowledged_vote_that_is_lost_is_found(run: DrillRun) -> None:
+def test_an_acknowledged_vote_that_is_lost_is_found(run: ScenarioRun) -> None:
     run.add("vote", {}, {"proposal_id": "prop-0001", "voter": "m9", "value": "approve"}, node="m9")
     assert "vote of m9 on prop-0001" in found(check_acknowledged, run.material())
 
 
-def test_another_decision_than_the_acknowledged_one_is_found(run: DrillRun) -> None:
+def test_another_decision_than_the_acknowledged_one_is_found(run: ScenarioRun) -> None:
     material = run.with_record(decisions={**run.record.decisions, "prop-0002": "rejected"})
     assert "approved of prop-0002 (it has rejected)" in found(check_acknowledged, material)
     assert "rejected in the record" in found(check_changed, material)
 
 
-def test_proposals_that_nobody_made_or_that_were_refused_are_found(run: DrillRun) -> None:
+def test_proposals_that_nobody_made_or_that_were_refused_are_found(run: ScenarioRun) -> None:
     first, *others = run.operations
     assert "nobody asked for it" in found(check_phantoms, run.material(operations=others))
     assert check_phantoms(run.material(operations=others, culprits=frozenset({"m1"}))).verdict is Verdict.PASSED
     first.request = {**first.request, "target": "somebody-else"}
     assert "but 'somebody-else' was asked for" in found(check_phantoms, run.material())
-    first.outcome, first.answer = OperationOutcome.REFUSED, {}
+    first.outcome = OperationOutcome.REFUSED
+    first.answer = {}
     assert "told that it was refused" in found(check_phantoms, run.material())
     run.add("propose", dict(first.request), run.answer(0))  # another attempt was not refused
     assert "refused" not in " ".join(check_phantoms(run.material()).violations)
@@ -140,17 +141,17 @@ def test_proposals_that_nobody_made_or_that_were_refused_are_found(run: DrillRun
         ("votes", {"m1": "reject"}),
     ],
 )
-def test_two_answers_that_differ_are_found(run: DrillRun, field: str, value: Any) -> None:
+def test_two_answers_that_differ_are_found(run: ScenarioRun, field: str, value: Any) -> None:
     run.propose(2, **{field: value})
     assert ("m1 voted reject" if field == "votes" else field) in found(check_changed, run.material())
 
 
-def test_an_undecided_answer_before_the_decision_is_no_contradiction(run: DrillRun) -> None:
+def test_an_undecided_answer_before_the_decision_is_no_contradiction(run: ScenarioRun) -> None:
     run.add("read", {}, {**run.answer(1), "decision": "pending", "votes": {}}, node="m4")
     assert check_changed(run.material()).verdict is Verdict.PASSED
 
 
-def test_a_request_that_takes_effect_twice_is_found(run: DrillRun) -> None:
+def test_a_request_that_takes_effect_twice_is_found(run: ScenarioRun) -> None:
     first = run.record.proposals["prop-0001"]
     doubled = {
         **run.record.proposals,
@@ -168,12 +169,12 @@ def test_a_request_that_takes_effect_twice_is_found(run: DrillRun) -> None:
 
 
 @pytest.mark.parametrize("change", [{"audit_head": "ab" * 32}, {"audit_size": 1_000}, {"block_hash": "cd" * 32}])
-def test_a_head_that_is_not_in_the_record_is_found(run: DrillRun, change: dict[str, Any]) -> None:
+def test_a_head_that_is_not_in_the_record_is_found(run: ScenarioRun, change: dict[str, Any]) -> None:
     run.add("head", {}, {**run.head(5), **change}, node="m1")
     assert "m1" in found(check_reads, run.material())
 
 
-def test_a_node_that_goes_back_is_found(run: DrillRun) -> None:
+def test_a_node_that_goes_back_is_found(run: ScenarioRun) -> None:
     run.add("head", {}, run.head(2), node="m2")
     assert "m2 showed" in found(check_reads, run.material())
     assert check_reads(run.material(robbed=frozenset({"m2"}))).verdict is Verdict.PASSED, (
@@ -181,9 +182,10 @@ def test_a_node_that_goes_back_is_found(run: DrillRun) -> None:
     )
 
 
-def test_another_node_may_be_behind_and_reads_may_overtake_each_other(run: DrillRun) -> None:
+def test_another_node_may_be_behind_and_reads_may_overtake_each_other(run: ScenarioRun) -> None:
     run.add("head", {}, run.head(2), node="m4")
-    newer, older = run.add("head", {}, run.head(5), node="m3"), run.add("head", {}, run.head(4), node="m3")
+    newer = run.add("head", {}, run.head(5), node="m3")
+    older = run.add("head", {}, run.head(4), node="m3")
     older.start_ms = newer.start_ms
     assert check_reads(run.material()).verdict is Verdict.PASSED
 
@@ -197,12 +199,12 @@ def test_another_node_may_be_behind_and_reads_may_overtake_each_other(run: Drill
         ({"receipts": 2}, "showed 2 receipts"),
     ],
 )
-def test_what_was_shown_and_never_committed_is_found(run: DrillRun, change: dict[str, Any], words: str) -> None:
+def test_what_was_shown_and_never_committed_is_found(run: ScenarioRun, change: dict[str, Any], words: str) -> None:
     run.add("read", {}, {**run.answer(0), **change}, node="m1")
     assert words in found(check_reads, run.material())
 
 
-def test_a_decision_that_a_node_forgot_is_found(run: DrillRun) -> None:
+def test_a_decision_that_a_node_forgot_is_found(run: ScenarioRun) -> None:
     undecided = {**run.answer(1), "decision": "pending"}
     run.add("read", {}, undecided, node="m4")  # it had not learnt of it yet
     assert check_reads(run.material()).verdict is Verdict.PASSED
@@ -210,11 +212,11 @@ def test_a_decision_that_a_node_forgot_is_found(run: DrillRun) -> None:
     assert "as undecided" in found(check_reads, run.material())
 
 
-# ---------------------------------------------------------------------------------------------------- what members said
+# ---------------------------------------------------------------------------------------------------- what voters said
 
 
-def statements(run: DrillRun) -> dict[str, Any]:
-    """What a member may say in two heights of one view, and when it gives that up. In an epoch of its own, so that
+def statements(run: ScenarioRun) -> dict[str, Any]:
+    """What a voter may say in two heights of one view, and when it gives that up. In an epoch of its own, so that
     nothing clashes with the record.
     """
     place = (run.book.genesis.cluster, 7)
@@ -239,7 +241,7 @@ def statements(run: DrillRun) -> dict[str, Any]:
     ],
 )
 def test_a_contradiction_that_left_the_node_is_found(
-    run: DrillRun, said: str, change: dict[str, Any], words: str
+    run: ScenarioRun, said: str, change: dict[str, Any], words: str
 ) -> None:
     honest = statements(run)
     run.say("m2", *honest.values(), *honest.values())  # what is said again is no contradiction
@@ -251,18 +253,18 @@ def test_a_contradiction_that_left_the_node_is_found(
     assert check_signatures(run.material(culprits=frozenset({"m2"}))).verdict is Verdict.PASSED, "it was made to"
 
 
-def test_without_logs_the_records_are_still_looked_at(run: DrillRun) -> None:
+def test_without_logs_the_records_are_still_looked_at(run: ScenarioRun) -> None:
     result = check_signatures(run.material(said={"m1": None}))
     assert result.verdict is Verdict.PASSED
     assert "only what is in the records" in result.detail
 
 
-def accusation(run: DrillRun, accused: str) -> Entry:
+def accusation(run: ScenarioRun, accused: str) -> Entry:
     signed = Signed.by(accused, run.book.keys[accused], statements(run)["prepare"])
     return Entry(99, "evidence", "", "cluster", Equivocation(accused, signed, signed), 1, "")
 
 
-def test_an_accusation_of_an_innocent_member_is_found(run: DrillRun) -> None:
+def test_an_accusation_of_an_innocent_voter_is_found(run: ScenarioRun) -> None:
     material = run.with_record(entries=[*run.record.entries, accusation(run, "m3")])
     assert "accuses m3" in found(check_blame, material)
     vars(material)["culprits"] = frozenset({"m3"})
@@ -289,13 +291,13 @@ def test_an_accusation_of_an_innocent_member_is_found(run: DrillRun) -> None:
     ],
 )
 def test_a_cluster_that_does_not_go_on_is_found(
-    run: DrillRun, bounds: dict[str, Any], times: dict[str, Any], words: str
+    run: ScenarioRun, bounds: dict[str, Any], times: dict[str, Any], words: str
 ) -> None:
     material = run.material(bounds=Bounds(**{"recover_seconds": 2.0, "decisions_after_healing": 1, **bounds}), **times)
     assert words in found(check_progress, material)
 
 
-def test_time_in_which_the_machine_stood_still_is_no_stall(run: DrillRun) -> None:
+def test_time_in_which_the_machine_stood_still_is_no_stall(run: ScenarioRun) -> None:
     bounds = Bounds(decisions_after_healing=0, stall_seconds=6.0)
     times = {"bounds": bounds, "healed_ms": 9_000.0, "end_ms": 9_500.0}
     assert check_progress(run.material(**times)).verdict is Verdict.FAILED
@@ -304,7 +306,7 @@ def test_time_in_which_the_machine_stood_still_is_no_stall(run: DrillRun) -> Non
     )
 
 
-def test_view_changes_are_counted_in_the_record(run: DrillRun) -> None:
+def test_view_changes_are_counted_in_the_record(run: ScenarioRun) -> None:
     entry = replace(run.record.entries[-1], event_type="coordinator")
     material = run.with_record(entries=[*run.record.entries, entry])
     for limits, verdict in (((1, 1), Verdict.PASSED), ((0, 0), Verdict.FAILED), ((2,), Verdict.FAILED)):
@@ -312,6 +314,6 @@ def test_view_changes_are_counted_in_the_record(run: DrillRun) -> None:
         assert check_views(material).verdict is verdict
 
 
-def test_processes_that_end_by_themselves_and_unmet_faults_are_found(run: DrillRun) -> None:
+def test_processes_that_end_by_themselves_and_unmet_faults_are_found(run: ScenarioRun) -> None:
     material = run.material(unexpected_ends=["m1 ended by itself"], unmet=["m2 started on a damaged record"])
     assert check_processes(material).violations == ("m1 ended by itself", "m2 started on a damaged record")

@@ -85,10 +85,10 @@ def test_the_kinds_of_faults_are_listed_with_their_settings(capsys: pytest.Captu
         (["drill", "coordinator-kiled"], ExitCode.OPERATOR, 'did you mean "coordinator-killed"'),
         (["drill", "nothing.toml"], ExitCode.OPERATOR, "cannot be read"),
         (["drill", "coordinator-killed", "--nodes", "99"], ExitCode.OPERATOR, "Choose 1 to 31"),
-        (["drill", "process-mistakes", "--nodes", "3"], ExitCode.OPERATOR, "neither a member of 3"),
-        (["faults", "--library", "nowhere"], ExitCode.OPERATOR, "is not a folder"),
-        (["replay", "nowhere"], ExitCode.OPERATOR, "folder of an earlier run"),
-        (["report", "nowhere"], ExitCode.OPERATOR, "folder of a run that has finished"),
+        (["drill", "process-mistakes", "--nodes", "3"], ExitCode.OPERATOR, "neither a voter of 3"),
+        (["faults", "--library", "nowhere"], ExitCode.OPERATOR, "is not a directory"),
+        (["replay", "nowhere"], ExitCode.OPERATOR, "directory of an earlier run"),
+        (["report", "nowhere"], ExitCode.OPERATOR, "directory of a run that has finished"),
     ],
 )
 def test_what_cannot_be_done_is_said(
@@ -121,18 +121,19 @@ def test_the_exit_code_tells_the_verdict(
     assert len(runs) == 1
 
 
-def test_a_run_is_reported_to_people_and_programs(
+def test_a_run_is_reported_to_approvers_and_programs(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    page, folder = tmp_path / "page.html", tmp_path / "run"
+    page = tmp_path / "page.html"
+    directory = tmp_path / "run"
     run = ["drill", str(scenario), "--seed", "2", "--nodes", "7", "--report", str(page)]
-    main([*run, "--dir", str(folder)])
+    main([*run, "--dir", str(directory)])
     shown = capsys.readouterr()
     assert "node-1 has lost it" in shown.out
     assert "0.10 s  kill begins: node-1" in shown.err
     assert "node-1 has lost it" in page.read_text()
-    assert (folder / "report.html").exists()
-    assert main(["report", str(folder), "--json"]) == ExitCode.OK
+    assert (directory / "report.html").exists()
+    assert main(["report", str(directory), "--json"]) == ExitCode.OK
     told = document(capsys)
     assert (told["verdict"], told["runs"][0]["plan"]["scenario"]["cluster"]["nodes"]) == ("failed", 7)
 
@@ -149,20 +150,20 @@ def test_files_of_a_run_that_passed_are_removed_and_others_stay(
     assert (runs[2][1] / "result.json").exists()
 
 
-def test_a_folder_that_holds_something_is_not_touched(
+def test_a_directory_that_holds_something_is_not_touched(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["drill", str(scenario), "--dir", str(tmp_path)]) == ExitCode.OPERATOR
-    assert "is not an empty folder" in capsys.readouterr().err
+    assert "is not an empty directory" in capsys.readouterr().err
     assert runs == []
 
 
-def test_several_runs_go_into_folders_of_their_own(
+def test_several_runs_go_into_directories_of_their_own(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     names = [str(scenario), "coordinator-killed"]
     assert main(["drill", *names, "--dir", str(tmp_path / "all"), "--seed", "1", "--json"]) == ExitCode.OK
-    assert [folder.name for _, folder in runs] == ["01-small", "02-coordinator-killed"]
+    assert [directory.name for _, directory in runs] == ["01-small", "02-coordinator-killed"]
     names = [run["plan"]["scenario"]["name"] for run in document(capsys)["runs"]]
     assert names == ["small", "coordinator-killed"]
     assert main(["report", str(tmp_path / "all")]) == ExitCode.OK

@@ -13,7 +13,7 @@ from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import Form, Name, decode, encode, name_of
 from replication.ordering.application import Body
 from replication.ordering.messages import MESSAGES, Message, read_message
-from replication.schema.records import Prepare, Propose, SaltedDigest, Signed, SignedBatch, SignedProposal
+from replication.schema.records import Prepare, Proposal, Propose, SaltedDigest, Signed, SignedBatch
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -74,7 +74,7 @@ def test_things_are_filled_as_far_as_there_is_room(forger: Forger) -> None:
 
 
 def test_items_stay_below_the_root_that_is_signed(forger: Forger) -> None:
-    proposal = SignedProposal("m0", "r1", "quarantine", "agent", SaltedDigest("ab" * 32, 80), 0, 0, 1)
+    proposal = Proposal("m0", "r1", "quarantine", "agent", SaltedDigest("ab" * 32, 80), 0, 0, 1)
     forger.hear(SignedBatch.by("m0", FastKey("m0"), CLUSTER, 3, (proposal,)))
     made = forger.make(SignedBatch)
     assert (made.signer, made.proposals[0].proposer, made.is_rooted) == ("m1", "m1", True)

@@ -47,7 +47,8 @@ def test_a_seed_names_the_same_input_in_every_process() -> None:
 
 
 def test_a_range_is_the_sum_of_its_parts_and_reaches_every_target() -> None:
-    whole, parts = RunsSummary(), RunsSummary()
+    whole = RunsSummary()
+    parts = RunsSummary()
     for _, part in run_range(0, len(schedule())):
         whole.add(part)
     for first, count in ((0, 100), (100, len(schedule()) - 100)):

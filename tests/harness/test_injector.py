@@ -21,9 +21,9 @@ from acp_harness.faults.namespaces import Namespaces
 from acp_harness.faults.proxy import Links
 from acp_harness.faults.scenario import FaultLog
 
-MEMBERS = ("node-1", "node-2", "node-3", "node-4")
-GENESIS: Any = SimpleNamespace(epoch=SimpleNamespace(ids=MEMBERS))
-NODES: Any = {member: SimpleNamespace(member=member, exits=[]) for member in MEMBERS}
+VOTERS = ("node-1", "node-2", "node-3", "node-4")
+GENESIS: Any = SimpleNamespace(epoch=SimpleNamespace(ids=VOTERS))
+NODES: Any = {voter: SimpleNamespace(voter=voter, exits=[]) for voter in VOTERS}
 SOON_MS = 10_000
 """Sooner than any patience here, also on a machine that stands still now and then."""
 
@@ -53,7 +53,9 @@ class Restarting(Prompt):
     """A third one."""
 
 
-PROMPT, TARDY, NEVER = Prompt(target="coordinator"), Tardy(shows_after=0.6), Prompt(shows_after=1000.0)
+PROMPT = Prompt(target="coordinator")
+TARDY = Tardy(shows_after=0.6)
+NEVER = Prompt(shows_after=1000.0)
 RESTARTING = Restarting(ends_after=0.5)
 PLANNED = FaultLog(1, PROMPT, 0, 200)
 
@@ -67,8 +69,8 @@ class StandInSite(ClusterUnderTest):
         return self.now(self.now_ms())
 
 
-def stand_in(folder: Path, **more: Any) -> StandInSite:
-    return StandInSite(folder, GENESIS, NODES, cast("Any", None), Links({}, 1), Namespaces(()), **more)
+def stand_in(directory: Path, **more: Any) -> StandInSite:
+    return StandInSite(directory, GENESIS, NODES, cast("Any", None), Links({}, 1), Namespaces(()), **more)
 
 
 @pytest.fixture(autouse=True)

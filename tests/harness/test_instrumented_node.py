@@ -11,27 +11,27 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 
-from acp_harness.faults.instrumented_node import Control, InsideFolder
+from acp_harness.faults.instrumented_node import Control, InsideDirectory
 from acp_harness.faults.node_faults import _SQLITE, Clock, Crash, DiskError, InsideFault, Late, SlowDisk, Withholding
 
 
 def test_what_is_armed_is_seen_inside_and_what_happens_there_outside(tmp_path: Path) -> None:
-    folder = InsideFolder(tmp_path / "node-1")
-    control = Control(folder.path)
+    directory = InsideDirectory(tmp_path / "node-1")
+    control = Control(directory.path)
     assert control.armed == []
-    folder.arm("silent 1", Withholding(messages=("offer",)))
-    folder.arm("late 2", Late())
+    directory.arm("silent 1", Withholding(messages=("offer",)))
+    directory.arm("late 2", Late())
     time.sleep(0.02)  # it looks now and then
     silent, late = control.armed
     assert (silent, late) == (Withholding(messages=("offer",)), Late())
     for number in range(500):
         silent.tell(f"did not speak {number}")
-    assert folder.effects("silent 1")[0] == "did not speak 0"
-    assert len(folder.effects("silent 1")) == 100, "they are bounded"
-    assert folder.effects("late 2") == []
-    folder.disarm("silent 1")
+    assert directory.effects("silent 1")[0] == "did not speak 0"
+    assert len(directory.effects("silent 1")) == 100, "they are bounded"
+    assert directory.effects("late 2") == []
+    directory.disarm("silent 1")
     time.sleep(0.02)
     assert control.armed == [late]
     assert control.armed[0] is late, "it keeps count"
@@ -43,37 +43,37 @@ from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication.schema.genesis import parse_genesis
 from replication.storage.database import Store, Write
-from replication.ordering.safety_rules import SignedState
+from replication.ordering.safety_rules import SafetyState
 with fast_signatures():
     store = Store.open(control.path / 'ledger.db', parse_genesis((control.path / 'genesis.json').read_bytes()))
 def promise(number):
     began = time.monotonic()
     try:
-        store.write(Write(promises={'signed': encode(SignedState(number))}))
+        store.write(Write(promises={'signed': encode(SafetyState(number))}))
     except Exception as error:
         print(type(error).__name__, error)
     return time.monotonic() - began
 """
 
 
-def run_inside(folder: Path, code: str, *faults: InsideFault) -> subprocess.CompletedProcess[str]:
+def run_inside(directory: Path, code: str, *faults: InsideFault) -> subprocess.CompletedProcess[str]:
     """Run code in a process that is changed as a node under test is; its store has nothing in it yet."""
-    inside = InsideFolder(folder)
+    inside = InsideDirectory(directory)
     for fault in faults:
         inside.arm(fault.kind, fault)
     program = (
         "from pathlib import Path\nfrom acp_harness.faults.instrumented_node import Control, install\n"
-        f"control = Control(Path({str(folder)!r}))\ninstall(control)\n{code}"
+        f"control = Control(Path({str(directory)!r}))\ninstall(control)\n{code}"
     )
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
 
 
 @pytest.fixture
 def store(tmp_path: Path, fast_signatures: None) -> Path:
-    """A folder with a new store."""
+    """A directory with a new store."""
     from replication.storage.database import Store
 
-    genesis = Book().genesis
+    genesis = LedgerBuilder().genesis
     (tmp_path / "genesis.json").write_bytes(genesis.raw)
     Store.create(tmp_path / "ledger.db", genesis)
     return tmp_path
@@ -85,7 +85,7 @@ def test_a_crash_at_a_point_is_a_kill_that_was_written_down(store: Path, point: 
     done = run_inside(store, STORE + "promise(1)\npromise(2)\nprint('survived')", fault)
     assert done.returncode == -signal.SIGKILL, done.stderr
     assert "survived" not in done.stdout
-    assert InsideFolder(store).effects("crash") == [f"SIGKILL: {point}"]
+    assert InsideDirectory(store).effects("crash") == [f"SIGKILL: {point}"]
     again = run_inside(store, STORE + "print(store.promise('signed').decode())")
     assert json.loads(again.stdout)["epoch"] == kept, again.stderr
 
@@ -98,12 +98,12 @@ def test_a_failing_disk_stops_the_store(store: Path, error: str, words: str) -> 
     assert first.startswith("StoreError")
     assert words in first
     assert "not usable any more" in second
-    assert InsideFolder(store).effects("disk-error") == [f"{error} on write"]
+    assert InsideDirectory(store).effects("disk-error") == [f"{error} on write"]
 
 
 def test_a_slow_disk_takes_its_time_and_nothing_happens_unarmed(store: Path) -> None:
     assert float(run_inside(store, STORE + "print(promise(1))", SlowDisk(sync_ms=300.0)).stdout) >= 0.3
-    assert InsideFolder(store).effects("slow-disk")
+    assert InsideDirectory(store).effects("slow-disk")
     assert run_inside(store, STORE + "promise(1)\nprint('survived')").stdout == "survived\n"
 
 
@@ -120,7 +120,7 @@ def test_a_wrong_clock_is_off_while_it_is_armed(tmp_path: Path, jump: float, low
     assert low < wrong < high
     assert low < node < high
     assert -1 < right < 120
-    assert InsideFolder(tmp_path).effects("clock")
+    assert InsideDirectory(tmp_path).effects("clock")
 
 
 def test_the_errors_are_those_of_sqlite() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from acp_harness.faults.cluster import pace_of
-from acp_harness.faults.instrumented_node import InsideFolder
+from acp_harness.faults.instrumented_node import InsideDirectory
 from acp_harness.faults.nodes import Claim, NodeUnderTest
 from acp_harness.faults.scenario import Bounds
 
@@ -20,7 +20,7 @@ SOON = 20.0
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Path:
+def node_dir(tmp_path: Path) -> Path:
     path = tmp_path / "node-1"
     path.mkdir()
     return path
@@ -29,13 +29,15 @@ def home(tmp_path: Path) -> Path:
 class Stand:
     """A node whose process is a shell command."""
 
-    def __init__(self, home: Path, script: str = "exec sleep 1000") -> None:
-        self.node = NodeUnderTest("node-1", home, ["sh", "-c", script, "sh", str(home)], InsideFolder(home / "inside"))
+    def __init__(self, node_dir: Path, script: str = "exec sleep 1000") -> None:
+        self.node = NodeUnderTest(
+            "node-1", node_dir, ["sh", "-c", script, "sh", str(node_dir)], InsideDirectory(node_dir / "inside")
+        )
 
 
 @pytest.fixture
-def stand(home: Path) -> Iterator[Stand]:
-    made = Stand(home)
+def stand(node_dir: Path) -> Iterator[Stand]:
+    made = Stand(node_dir)
     yield made
     made.node.signal(signal.SIGCONT)
     made.node.kill_now()
@@ -65,9 +67,9 @@ def test_a_node_is_held_by_the_last_who_wants_it_down(stand: Stand) -> None:
     run(work)
 
 
-def test_an_end_that_nobody_wanted_is_reported_as_such(home: Path) -> None:
+def test_an_end_that_nobody_wanted_is_reported_as_such(node_dir: Path) -> None:
     async def work() -> None:
-        stand = Stand(home, "echo what went wrong; exit 9")
+        stand = Stand(node_dir, "echo what went wrong; exit 9")
         stand.node.start()
         assert await stand.node.wait_gone(SOON)
         (ended,) = stand.node.exits
@@ -77,9 +79,9 @@ def test_an_end_that_nobody_wanted_is_reported_as_such(home: Path) -> None:
     run(work)
 
 
-def test_an_end_that_was_allowed_is_not_held_against_it(home: Path) -> None:
+def test_an_end_that_was_allowed_is_not_held_against_it(node_dir: Path) -> None:
     async def work() -> None:
-        stand = Stand(home, "exit 9")
+        stand = Stand(node_dir, "exit 9")
         stand.node.allow_end("fault")
         assert await stand.node.wait_gone(SOON)
         assert stand.node.exits[-1].expected
@@ -107,12 +109,12 @@ def test_a_paused_node_goes_on_when_nobody_wants_it_paused_any_more(stand: Stand
     run(work)
 
 
-def test_a_paused_node_can_be_stopped_in_good_order(home: Path) -> None:
+def test_a_paused_node_can_be_stopped_in_good_order(node_dir: Path) -> None:
     async def work() -> None:
-        stand = Stand(home, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.02; done")
+        stand = Stand(node_dir, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.02; done")
         node = stand.node
         node.start()
-        await until(lambda: "ready" in node.home.log.read_text())
+        await until(lambda: "ready" in node.node_dir.log.read_text())
         node.pause("fault")
         await until(lambda: node.state_letter() == "T")
         ended = await node.hold("the end", signal.SIGTERM)

@@ -234,7 +234,8 @@ def test_a_reset_breaks_what_is_open_and_nothing_else() -> None:
 
 def test_a_forgotten_connection_leads_nowhere_and_neither_end_is_told() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
-        old, older = await dial(proxy), await dial(proxy)
+        old = await dial(proxy)
+        older = await dial(proxy)
         for connection in (old, older):
             await ping(connection, b"x")
         proxy.forget()

@@ -1,4 +1,4 @@
-"""Results, verdicts, and the page: what people and programs read after a drill."""
+"""Results, verdicts, and the page: what approvers and programs read after a drill."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from acp_harness.faults.outcome import (
 )
 from acp_harness.faults.process_faults import Kill, Pause
 from acp_harness.faults.report import RunView, load_run, write_page
-from acp_harness.faults.scenario import DrillScenario, FaultLog
+from acp_harness.faults.scenario import FaultLog, FaultScenario
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.errors import OperatorError
 
@@ -39,12 +39,12 @@ EVIL = '<script>alert("x")</script>'
 
 def log(*, effect: bool = True, problem: str = "") -> FaultLog:
     effects = [Effect(1_010, "process 7 ended")] if effect else []
-    hit = {"members": ("node-2",), "began_ms": 1_001.0, "ended_ms": 3_005.0}
+    hit = {"voters": ("node-2",), "began_ms": 1_001.0, "ended_ms": 3_005.0}
     return replace(PLANNED, **hit, effects=effects, problem=problem)
 
 
 def plan(*faults: FaultLog) -> RunPlan:
-    return RunPlan(DrillScenario(name="a-drill", group=Group.PROCESS, summary=f"It shows {EVIL}."), 5, faults)
+    return RunPlan(FaultScenario(name="a-drill", group=Group.PROCESS, summary=f"It shows {EVIL}."), 5, faults)
 
 
 def result(verdict: Verdict = Verdict.PASSED, **changes: Any) -> RunResult:
@@ -89,7 +89,9 @@ def test_a_drawn_fault_is_excused_by_another_one_of_its_kind() -> None:
 
 
 def test_the_worst_run_decides() -> None:
-    good, unseen, bad = result(), result(Verdict.NOT_RUN), result(Verdict.FAILED)
+    good = result()
+    unseen = result(Verdict.NOT_RUN)
+    bad = result(Verdict.FAILED)
     assert total_verdict([good, good]) is Verdict.PASSED
     assert total_verdict([good, unseen]) is Verdict.NOT_RUN
     assert total_verdict([unseen, bad, good]) is Verdict.FAILED
@@ -107,7 +109,7 @@ def test_what_is_no_result_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "result.json").write_text(text)
     with pytest.raises(OperatorError, match="is not the result of a run"):
         read_result(tmp_path)
-    with pytest.raises(OperatorError, match="folder of a run that has finished"):
+    with pytest.raises(OperatorError, match="directory of a run that has finished"):
         read_result(tmp_path / "nowhere")
 
 
@@ -141,9 +143,9 @@ def view(tmp_path: Path, **changes: Any) -> RunView:
     return found
 
 
-def render(folder: Path, *runs: RunView) -> str:
-    write_page(folder / "page.html", runs)
-    return (folder / "page.html").read_text(encoding="utf-8")
+def render(directory: Path, *runs: RunView) -> str:
+    write_page(directory / "page.html", runs)
+    return (directory / "page.html").read_text(encoding="utf-8")
 
 
 def test_the_page_shows_the_run_and_needs_nothing_else(tmp_path: Path) -> None:

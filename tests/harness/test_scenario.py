@@ -35,7 +35,7 @@ from acp_harness.faults.scenario import (
 )
 from replication.errors import OperatorError
 
-MEMBERS = tuple(f"node-{number}" for number in range(1, 8))
+VOTERS = tuple(f"node-{number}" for number in range(1, 8))
 HEAD = 'name = "a-drill"\ngroup = "process"\nsummary = "What it shows."\n'
 KILL = '[[faults]]\nkind = "kill"\n'
 FULL = (
@@ -117,7 +117,7 @@ def test_everything_that_a_file_can_say() -> None:
         (HEAD + "[workload]\nseconds = -1\n" + KILL, "`workload.seconds`"),
         (HEAD + "[[faults]]\nat_seconds = 1\n", "missing required field `kind`"),
         (HEAD + '[[faults]]\nkind = "kil"\n', 'did you mean "kill"?'),
-        (HEAD + KILL + 'target = "node-5"\n', "neither a member of 4"),
+        (HEAD + KILL + 'target = "node-5"\n', "neither a voter of 4"),
         (HEAD + KILL + "target = 3\n", "`faults[0].target`"),
         (HEAD + KILL + "target = []\n", "it hits nobody"),
         (HEAD + KILL + "shape = 3\n", "unknown field `shape`"),
@@ -183,7 +183,7 @@ def test_a_scenario_is_found_by_name_and_by_file(tmp_path: Path) -> None:
     (tmp_path / "other.toml").write_text(HEAD + KILL)
     with pytest.raises(ScenarioError, match="but the file is called other"):
         load_library(tmp_path)
-    with pytest.raises(OperatorError, match="is not a folder"):
+    with pytest.raises(OperatorError, match="is not a directory"):
         find_library(tmp_path / "nowhere")
 
 
@@ -216,20 +216,20 @@ def test_a_schedule_is_drawn_from_the_seed_and_keeps_to_its_bounds(seed: int, at
 
 
 @given(st.sampled_from(sorted(SELECTORS)), st.integers(1, 7), st.integers(0, 6), st.integers())
-def test_selectors_choose_members(selector: str, nodes: int, coordinator: int, seed: int) -> None:
-    members = MEMBERS[:nodes]
-    chosen = resolve_targets([selector], members, members[coordinator % nodes], random.Random(seed))
+def test_selectors_choose_voters(selector: str, nodes: int, coordinator: int, seed: int) -> None:
+    voters = VOTERS[:nodes]
+    chosen = resolve_targets([selector], voters, voters[coordinator % nodes], random.Random(seed))
     assert chosen
-    assert list(chosen) == [member for member in members if member in chosen]
+    assert list(chosen) == [voter for voter in voters if voter in chosen]
     if selector.startswith("minority"):
         assert len(chosen) == max((nodes - 1) // 3, 1)
     if "coordinator" in selector and selector != "next-coordinator":
-        assert members[coordinator % nodes] in chosen
+        assert voters[coordinator % nodes] in chosen
     if selector == "follower" and nodes > 1:
-        assert members[coordinator % nodes] not in chosen
+        assert voters[coordinator % nodes] not in chosen
 
 
 def test_the_next_coordinator_is_the_next_in_order() -> None:
     draw = random.Random(1)
-    assert resolve_targets(["next-coordinator"], MEMBERS[:4], "node-4", draw) == ("node-1",)
-    assert resolve_targets(["node-3", "node-1", "node-3"], MEMBERS[:4], "node-4", draw) == ("node-1", "node-3")
+    assert resolve_targets(["next-coordinator"], VOTERS[:4], "node-4", draw) == ("node-1",)
+    assert resolve_targets(["node-3", "node-1", "node-3"], VOTERS[:4], "node-4", draw) == ("node-1", "node-3")

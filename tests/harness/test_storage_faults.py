@@ -81,7 +81,8 @@ def test_without_two_rows_nothing_can_be_exchanged(tmp_path: Path, draw: random.
 
 
 def test_files_are_put_back_to_what_they_were(tmp_path: Path) -> None:
-    first, second = tmp_path / "first", tmp_path / "second"
+    first = tmp_path / "first"
+    second = tmp_path / "second"
     first.write_text("old")
     damage.snapshot([first, second], tmp_path / "copy")
     first.write_text("new")
@@ -93,12 +94,12 @@ def test_files_are_put_back_to_what_they_were(tmp_path: Path) -> None:
         damage.put_back(tmp_path / "copy", [first, second])
 
 
-def test_files_and_folders_are_removed(tmp_path: Path) -> None:
-    (tmp_path / "folder").mkdir()
-    (tmp_path / "folder" / "inner").write_text("")
+def test_files_and_directories_are_removed(tmp_path: Path) -> None:
+    (tmp_path / "directory").mkdir()
+    (tmp_path / "directory" / "inner").write_text("")
     (tmp_path / "file").write_text("")
-    said = damage.remove_files([tmp_path / "folder", tmp_path / "file", tmp_path / "nothing"])
-    assert said == "removed folder, file"
+    said = damage.remove_files([tmp_path / "directory", tmp_path / "file", tmp_path / "nothing"])
+    assert said == "removed directory, file"
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(NotPossibleError, match="nothing to remove"):
         damage.remove_files([tmp_path / "nothing"])

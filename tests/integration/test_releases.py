@@ -1,4 +1,4 @@
-"""Every release opens what the earlier ones have written. `tests.support.release` made these homes."""
+"""Every release opens what the earlier ones have written. `tests.support.release` made these node_dirs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from tests.support.release import MEMBER, RELEASES
+from tests.support.release import RELEASES, VOTER
 
 from replication import __version__
 from replication._util.limits import MAX_INTEGER
@@ -16,41 +16,42 @@ from replication.ledger.application import VotingApplication
 from replication.node.config import read_config
 from replication.node.core import Core
 from replication.schema.genesis import load_genesis
-from replication.schema.status_list import Due, Hold, Person
+from replication.schema.status_list import Approver, Hold, PendingAction
 from replication.storage.database import Store
 from replication.storage.scrubber import audit
-from replication.storage.verdict_log import AnswerLog, AnswerQuery, search
+from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
 from replication.verify import verify_certificate, verify_export
 
 
-def test_this_release_has_a_home_and_notes() -> None:
+def test_this_release_has_a_node_dir_and_notes() -> None:
     assert (RELEASES / __version__).is_dir()
     assert f"## {__version__}:" in (RELEASES.parents[2] / "deploy/releases.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("home", sorted(RELEASES.iterdir()), ids=lambda home: home.name)
-def test_the_home_of_a_release_opens(home: Path, tmp_path: Path) -> None:
-    genesis = load_genesis(home / "genesis.json")
-    assert read_config(home / "config.toml").id == MEMBER
-    assert verify_certificate((home / "certificate.json").read_bytes(), genesis).evidence == {"score": 0.97}
-    exported = verify_export((home / "export.jsonl").read_bytes().splitlines(keepends=True), genesis)
+@pytest.mark.parametrize("node_dir", sorted(RELEASES.iterdir()), ids=lambda node_dir: node_dir.name)
+def test_the_node_dir_of_a_release_opens(node_dir: Path, tmp_path: Path) -> None:
+    genesis = load_genesis(node_dir / "genesis.json")
+    assert read_config(node_dir / "config.toml").id == VOTER
+    assert verify_certificate((node_dir / "certificate.json").read_bytes(), genesis).evidence == {"score": 0.97}
+    exported = verify_export((node_dir / "export.jsonl").read_bytes().splitlines(keepends=True), genesis)
 
-    for file in home.glob("*.xz"):
+    for file in node_dir.glob("*.xz"):
         (tmp_path / file.stem).write_bytes(lzma.decompress(file.read_bytes()))
-    AnswerLog(tmp_path / "answers.db").close()
-    page, _ = search(tmp_path / "answers.db", AnswerQuery(9, MAX_INTEGER, 0, MAX_INTEGER, "*", "pay"))
+    VerdictLog(tmp_path / "verdicts.db").close()
+    page, _ = search(tmp_path / "verdicts.db", VerdictQuery(9, MAX_INTEGER, 0, MAX_INTEGER, "*", "pay"))
     assert [answer.agent for _, answers in page for answer, _ in answers] == ["agent-9"]
     with closing(Store.open(tmp_path / "ledger.db", genesis)) as store:
-        state, votes = store.state, store.promises("vote ").values()
+        state = store.state
+        votes = store.promises("vote ").values()
         assert list(audit(store))
         assert (state.head, state.epoch.number, len(votes)) == (exported.head, 1, 1)
         assert state.listing.get(Hold, "crew-7", "quarantine")
-        assert state.listing.get(Person, "anna")
-        assert state.listing.get(Due, "prop-0003")
-        assert [(item.id, *item.votes) for item in state.open.values()] == [("prop-0004", MEMBER)]
+        assert state.listing.get(Approver, "anna")
+        assert state.listing.get(PendingAction, "prop-0003")
+        assert [(item.id, *item.votes) for item in state.open.values()] == [("prop-0004", VOTER)]
 
         core = Core(
-            MEMBER,
+            VOTER,
             SigningKey.generate(),
             genesis,
             VotingApplication(state),

@@ -20,14 +20,14 @@ BUGS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("file", "old", "new"), BUGS, ids=range(len(BUGS)))
-def test_a_removed_guard_is_noticed(file: str, old: str, new: str) -> None:
-    test_permit_bugs.test_a_removed_guard_is_noticed("unit/ordering/test_holding.py -k clock", file, old, new)
+def test_removed_safety_check_is_detected(file: str, old: str, new: str) -> None:
+    test_permit_bugs.test_removed_safety_check_is_detected("unit/ordering/test_holding.py -k clock", file, old, new)
 
 
 @pytest.mark.slow
 def test_filing_is_missed_by_itself() -> None:
     """In a whole cluster the guard above covers for it."""
     old = "if entry is None or entry.is_filed:"
-    test_permit_bugs.test_a_removed_guard_is_noticed(
+    test_permit_bugs.test_removed_safety_check_is_detected(
         "unit/ordering/test_pool.py", "ordering/mempool.py", old, "if True:"
     )

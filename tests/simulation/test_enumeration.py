@@ -1,4 +1,4 @@
-"""Everything that one member can say, in every way and every place: the others go on, and are well afterwards.
+"""Everything that one voter can say, in every way and every place: the others go on, and are well afterwards.
 
 Each failure names the fewest cases that show it; `acp-harness enumerate CASE` runs them again.
 """

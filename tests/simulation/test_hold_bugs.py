@@ -8,7 +8,7 @@ from tests.simulation import test_permit_bugs
 HOLDS = "unit/ledger/test_holds.py"
 PROPERTIES = "property/test_holds.py -k guarantees"
 WINDOWS = "unit/ledger/test_rules.py -k short"
-DEVICES = "unit/ledger/test_people.py -k lifetime"
+DEVICES = "unit/ledger/test_approvers.py -k lifetime"
 VOTER = "unit/node/test_voter.py"
 POOL = "unit/ordering/test_pool.py"
 RULES = "ledger/validate.py"
@@ -54,4 +54,4 @@ BUGS = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("tests", "file", "old", "new"), BUGS, ids=range(len(BUGS)))
 def test_removed_check_fails_a_test(tests: str, file: str, old: str, new: str) -> None:
-    test_permit_bugs.test_a_removed_guard_is_noticed(tests, file, old, new)
+    test_permit_bugs.test_removed_safety_check_is_detected(tests, file, old, new)

@@ -1,4 +1,4 @@
-"""Each guard of permits is removed once, and their tests must notice."""
+"""Each enforcer of permits is removed once, and their tests must notice."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ BUGS = [
     (
         ANSWERING,
         "schema/permits.py",
-        "elif member in self.missing:\n            self.missing.remove(",
+        "elif voter in self.missing:\n            self.missing.remove(",
         "else:\n            self.missing.discard(",
     ),
-    (ANSWERING, "schema/permits.py", "if not answer.is_about(self.request):", "if False:"),
+    (ANSWERING, "schema/permits.py", "if not verdict.is_about(self.request):", "if False:"),
     (ANSWERING, "schema/permits.py", " > self._yes + missing", ""),
     (ANSWERING, "schema/permits.py", "    read_object(bytes(request.arguments))\n", ""),
-    (ANSWERING, "node/permit_evaluator.py", "abs(request.asked_ms - now_ms)", "0"),
+    (ANSWERING, "node/permit_evaluator.py", "abs(request.requested_ms - now_ms)", "0"),
     (ANSWERING, "node/permit_evaluator.py", ".isdisjoint(agents)", " is None"),
     (ANSWERING, "node/permit_evaluator.py", "if reason := self._insist(request, now_ms):", "if False:"),
     (ANSWERING, "node/permit_evaluator.py", "if now_ms < until_ms", "if False"),
-    (ANSWERING, "node/permit_evaluator.py", "elif left[guard] > share:", "elif left.total() > share:"),
+    (ANSWERING, "node/permit_evaluator.py", "elif left[enforcer] > share:", "elif left.total() > share:"),
     (ANSWERING, "node/permit_evaluator.py", "reason) if reason else choice", "reason) if False else choice"),
     (ANSWERING, "node/rpc/permit_service.py", "core.blocking_hold(", "core.application.state.blocking_hold("),
-    (TAKING, "verify/permits.py", 'members, ("yes",))', 'members, ("yes", "people"))'),
-    (TAKING, "verify/permits.py", "        and proof.answer.is_about(permit.request)\n", ""),
-    (TAKING, "verify/permits.py", 'and proof.verifies(cluster, members.key(member) or b"")', ""),
+    (TAKING, "verify/permits.py", 'voters, ("allow",))', 'voters, ("allow", "review"))'),
+    (TAKING, "verify/permits.py", "        and proof.verdict.is_about(permit.request)\n", ""),
+    (TAKING, "verify/permits.py", 'and proof.verifies(cluster, voters.key(voter) or b"")', ""),
     (TAKING, "verify/permits.py", "require(decided ==", "require(True or decided =="),
-    (TAKING, "verify/permits.py", "require(report.authorises,", "require(True,"),
-    (TAKING, "verify/permits.py", "3 * present >= members.n", "True"),
-    (TAKING, "permits/client.py", "request.taker == self._name", "True"),
+    (TAKING, "verify/permits.py", "require(report.authorizes,", "require(True,"),
+    (TAKING, "verify/permits.py", "3 * present >= voters.n", "True"),
+    (TAKING, "permits/client.py", "request.audience == self._name", "True"),
     (TAKING, "permits/client.py", "_now_ms() <= ends_ms", "True"),
     (TAKING, "permits/client.py", "given_ms > made_ms", "True"),
     (TAKING, "permits/client.py", "kept_ms = request.call", "kept_ms = request.digest"),
@@ -45,19 +45,19 @@ BUGS = [
     (RECORDING, "verify/permits.py", "root.hex() == record.root", "True"),
     (RECORDING, "storage/verdict_log.py", "max(1000 * now_ms, ", "max("),
     (RECORDING, "ledger/validate.py", "record.first < end or ", ""),
-    (RECORDING, "ledger/validate.py", "if proposal.asked_by and state", "if False and state"),
+    (RECORDING, "ledger/validate.py", "if proposal.requested_by and state", "if False and state"),
     (CLUSTER + "withdraws", "permits/transport.py", "if is_expired and", "if False and"),
-    (RECORDING, "schema/voting_rules.py", "RELEASE.value, MEMBERSHIP, PERMIT", "RELEASE.value, MEMBERSHIP"),
+    (RECORDING, "schema/voting_rules.py", "RELEASE.value, GOVERNANCE, PERMIT", "RELEASE.value, GOVERNANCE"),
     (CLUSTER + "900", "permits/client.py", "require(judged ==", "require(True or judged =="),
     (CLUSTER + "lies", "schema/permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies"),
     (CLUSTER + "rely", "node/rpc/permit_service.py", "self._why_closed.cache_clear()\n        if ", "if "),
-    (CLUSTER + "only_what", "node/rpc/permit_service.py", '("yes", "people")', '("yes", "people", "no")'),
+    (CLUSTER + "only_what", "node/rpc/permit_service.py", '("allow", "review")', '("allow", "review", "deny")'),
 ]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tests", "file", "old", "new"), BUGS, ids=range(len(BUGS)))
-def test_a_removed_guard_is_noticed(tests: str, file: str, old: str, new: str) -> None:
+def test_removed_safety_check_is_detected(tests: str, file: str, old: str, new: str) -> None:
     command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-o", "pythonpath=.", *f"tests/{tests}".split()]
     with planted(Bug(old, "", "", ((file, old, new),))) as environment:
         done = subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, check=False)

@@ -1,6 +1,6 @@
 """Slow, and never slow enough for a timeout: a coordinator is replaced for it, and nobody else for anybody's slowness.
 
-Whole nodes with the default timeouts, and eight proposals a second from all members.
+Whole nodes with the default timeouts, and eight proposals a second from all voters.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class HoldsBlocksBack(Host):
 
 
 class FarAway(Host):
-    """A member with a long way to all others."""
+    """A voter with a long way to all others."""
 
     def send(self, to: str, message: Message) -> None:
         self.engine.after(150_000, super().send, to, message)
@@ -42,7 +42,7 @@ class FarAway(Host):
 
 
 class HidesProposals(Host):
-    """A member that shows its proposals to all but the coordinator: votes on them have to wait."""
+    """A voter that shows its proposals to all but the coordinator: votes on them have to wait."""
 
     def send(self, to: str, message: Message) -> None:
         hidden = isinstance(message, CommandOffer) and b"proposal" in bytes(message.command)[:200]
@@ -51,7 +51,7 @@ class HidesProposals(Host):
 
 
 def last_view(seconds: int, special: dict[str, type[Host]], **changes: Any) -> int:
-    """The highest view after so many seconds with these members among four."""
+    """The highest view after so many seconds with these voters among four."""
 
     class Changed(World):
         def _make_hosts(self) -> dict[str, Host]:
@@ -83,5 +83,5 @@ def test_a_cluster_that_is_slow_itself_keeps_its_coordinator_in_the_end(slow: di
 
 
 @pytest.mark.parametrize("special", [FarAway, HidesProposals])
-def test_one_member_cannot_make_the_coordinator_look_slow(special: type[Host]) -> None:
+def test_one_voter_cannot_make_the_coordinator_look_slow(special: type[Host]) -> None:
     assert last_view(40, {"m3": special}) == 0

@@ -11,7 +11,8 @@ import pytest
 from acp_harness.bugs import Bug, planted
 
 GATE, HOST, EXECUTOR = (f"agents/test_{name}.py" for name in ("gate", "follower", "executor"))
-FRESH, LIST = "ordering/test_freshness.py", "ledger/test_listing.py"
+FRESH = "ordering/test_freshness.py"
+LIST = "ledger/test_listing.py"
 
 BUGS = {  # by file: a text, what stands there instead, and the file and a part of the name of the test
     "ordering/freshness.py": [
@@ -19,7 +20,7 @@ BUGS = {  # by file: a text, what stands there instead, and the file and a part 
         ("require_signed(statement,", "(statement,", FRESH, "for_another"),
     ],
     "ordering/replica.py": [
-        ("None if self.why_silent else self._freshness", "self._freshness", FRESH, "forgotten"),
+        ("None if self.signing_disabled_reason else self._freshness", "self._freshness", FRESH, "forgotten"),
         ("header.state) == outcome", "outcome[3]) == outcome", FRESH, "another_list"),
     ],
     "ledger/validate.py": [("if action not in SELF_EXECUTING:", "if True:", LIST, "what_decisions")],
@@ -30,7 +31,7 @@ BUGS = {  # by file: a text, what stands there instead, and the file and a part 
         ("if known.ends:", "if False:", GATE, "open_nothing"),
         ("require(is_about_it,", "require(True,", GATE, "forged_head"),
         ("fresh.epoch >= latest.number", "True", GATE, "no_list_fresh"),
-        ("fresh.members == latest.digest", "True", GATE, "withheld"),
+        ("fresh.voters == latest.digest", "True", GATE, "withheld"),
         ("known.check_quorum(", "(", GATE, "forged_head"),
     ],
     "gate/gate.py": [
@@ -52,7 +53,7 @@ BUGS = {  # by file: a text, what stands there instead, and the file and a part 
     ],
     "gate/sources.py": [(" and len(body) + len(event.data) <= limit", "", HOST, "answers_anything")],
     "executor/executor.py": [
-        ("heard <= epoch.max_faulty", "False", EXECUTOR, "member_alone"),
+        ("heard <= epoch.max_faulty", "False", EXECUTOR, "voter_alone"),
         ("self.follower.problem() is not None", "False", EXECUTOR, "too_old"),
         (" and due in self.follower.due() and", " and", EXECUTOR, "on_its_way"),
         ("report.digest != due.proposal", "False", EXECUTOR, "retired_keys"),
@@ -64,7 +65,7 @@ BUGS = {  # by file: a text, what stands there instead, and the file and a part 
 @pytest.mark.parametrize(
     ("file", "old", "new", "tests", "name"), [(file, *bug) for file, bugs in BUGS.items() for bug in bugs]
 )
-def test_a_removed_guard_is_noticed(file: str, old: str, new: str, tests: str, name: str) -> None:
+def test_removed_safety_check_is_detected(file: str, old: str, new: str, tests: str, name: str) -> None:
     command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-opythonpath=.", f"tests/unit/{tests}", "-k", name]
     with planted(Bug(old, "", "", ((file, old, new),))) as environment:
         done = subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, capture_output=True, check=False)

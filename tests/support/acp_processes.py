@@ -112,7 +112,7 @@ def start(*arguments: str, log: Path) -> Any:
 
 
 def _wait_for_orders(office: socket.socket) -> None:
-    for package in ("cli", "client", "node", "setup", "report", "verify"):
+    for package in ("cli", "node", "node.rpc", "client", "admin", "gate", "executor", "ui.text", "ui.report"):
         for module in iter_modules(import_module(f"replication.{package}").__path__, f"replication.{package}."):
             if not module.name.endswith("__main__"):
                 import_module(module.name)  # commands import what they need when they run
@@ -146,7 +146,7 @@ def _carry_out(order: bytes, descriptors: Sequence[int]) -> NoReturn:
     os._exit(0)
 
 
-def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, str], folder: str) -> NoReturn:
+def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, str], directory: str) -> NoReturn:
     from replication.cli.main import main
 
     code = 1
@@ -155,7 +155,7 @@ def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, st
         for standard, descriptor in enumerate(streams):
             os.dup2(descriptor, standard)
             os.close(descriptor)
-        os.chdir(folder)
+        os.chdir(directory)
         os.environ.clear()
         os.environ.update(environment)
         sys.argv = ["acp", *arguments]

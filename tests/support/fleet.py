@@ -1,4 +1,4 @@
-"""Agents about whom something was decided, in a folder as a follower keeps it, without a cluster."""
+"""Agents about whom something was decided, in a directory as a follower keeps it, without a cluster."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from replication.verify.status_list import HEAD_FILE
 
 
 class Fleet:
-    """`folder` has `genesis.json` and the `gate`. Its list stays fresh for an hour: machines can be slow."""
+    """`directory` has `genesis.json` and the `gate`. Its list stays fresh for an hour: machines can be slow."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.record = Recorder(make_genesis(max_list_age_ms=3_600_000))
-        (folder / "genesis.json").write_bytes(self.record.genesis.raw)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.record = Recorder(make_genesis(max_status_list_age_ms=3_600_000))
+        (directory / "genesis.json").write_bytes(self.record.genesis.raw)
         self.refresh()
 
     @property
     def options(self) -> list[str]:
         """What tells `acp` where the gate is."""
-        return ["--gate", str(self.folder / "gate"), "--dir", str(self.folder)]
+        return ["--gate", str(self.directory / "gate"), "--dir", str(self.directory)]
 
     def refresh(self) -> None:
-        """Bring the folder up to date."""
-        write_list(files_of(self.record.book), self.folder / "gate")
+        """Bring the directory up to date."""
+        write_list(files_of(self.record.book), self.directory / "gate")
 
     def decide(self, action: str, target: str, evidence: object = None) -> str:
         """Have it approved; the proposal's id."""
@@ -36,4 +36,4 @@ class Fleet:
 
     def forget(self) -> None:
         """The host has no list any more."""
-        (self.folder / "gate" / HEAD_FILE).unlink()
+        (self.directory / "gate" / HEAD_FILE).unlink()

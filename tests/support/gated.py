@@ -13,7 +13,7 @@ from replication.crypto.pki import create_authority
 from replication.crypto.roles import Role, server_name
 from replication.node.counters import CallMeter
 from replication.node.directory import TransportFiles
-from replication.node.rpc.interceptor import Gatekeeper
+from replication.node.rpc.interceptor import AuthInterceptor
 
 CLUSTER: Final = bytes(range(32)).hex()
 NAMED: Final = (("grpc.ssl_target_name_override", server_name("node-1")), ("grpc.use_local_subchannel_pool", 1))
@@ -31,7 +31,7 @@ class Gated:
         self.authority = create_authority("test")
         self.trusted = trusting(self.authority[0])
         self.meter = CallMeter()
-        self.gate = Gatekeeper(CLUSTER, lambda: self.trusted, self.meter)
+        self.gate = AuthInterceptor(CLUSTER, lambda: self.trusted, self.meter)
         self.port = 0
 
     @asynccontextmanager

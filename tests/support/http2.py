@@ -9,8 +9,15 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 3, 4, 6, 8
-END_STREAM, END_HEADERS, ACK = 1, 4, 1
+DATA = 0
+HEADERS = 1
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+WINDOW_UPDATE = 8
+END_STREAM = 1
+END_HEADERS = 4
+ACK = 1
 INITIAL_WINDOW_SIZE: Final = 4
 CANCEL: Final = 8
 MAX_FRAME_BYTES: Final = 16_384
@@ -78,7 +85,8 @@ class Connection:
         """Begin a call; its stream. With `announced`, the request is said to be that long, and more may
         follow.
         """
-        stream, self._next_stream = self._next_stream, self._next_stream + 2
+        stream = self._next_stream
+        self._next_stream = self._next_stream + 2
         self.room[stream] = self._room_of_new
         self._writer.write(frame(HEADERS, END_HEADERS, stream, headers(path)))
         size = len(request) if announced is None else announced
@@ -90,7 +98,8 @@ class Connection:
         self.room[stream] -= len(data)
         self.room_in_all -= len(data)
         while True:
-            part, data = data[:MAX_FRAME_BYTES], data[MAX_FRAME_BYTES:]
+            part = data[:MAX_FRAME_BYTES]
+            data = data[MAX_FRAME_BYTES:]
             self._writer.write(frame(DATA, END_STREAM if end and not data else 0, stream, part))
             if not data:
                 return

@@ -1,6 +1,6 @@
 """A record that grows block by block, as a correct cluster would write it, and what a forger makes of it.
 
-    book = Book()
+    book = LedgerBuilder()
     proposal = book.decide("quarantine", "agent-7")
     verify_export(book.export(), book.genesis)
 
@@ -31,8 +31,8 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.execution import Execution
 from replication.ordering.application import Body
 from replication.ordering.replica import Committed
-from replication.ordering.safety_rules import SignedState
-from replication.schema.epochs import Epoch, ExecutorIdentity, Member, prove_possession
+from replication.ordering.safety_rules import SafetyState
+from replication.schema.epochs import Epoch, ExecutorIdentity, Voter, prove_possession
 from replication.schema.genesis import Founders, Genesis, build_genesis, parse_genesis
 from replication.schema.records import (
     Block,
@@ -42,6 +42,7 @@ from replication.schema.records import (
     Entry,
     Header,
     InclusionProof,
+    Proposal,
     QuorumCertificate,
     Receipt,
     Record,
@@ -51,8 +52,7 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedProposal,
-    SignedVote,
+    Vote,
     seconds,
 )
 from replication.schema.voting_rules import Rules
@@ -72,7 +72,7 @@ def real_key(name: str) -> SigningKey:
 
 def found(
     keys: dict[str, Any],
-    members: int,
+    voters: int,
     *,
     rules: Rules = OPEN_ENDED,
     executors: Sequence[str] = (),
@@ -80,8 +80,8 @@ def found(
 ) -> Genesis:
     """A cluster of the first keys. The others stand by; `executors` are among them."""
     everyone = tuple(
-        Member(name, key.public_key, prove_possession(key, name, NONCE), weight=weights[place] if weights else 1)
-        for place, (name, key) in enumerate(list(keys.items())[:members])
+        Voter(name, key.public_key, prove_possession(key, name, NONCE), weight=weights[place] if weights else 1)
+        for place, (name, key) in enumerate(list(keys.items())[:voters])
     )
     hired = tuple(
         ExecutorIdentity(name, keys[name].public_key, prove_possession(keys[name], name, NONCE)) for name in executors
@@ -89,14 +89,14 @@ def found(
     return parse_genesis(build_genesis(Founders("book", START_MS, NONCE, everyone, rules, "no authority", hired)))
 
 
-class Book:
-    """Members are m1, m2 and so on; x1 to x3 stand by as newcomers or executors. Or it is of a cluster that exists:
+class LedgerBuilder:
+    """Voters are m1, m2 and so on; x1 to x3 stand by as newcomers or executors. Or it is of a cluster that exists:
     `genesis`, `keys`.
     """
 
     def __init__(
         self,
-        members: int = 4,
+        voters: int = 4,
         *,
         rules: Rules = OPEN_ENDED,
         executors: Sequence[str] = (),
@@ -106,12 +106,12 @@ class Book:
         genesis: Genesis | None = None,
         keys: Mapping[str, Any] | None = None,
     ) -> None:
-        names = [f"m{place + 1}" for place in range(members)] + ["x1", "x2", "x3"]
+        names = [f"m{place + 1}" for place in range(voters)] + ["x1", "x2", "x3"]
         self.keys: dict[str, Any] = dict(keys or {name: key(name) for name in names})
-        self.genesis = genesis or found(self.keys, members, rules=rules, executors=executors, weights=weights)
+        self.genesis = genesis or found(self.keys, voters, rules=rules, executors=executors, weights=weights)
         if store is None:
             connection = sqlite3.connect(":memory:", isolation_level=None)
-            Store.format(connection, self.genesis, SignedState())
+            Store.format(connection, self.genesis, SafetyState())
             store = Store.attach(connection, self.genesis)
         self.store = store
         self.application = VotingApplication(store.state)
@@ -136,7 +136,7 @@ class Book:
         by: str = "m1",
         evidence: object = None,
         **more: Any,
-    ) -> SignedProposal:
+    ) -> Proposal:
         """A new proposal, which is nowhere yet. By default, a release has seen every committed proposal."""
         facts = {
             "seen": self.application.state.proposals if action == "release" else 0,
@@ -150,57 +150,55 @@ class Book:
         signed, disclosure = split_evidence(action, encode(evidence or {"seen": "it"}), salt)
         if disclosure is not None:
             self.disclosures[disclosure.salted] = disclosure
-        return SignedProposal(by, action=action, target=target, evidence=signed, **facts)
+        return Proposal(by, action=action, target=target, evidence=signed, **facts)
 
-    def say(self, member: str, kind: type[Record], **fields: Any) -> Signed[Any]:
+    def say(self, voter: str, kind: type[Record], **fields: Any) -> Signed[Any]:
         """A signed record of this epoch."""
-        return Signed.by(member, self.keys[member], kind(self.genesis.cluster, self.epoch.number, **fields))
+        return Signed.by(voter, self.keys[voter], kind(self.genesis.cluster, self.epoch.number, **fields))
 
-    def batch(self, *proposals: SignedProposal) -> SignedBatch:
-        """Proposals of one member."""
+    def batch(self, *proposals: Proposal) -> SignedBatch:
+        """Proposals of one voter."""
         by = proposals[0].proposer
         return SignedBatch.by(by, self.keys[by], self.genesis.cluster, self.epoch.number, proposals)
 
-    def ballot(self, voter: str, *votes: SignedVote) -> SignedBallot:
-        """Votes of one member."""
+    def ballot(self, voter: str, *votes: Vote) -> SignedBallot:
+        """Votes of one voter."""
         return SignedBallot.by(voter, self.keys[voter], self.genesis.cluster, self.epoch.number, votes)
 
     def votes(
-        self, proposal: SignedProposal, approve: str = "", reject: str = "", abstain: str = "", **more: Any
+        self, proposal: Proposal, approve: str = "", reject: str = "", abstain: str = "", **more: Any
     ) -> list[SignedBallot]:
-        """A ballot for each of the members that are named, with a blank between them."""
+        """A ballot for each of the voters that are named, with a blank between them."""
         if more.get("height"):
             more.setdefault("voted_ms", self.now_ms)  # early votes expire
         said = (("approve", approve), ("reject", reject), ("abstain", abstain))
         return [
-            self.ballot(voter, SignedVote(proposal.digest, value, **more))
+            self.ballot(voter, Vote(proposal.digest, value, **more))
             for value, voters in said
             for voter in voters.split()
         ]
 
-    def receipt(
-        self, executor: str, proposal: SignedProposal, outcome: str = "succeeded", detail: str = ""
-    ) -> Signed[Any]:
-        """A member or executor says how it went."""
+    def receipt(self, executor: str, proposal: Proposal, outcome: str = "succeeded", detail: str = "") -> Signed[Any]:
+        """A voter or executor says how it went."""
         return self.say(
             executor, Receipt, proposal=proposal.digest, outcome=outcome, detail=detail, executed_ms=self.now_ms
         )
 
     def relay(self, statement: Any, by: str = "m1") -> Signed[Any]:
-        """A member brings what a device has signed."""
+        """A voter brings what a device has signed."""
         return self.say(by, Relay, statement=statement)
 
-    def close(self, proposal: SignedProposal, by: str = "") -> Signed[Any]:
+    def close(self, proposal: Proposal, by: str = "") -> Signed[Any]:
         """The proposer ends the vote."""
         return self.say(by or proposal.proposer, Close, proposal=proposal.digest)
 
-    def rejoin(self, member: str, nonce: str = "cd" * 32) -> Signed[Any]:
-        """A member that lost its disk, or a newcomer, asks to be let in."""
-        return self.say(member, Rejoin, incarnation=nonce)
+    def rejoin(self, voter: str, nonce: str = "cd" * 32) -> Signed[Any]:
+        """A voter that lost its disk, or a newcomer, asks to be let in."""
+        return self.say(voter, Rejoin, incarnation=nonce)
 
-    def member(self, name: str, **more: Any) -> Member:
-        """Somebody as a member, with a proof of possession."""
-        return Member(
+    def voter(self, name: str, **more: Any) -> Voter:
+        """Somebody as a voter, with a proof of possession."""
+        return Voter(
             name, self.keys[name].public_key, prove_possession(self.keys[name], name, self.genesis.nonce), **more
         )
 
@@ -244,16 +242,16 @@ class Book:
 
     def decide(
         self, action: str = "quarantine", target: str = "agent-7", *, reject: bool = False, **more: Any
-    ) -> SignedProposal:
+    ) -> Proposal:
         """Propose, and have everybody vote, in one block."""
         proposal = self.proposal(action, target, **more)
         everybody = " ".join(self.epoch.ids)
         self.block(self.batch(proposal), *self.votes(proposal, **{"reject" if reject else "approve": everybody}))
         return proposal
 
-    def change(self, change: object) -> SignedProposal:
+    def change(self, change: object) -> Proposal:
         """Have a change of the epoch approved."""
-        return self.decide("membership", "", evidence=change)
+        return self.decide("governance", "", evidence=change)
 
     # -------------------------------------------------------------------------------------------------- what is shown
 
@@ -292,15 +290,15 @@ def certify(
 
 @dataclass
 class Forgery:
-    """A record in the hands of somebody who holds *every* key of the members, and so can sign any block: what stands
+    """A record in the hands of somebody who holds *every* key of the voters, and so can sign any block: what stands
     between the lie and a clean report is the verifier's rules alone. Change `blocks`, then `lines`.
     """
 
-    book: Book
+    book: LedgerBuilder
     blocks: list[tuple[Header, list[Entry]]]
 
     @classmethod
-    def of(cls, book: Book) -> Forgery:
+    def of(cls, book: LedgerBuilder) -> Forgery:
         """A record to be changed."""
         return cls(
             book,
@@ -320,14 +318,17 @@ class Forgery:
     def lines(self) -> list[bytes]:
         """The record with all numbers, hashes and signatures made anew from the first change on."""
         out: list[bytes] = []
-        size, head, parent = 0, "", self.blocks[0][0].parent
+        size = 0
+        head = ""
+        parent = self.blocks[0][0].parent
         for height, (header, entries) in enumerate(self.blocks):
             made = []
             for entry in entries:
                 twin = replace(entry, sequence=size, prev_hash=head, timestamp=seconds(header.time_ms))
                 entry = entry if twin == entry else twin
                 made.append(entry)
-                size, head = size + 1, entry.hash
+                size = size + 1
+                head = entry.hash
             root = merkle_root([bytes.fromhex(entry.hash) for entry in made]).hex()
             new = replace(header, parent=parent, height=height, entries=root, size=size, head=head)
             parent = new.hash
@@ -354,13 +355,13 @@ EVERY_RULE = Rules(
 )
 
 
-def rich_book(key: Callable[[str], Signer] = FastKey) -> Book:
+def rich_book(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
     """A record in which everything happens that can: each cause and decision, changed votes, early votes, blame,
-    receipts, a member that comes, one that goes, one that is let in again, and an executor.
+    receipts, a voter that comes, one that goes, one that is let in again, and an executor.
     """
-    from replication.schema.epochs import Add, Hire, Remove, Replace
+    from replication.schema.epochs import Add, AddExecutor, Remove, Replace
 
-    book = Book(5, rules=EVERY_RULE, key=key)
+    book = LedgerBuilder(5, rules=EVERY_RULE, key=key)
     first = book.decide("quarantine", "agent-7")
     book.block(book.receipt("m2", first, "failed", "no answer"), book.receipt("m2", first))
     book.decide("release", "agent-7", reject=True, by="m2")
@@ -369,27 +370,27 @@ def rich_book(key: Callable[[str], Signer] = FastKey) -> Book:
     expiring = book.proposal("escalate", "agent-9", by="m4", expiry_ms=700)
     lingering = book.proposal("pause-all", "*", by="m5", evidence={"score": 0.75, "names": ["a", "b"]})
     book.block(*(book.batch(one) for one in (windowed, closed)), book.batch(lingering), book.batch(expiring))
-    both = book.ballot("m1", SignedVote(windowed.digest, "approve"), SignedVote(closed.digest, "reject", "not sure"))
+    both = book.ballot("m1", Vote(windowed.digest, "approve"), Vote(closed.digest, "reject", "not sure"))
     book.block(both, *book.votes(windowed, reject="m2"), *book.votes(lingering, approve="m1 m2"))
     book.block(
-        book.ballot("m2", SignedVote(windowed.digest, "approve", "I was wrong", revision=1)),
+        book.ballot("m2", Vote(windowed.digest, "approve", "I was wrong", revision=1)),
         *book.votes(windowed, approve="m3"),
     )
     book.block(book.close(closed))
     book.block(book.batch(book.proposal("release", "agent-8", window_ms=100, by="m2")))
     book.block(*book.votes(lingering, approve="m5", voted_ms=book.now_ms))
-    again = book.ballot("m5", SignedVote(lingering.digest, "reject"))
+    again = book.ballot("m5", Vote(lingering.digest, "reject"))
     book.block(again, after_ms=600)  # a second vote under one revision: blame
     book.block(after_ms=1000)
-    book.change(Add(book.member("x1", weight=2)))
+    book.change(Add(book.voter("x1", weight=2)))
     book.block(book.rejoin("x1"))
     book.block(*book.votes(lingering, reject="x1 m3"))
-    book.change(Hire(book.executor("x2")))
+    book.change(AddExecutor(book.executor("x2")))
     last = book.decide("quarantine", "agent-10", by="x1")
     book.block(book.receipt("x2", last, "partial", "half of it"), book.receipt("x2", last))
     book.change(Remove("m2"))
     book.block(book.rejoin("m1", "ef" * 32), after_ms=70_000)
-    book.change(Replace("m3", book.member("m3", weight=3, address="10.0.0.3:7001")))
+    book.change(Replace("m3", book.voter("m3", weight=3, address="10.0.0.3:7001")))
     book.block(book.batch(book.proposal("terminate", "agent-10", by="m4")))
     book.decide("release", "agent-10", by="m1")  # ends the quarantine, and the terminate that is still open
     return book

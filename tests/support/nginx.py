@@ -33,14 +33,14 @@ def nginx(servers: str, connections: int = 512) -> Iterator[int]:
     assert NGINX
     temporary = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     main = f"daemon off; master_process off; pid pid; events {{ worker_connections {connections}; }}"
-    with TemporaryDirectory() as folder:
-        Path(folder, "nginx.conf").write_text(f"{main} http {{ access_log off; {temporary}\n{servers}}}")
-        with running(subprocess.Popen([NGINX, "-p", folder, "-c", "nginx.conf", "-e", "log"])) as process:
-            until(lambda: process.poll() is not None or Path(folder, "pid").exists(), "nginx runs")
-            assert process.poll() is None, Path(folder, "log").read_text()
+    with TemporaryDirectory() as directory:
+        Path(directory, "nginx.conf").write_text(f"{main} http {{ access_log off; {temporary}\n{servers}}}")
+        with running(subprocess.Popen([NGINX, "-p", directory, "-c", "nginx.conf", "-e", "log"])) as process:
+            until(lambda: process.poll() is not None or Path(directory, "pid").exists(), "nginx runs")
+            assert process.poll() is None, Path(directory, "log").read_text()
             yield process.pid
 
 
-def mirror(folder: Path, address: str, connections: int = 512) -> AbstractContextManager[int]:
-    """The handbook's mirror of a folder, at HOST:PORT."""
-    return nginx(MIRROR.read_text().replace("8080", address).replace("/var/lib/acp-list", str(folder)), connections)
+def mirror(directory: Path, address: str, connections: int = 512) -> AbstractContextManager[int]:
+    """The handbook's mirror of a directory, at HOST:PORT."""
+    return nginx(MIRROR.read_text().replace("8080", address).replace("/var/lib/acp-list", str(directory)), connections)

@@ -23,7 +23,7 @@ from typing import Any
 SECTOR = 512
 
 Disk = dict[str, bytes]
-"""The files of the one folder by name."""
+"""The files of the one directory by name."""
 
 
 @dataclass(frozen=True)
@@ -39,9 +39,9 @@ class Change:
 
 @dataclass
 class Recorder:
-    """What happens to the files of one folder. `skipped` names syncs that are lies: nothing becomes durable by them."""
+    """What happens to the files of one directory. `skipped` names syncs that are lies: nothing becomes durable by them."""
 
-    folder: Path
+    directory: Path
     skipped: frozenset[str] = frozenset()
     changes: list[Change] = field(default_factory=list)
     names: dict[str, int] = field(default_factory=dict)
@@ -52,7 +52,7 @@ class Recorder:
     def opened(self, path: str) -> int | None:
         """A file is opened, and made if there is none; its number. None for one that need not survive."""
         name = Path(path).name
-        if Path(path).parent != self.folder or name.endswith("-shm"):
+        if Path(path).parent != self.directory or name.endswith("-shm"):
             return None
         if name not in self.names:
             self._count += 1
@@ -68,16 +68,16 @@ class Recorder:
             self.changes.append(Change("sync", number))
         if number in self.unsynced:
             self.unsynced.discard(number)
-            self.folder_synced()
+            self.directory_synced()
 
-    def folder_synced(self) -> None:
+    def directory_synced(self) -> None:
         """The names are synced."""
-        if "folder" not in self.skipped:
-            self.changes.append(Change("sync_folder"))
+        if "directory" not in self.skipped:
+            self.changes.append(Change("sync_directory"))
 
     def removed(self, path: str) -> None:
         """A file is removed."""
-        if Path(path).parent == self.folder and self.names.pop(Path(path).name, None) is not None:
+        if Path(path).parent == self.directory and self.names.pop(Path(path).name, None) is not None:
             self._named()
 
     def renamed(self, source: Path, target: Path) -> None:
@@ -123,11 +123,13 @@ def library() -> Any:
 
 @contextmanager
 def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
-    """Have all that SQLite, and whoever renames files, does in a folder recorded."""
+    """Have all that SQLite, and whoever renames files, does in a directory recorded."""
     sqlite.sqlite3_vfs_find.restype = ctypes.POINTER(_System)
     system = sqlite.sqlite3_vfs_find(None).contents
-    real_open, real_delete = _OPEN(system.open), _DELETE(system.delete)
-    before, kept = (system.open, system.delete), list[Any]()
+    real_open = _OPEN(system.open)
+    real_delete = _DELETE(system.delete)
+    before = (system.open, system.delete)
+    kept = list[Any]()
 
     def opening(vfs: int, path: int, file: int, flags: int, out: int) -> int:
         code = real_open(vfs, path, file, flags, out)
@@ -140,12 +142,13 @@ def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
         code = real_delete(vfs, path, is_synced)
         recorder.removed(os.fsdecode(path))
         if is_synced:
-            recorder.folder_synced()
+            recorder.directory_synced()
         return int(code)
 
     mine = (_OPEN(opening), _DELETE(deleting))
     system.open, system.delete = (ctypes.cast(call, ctypes.c_void_p) for call in mine)
-    replace, fsync = os.replace, os.fsync
+    replace = os.replace
+    fsync = os.fsync
 
     def replacing(source: Any, target: Any) -> None:
         replace(source, target)
@@ -153,13 +156,14 @@ def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
 
     def syncing(descriptor: int) -> None:
         fsync(descriptor)
-        recorder.folder_synced()
+        recorder.directory_synced()
 
     os.replace, os.fsync = replacing, syncing  # type: ignore[assignment]
     try:
         yield
     finally:
-        os.replace, os.fsync = replace, fsync
+        os.replace = replace
+        os.fsync = fsync
         system.open, system.delete = before
 
 
@@ -167,7 +171,9 @@ def _watch(file: int, number: int, recorder: Recorder) -> Any:
     """Put functions in front of those by which SQLite writes to an open file. What is returned must be kept."""
     place = ctypes.cast(file, ctypes.POINTER(ctypes.POINTER(_Methods)))
     real = place[0].contents
-    write, truncate, sync = _WRITE(real.calls[2]), _TRUNCATE(real.calls[3]), _SYNC(real.calls[4])
+    write = _WRITE(real.calls[2])
+    truncate = _TRUNCATE(real.calls[3])
+    sync = _SYNC(real.calls[4])
 
     def writing(of: int, data: int, size: int, offset: int) -> int:
         recorder.changes.append(Change("write", number, offset, ctypes.string_at(data, size)))
@@ -207,7 +213,7 @@ class Platter:
         versions = self._versions.setdefault(change.number, [b""])
         if change.kind == "names":
             self._names.append(change.names)
-        elif change.kind == "sync_folder":
+        elif change.kind == "sync_directory":
             del self._names[:-1]
         elif change.kind == "sync":
             del versions[:-1]
@@ -230,7 +236,8 @@ class Platter:
 
 def _mixed(versions: Sequence[bytes], random: Random) -> bytes:
     """A content of a file that had these since it was last synced: each sector of any of them."""
-    size, last = random.choice([len(version) for version in versions]), versions[-1]
+    size = random.choice([len(version) for version in versions])
+    last = versions[-1]
     content = bytearray(last.ljust(size, b"\0"))
     for at in range(0, size, SECTOR):
         sectors = {version[at : at + SECTOR].ljust(SECTOR, b"\0") for version in versions}

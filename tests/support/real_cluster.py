@@ -24,9 +24,16 @@ from tests.support.certificates import issue
 
 from replication.admin import local_cluster
 from replication.admin.local_cluster import LocalCluster
-from replication.admin.provision import DEFAULT_RULES, node_homes, provision_cluster
+from replication.admin.provision import DEFAULT_RULES, node_node_dirs, provision_cluster
 from replication.api.messages import Decision, ProposalInfo
-from replication.client import AsyncClient, Client, ClusterPicture, open_folder, wait_until_ready, wait_until_settled
+from replication.client import (
+    AsyncClient,
+    Client,
+    ClusterOverview,
+    open_directory,
+    wait_until_ready,
+    wait_until_settled,
+)
 from replication.client.errors import NotFoundError
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role, server_name
@@ -62,46 +69,46 @@ class Cluster:
     def __init__(self, directory: Path, genesis: Genesis) -> None:
         self.directory = directory
         self.genesis = genesis
-        self.local = LocalCluster(node_homes(directory))
+        self.local = LocalCluster(node_node_dirs(directory))
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The founding members."""
+        """The founding voters."""
         return self.genesis.epoch.ids
 
-    def home(self, node: str) -> Path:
+    def node_dir(self, node: str) -> Path:
         return self.directory / node
 
     # ------------------------------------------------------------------------------------------------------- processes
 
-    def start(self) -> ClusterPicture:
-        """Start what does not run, and wait until all members hear each other."""
+    def start(self) -> ClusterOverview:
+        """Start what does not run, and wait until all voters hear each other."""
         self._start(self.local)
-        return asyncio.run(wait_until_ready(open_folder(self.directory), self.local.require_alive, WAIT_SECONDS))
+        return asyncio.run(wait_until_ready(open_directory(self.directory), self.local.require_alive, WAIT_SECONDS))
 
     def start_one(self, node: str) -> None:
         """Start one node that has ended, or is new."""
-        one = LocalCluster([self.home(node)])
+        one = LocalCluster([self.node_dir(node)])
         self._start(one)
         self.local.children.update(one.children)
 
     def keep_gate(self) -> Gate:
-        """Have the folder `gate` kept as `acp up` does; the gate, once it has a list."""
+        """Have the directory `gate` kept as `acp up` does; the gate, once it has a list."""
         self.start_one("gate")
         until((self.directory / "gate" / "head.json").exists, "the gate has a list")
         return Gate.of(self.directory)
 
     @staticmethod
     def _start(nodes: LocalCluster) -> None:
-        def start(home: Path, command: Sequence[str] = ()) -> Any:
-            own = ("node", "run", "--home", str(home.resolve()))
-            return acp_processes.start(*command[len(local_cluster.ACP) :] or own, log=home / "node.log")
+        def start(node_dir: Path, command: Sequence[str] = ()) -> Any:
+            own = ("node", "run", "--node-dir", str(node_dir.resolve()))
+            return acp_processes.start(*command[len(local_cluster.ACP) :] or own, log=node_dir / "node.log")
 
         with patch.object(local_cluster, "spawn_node", start):
             nodes.start()
 
     def pid(self, node: str) -> int:
-        return self.local.pids()[self.home(node)]
+        return self.local.pids()[self.node_dir(node)]
 
     def signal(self, node: str, number: signal.Signals) -> None:
         os.kill(self.pid(node), number)
@@ -109,41 +116,41 @@ class Cluster:
     def kill(self, *nodes: str) -> None:
         """kill -9, and wait until the processes are gone."""
         for node in nodes:
-            self.local.children[self.home(node)].kill()
+            self.local.children[self.node_dir(node)].kill()
         for node in nodes:
             self.wait_for_end(node)
 
     def stop(self, node: str) -> int:
         """SIGTERM; the exit code."""
-        self.local.children[self.home(node)].terminate()
+        self.local.children[self.node_dir(node)].terminate()
         return self.wait_for_end(node)
 
     def wait_for_end(self, node: str) -> int:
         """Wait until a node has ended; its exit code."""
-        return self.local.children[self.home(node)].wait(WAIT_SECONDS)
+        return self.local.children[self.node_dir(node)].wait(WAIT_SECONDS)
 
     def log(self, node: str) -> str:
-        return (self.home(node) / "node.log").read_text(encoding="utf-8")
+        return (self.node_dir(node) / "node.log").read_text(encoding="utf-8")
 
     def acp(self, *arguments: str, stdin: str = "", role: str | None = None) -> Answer:
-        """Run `acp` as a program of its own, with this cluster's folder."""
+        """Run `acp` as a program of its own, with this cluster's directory."""
         return run_acp(*arguments, *(("--role", role) if role else ()), directory=self.directory, stdin=stdin)
 
     # ------------------------------------------------------------------------------------------------------ connections
 
     def client(self, role: str = "admin") -> Client:
-        """A client as people have it: it tries again until its time is up."""
-        return Client(open_folder(self.directory, role))
+        """A client as approvers have it: it tries again until its time is up."""
+        return Client(open_directory(self.directory, role))
 
     @contextmanager
     def channel(self, pair: tuple[bytes, bytes] | None, node: str = "node-1") -> Iterator[grpc.Channel]:
         """A bare connection with a certificate and its key, for what the client library would not send."""
         certificate, key = pair or (None, None)
         credentials = grpc.ssl_channel_credentials((self.directory / "ca" / "ca.crt").read_bytes(), key, certificate)
-        member = self.genesis.epoch.get(node)
-        assert member is not None
+        voter = self.genesis.epoch.get(node)
+        assert voter is not None
         options = [("grpc.ssl_target_name_override", server_name(node)), ("grpc.use_local_subchannel_pool", 1)]
-        with grpc.secure_channel(member.address, credentials, options=options) as channel:
+        with grpc.secure_channel(voter.address, credentials, options=options) as channel:
             yield channel
 
     def issue(self, role: Role, name: str, *, cluster: str = "", **more: Any) -> tuple[bytes, bytes]:
@@ -168,7 +175,7 @@ class Cluster:
         key = SigningKey.load(self.directory / "executors" / "fence-1" / "signing.pem")
         with self.client() as client:
             done_ms = max(time.time_ns() // 1_000_000, proposal.decided_ms)
-            epoch = client.members().epoch
+            epoch = client.voters().epoch
             receipt = Receipt(self.genesis.cluster, epoch, proposal.digest, outcome, detail, done_ms)
             return client.report_execution(Signed.by("fence-1", key, receipt))
 
@@ -180,11 +187,11 @@ class Cluster:
             answers = until(lambda: client.survey(timeout_seconds=1.0))
         return str(max(answers.values(), key=lambda answer: (answer.epoch, answer.view)).coordinator)
 
-    def settle(self, answering: int | None = None) -> ClusterPicture:
+    def settle(self, answering: int | None = None) -> ClusterOverview:
         """Wait until all nodes that answer, and at least `answering`, have one record."""
 
-        async def work() -> ClusterPicture:
-            async with AsyncClient(open_folder(self.directory), rounds=1) as client:
+        async def work() -> ClusterOverview:
+            async with AsyncClient(open_directory(self.directory), rounds=1) as client:
                 picture = await wait_until_settled(client, WAIT_SECONDS, answering or len(self.ids))
             assert picture is not None, f"no common record within {WAIT_SECONDS:g} s"
             return picture
@@ -211,10 +218,12 @@ class Cluster:
 
 def refusal(error: Any) -> tuple[str, str, list[str]]:
     """Status, reason and fields at fault of a call that failed, as any gRPC client gets them."""
-    reason, fields = "", list[str]()
+    reason = ""
+    fields = list[str]()
     raw = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
     for detail in status_pb2.Status.FromString(raw).details:
-        info, bad = error_details_pb2.ErrorInfo(), error_details_pb2.BadRequest()
+        info = error_details_pb2.ErrorInfo()
+        bad = error_details_pb2.BadRequest()
         if detail.Unpack(info):
             reason = info.reason
         elif detail.Unpack(bad):

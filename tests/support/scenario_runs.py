@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.faults.checks import ExportedRecord, Material
 from acp_harness.faults.scenario import Bounds
@@ -12,21 +12,19 @@ from acp_harness.faults.workload import Operation, OperationOutcome
 from replication._util.codec import encode
 from replication.schema.records import Entry, Signable, Signed
 
-MEMBERS = ("m1", "m2", "m3", "m4")
+VOTERS = ("m1", "m2", "m3", "m4")
 
 
-class DrillRun:
+class ScenarioRun:
     """Four clients had a proposal decided each, one was carried out, some reads and a certificate: all as the record
     has it.
     """
 
     def __init__(self) -> None:
-        self.book = Book()
+        self.book = LedgerBuilder()
         self.operations: list[Operation] = []
-        self.said: dict[str, list[bytes]] = {member: [] for member in MEMBERS}
-        proposals = [
-            self.book.decide("quarantine", f"agent-{number}", by=member) for number, member in enumerate(MEMBERS)
-        ]
+        self.said: dict[str, list[bytes]] = {voter: [] for voter in VOTERS}
+        proposals = [self.book.decide("quarantine", f"agent-{number}", by=voter) for number, voter in enumerate(VOTERS)]
         self.book.block(self.book.receipt("m2", proposals[0]))
         self.record = ExportedRecord(tuple(self.book.export()))
         for number in range(4):
@@ -83,16 +81,16 @@ class DrillRun:
         self.operations.append(operation)
         return operation
 
-    def say(self, member: str, *records: Signable) -> None:
-        """A member has said something."""
-        self.said[member] += [encode(Signed.by(member, self.book.keys[member], record)) for record in records]
+    def say(self, voter: str, *records: Signable) -> None:
+        """A voter has said something."""
+        self.said[voter] += [encode(Signed.by(voter, self.book.keys[voter], record)) for record in records]
 
     def material(self, **changes: Any) -> Material:
         """The run as the checks get it."""
         everything: dict[str, Any] = {
             "genesis": self.book.genesis,
             "operations": self.operations,
-            "records": dict.fromkeys(MEMBERS, self.record),
+            "records": dict.fromkeys(VOTERS, self.record),
             "bounds": Bounds(decisions_after_healing=1, recover_seconds=5.0),
             "healed_ms": 0.0,
             "end_ms": 2_000.0,

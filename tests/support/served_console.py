@@ -15,10 +15,10 @@ from itertools import count
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
-from replication.client import ClusterHandle
-from replication.ui.console.approver_app import ConsoleFolder
+from replication.client import ClientConfig
+from replication.ui.console.approver_app import ConsoleDirectory
 from replication.ui.console.server import Address, address_of_its_own, serve
-from replication.ui.console.sessions import Entrance
+from replication.ui.console.sessions import SessionStore
 
 WAIT_SECONDS = 30.0
 _numbers = count()
@@ -75,7 +75,7 @@ class Visitor:
 class Served:
     """A running console."""
 
-    entrance: Entrance
+    entrance: SessionStore
     url: str
 
     @property
@@ -96,17 +96,21 @@ class Served:
 
 
 @contextmanager
-def served_console(handle: ClusterHandle) -> Iterator[Served]:
-    """A member's console."""
+def served_console(handle: ClientConfig) -> Iterator[Served]:
+    """A voter's console."""
     address = address_of_its_own()
-    with tempfile.TemporaryDirectory() as folder, serving(handle, entrance := Entrance(Path(folder)), address):
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        serving(handle, entrance := SessionStore(Path(directory)), address),
+    ):
         yield Served(entrance, address.url)
 
 
 @contextmanager
-def serving(handle: ClusterHandle, access: Entrance | ConsoleFolder, address: Address) -> Iterator[None]:
+def serving(handle: ClientConfig, access: SessionStore | ConsoleDirectory, address: Address) -> Iterator[None]:
     """Serve until the end of the block, in a thread of its own."""
-    loop, ready = asyncio.new_event_loop(), threading.Event()
+    loop = asyncio.new_event_loop()
+    ready = threading.Event()
     task = loop.create_task(serve(handle, access, address, ready.set))
     task.add_done_callback(lambda _: loop.stop())
     thread = threading.Thread(target=loop.run_forever)

@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from replication.api.messages import ClusterStatus, Counters, MemberState, Summary
+from replication.api.messages import ClusterStatus, Counters, Summary, VoterState
 from replication.crypto.pki import create_authority
 from replication.node.counters import CallMeter, Totals
 from replication.node.metrics import Snapshot
@@ -29,8 +29,8 @@ def counters() -> Totals:
 
 def status(**changes: Any) -> ClusterStatus:
     """node-1 of four, which hears all others."""
-    members = tuple(MemberState(name, f"{name}:7001", True, 7, 20, HEAD, 1, 50) for name in NAMES)
-    made = ClusterStatus("ab" * 32, "test", 0, 3, "node-4", 4, 1, 3, 3, "node-1", members, 2, Counters(), "1")
+    voters = tuple(VoterState(name, f"{name}:7001", True, 7, 20, HEAD, 1, 50) for name in NAMES)
+    made = ClusterStatus("ab" * 32, "test", 0, 3, "node-4", 4, 1, 3, 3, "node-1", voters, 2, Counters(), "1")
     return replace(made, **changes)
 
 

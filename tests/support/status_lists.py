@@ -1,4 +1,4 @@
-"""Published lists without a cluster: the files that the nodes of a `Book` would give, with FRESH of a quorum."""
+"""Published lists without a cluster: the files that the nodes of a `LedgerBuilder` would give, with FRESH of a quorum."""
 
 from __future__ import annotations
 
@@ -7,33 +7,39 @@ from itertools import count, islice
 from pathlib import Path
 
 from msgspec.structs import replace
-from tests.support.ledger_builder import Book, certify
+from tests.support.ledger_builder import LedgerBuilder, certify
 
 from replication._util.codec import encode
 from replication.gate import cache
-from replication.gate.cache import ListClock, ListFolder
-from replication.schema.records import Fresh, Header, QuorumCertificate, SaltedDigest, Signed
-from replication.schema.status_list import Hold, Listing, Split, bucket_of
-from replication.storage.status_list_files import ListFiles
-from replication.verify import Succession
+from replication.gate.cache import StatusListCache, StatusListClock
+from replication.schema.records import HeadAttestation, Header, QuorumCertificate, SaltedDigest, Signed
+from replication.schema.status_list import Hold, Split, StatusList, bucket_of
+from replication.storage.status_list_files import StatusListFiles
+from replication.verify import EpochChain
 from replication.verify.status_list import HEAD_FILE, file_name, read_bucket, read_head
 
 
-def quorum_of(book: Book, record: Fresh, signers: Iterable[str] = ()) -> QuorumCertificate[Fresh]:
+def quorum_of(
+    book: LedgerBuilder, record: HeadAttestation, signers: Iterable[str] = ()
+) -> QuorumCertificate[HeadAttestation]:
     """Signed by a quorum, or by whom the test wants."""
     names = list(signers) or book.epoch.ids[: book.epoch.quorum]
     return QuorumCertificate(record, {name: Signed.by(name, book.keys[name], record).signature for name in names})
 
 
-def fresh_of(book: Book, header: Header) -> QuorumCertificate[Fresh]:
+def fresh_of(book: LedgerBuilder, header: Header) -> QuorumCertificate[HeadAttestation]:
     """FRESH for a block, by this host's clock."""
-    epoch, now_ms = book.epoch, int(cache.wall_ms())
-    return quorum_of(book, Fresh(book.genesis.cluster, epoch.number, epoch.digest, header.height, header.hash, now_ms))
+    epoch = book.epoch
+    now_ms = int(cache.wall_ms())
+    return quorum_of(
+        book, HeadAttestation(book.genesis.cluster, epoch.number, epoch.digest, header.height, header.hash, now_ms)
+    )
 
 
-def files_of(book: Book, listing: Listing | None = None) -> dict[str, bytes]:
+def files_of(book: LedgerBuilder, listing: StatusList | None = None) -> dict[str, bytes]:
     """All files by name. With `listing`, the quorum signs that in place of the list of its last block."""
-    node, header = ListFiles(), book.store.head()[0]
+    node = StatusListFiles()
+    header = book.store.head()[0]
     head = read_head(node.read(book.store, None, HEAD_FILE) or b"")
     if listing is None:
         listing = book.store.state.listing
@@ -55,18 +61,19 @@ def files_of(book: Book, listing: Listing | None = None) -> dict[str, bytes]:
 
 def names_beside(name: str, number: int) -> list[str]:
     """Names that are chosen to fall into the bucket of this one."""
-    bucket, tried = bucket_of(name), (f"x{tried}" for tried in count())
+    bucket = bucket_of(name)
+    tried = (f"x{tried}" for tried in count())
     return list(islice((other for other in tried if bucket_of(other) == bucket), number))
 
 
-def pin_of(book: Book) -> str:
+def pin_of(book: LedgerBuilder) -> str:
     """What `acp status` would give to new hosts."""
     (links,) = (raw for name, raw in files_of(book).items() if name.startswith("epochs"))
-    return Succession.read(links, book.genesis).pins[-1]
+    return EpochChain.read(links, book.genesis).pins[-1]
 
 
-def write_list(files: dict[str, bytes], folder: Path) -> None:
-    """Put them into a folder, unverified."""
-    folder.mkdir(exist_ok=True)
+def write_list(files: dict[str, bytes], directory: Path) -> None:
+    """Put them into a directory, unverified."""
+    directory.mkdir(exist_ok=True)
     others = {name: raw for name, raw in files.items() if name != HEAD_FILE}
-    ListFolder(folder).write(files[HEAD_FILE], others, ListClock())
+    StatusListCache(directory).write(files[HEAD_FILE], others, StatusListClock())

@@ -7,10 +7,10 @@ async function permit(socketPath, agent, call) {
   for (;;) {
     const options = { socketPath, method: "POST", path: "/permit", headers: { "X-Agent-Id": agent } };
     const response = await new Promise((done, fail) => request(options, done).on("error", fail).end(JSON.stringify(call)));
-    const answer = await json(response);
-    if (response.statusCode === 200) return answer;
-    if (response.statusCode !== 409) throw new Error(answer.message);
-    call = { ...call, call_id: answer.call_id }; // people are being asked
+    const verdict = await json(response);
+    if (response.statusCode === 200) return verdict;
+    if (response.statusCode !== 409) throw new Error(verdict.message);
+    call = { ...call, call_id: verdict.call_id }; // approvers are being asked
     await sleep(1000);
   }
 }

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Revokes an agent's token at an identity provider (RFC 7009), and asks whether it is still good (RFC 7662).
 
-    acp executor run --home fence-1 --run deploy/examples/executors/revoke_token.py --action terminate
+    acp executor run --node-dir fence-1 --run deploy/examples/executors/revoke_token.py --action terminate
 
-Whoever gives an agent its refresh token also writes it to a file named like the agent in the folder TOKENS, with %2F
+Whoever gives an agent its refresh token also writes it to a file named like the agent in the directory TOKENS, with %2F
 for each slash. The tokens of all agents below the target are revoked too. REVOKE_URL and INTROSPECT_URL are the
 provider's addresses, CLIENT the name of this client, and SECRET_FILE has its secret.
 

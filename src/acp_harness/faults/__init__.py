@@ -8,7 +8,7 @@ statement that left a node.
 * `fault` and the modules `*_faults`: one class for each kind of fault. `imposing`: each at its time.
 * `cluster`, `nodes`, `proxy`, `namespaces`: the cluster and the ways to break it. `inside`, `lies`: the same from
   inside of a node.
-* `workload`: load, and what clients were told. `outcome`, `page`: the verdict, and how people read it.
+* `workload`: load, and what clients were told. `outcome`, `page`: the verdict, and how approvers read it.
 
 A run passes only if every fault took effect: otherwise it is NOT RUN. A production node knows nothing of all this.
 """

@@ -1,7 +1,7 @@
 """The places in a running node at which the armed faults are asked; and the node that lies.
 
-The attacks of the simulator stand between the node and its peers as they do there: an attack sees what its member sends
-and receives, changes it, signs what it changed with the member's real key, and sends more of its own. What leaves is
+The attacks of the simulator stand between the node and its peers as they do there: an attack sees what its voter sends
+and receives, changes it, signs what it changed with the voter's real key, and sends more of its own. What leaves is
 written down: the checks judge every statement that anybody could have seen.
 """
 
@@ -27,7 +27,7 @@ from replication.node.driver import Driver
 from replication.node.peers import PeerConnections
 from replication.node.rpc.peer_service import PeerService
 from replication.ordering.messages import Message, Proposed
-from replication.schema.records import Block, Commit, Prepare, QuorumCertificate, Signed, SignedProposal
+from replication.schema.records import Block, Commit, Prepare, Proposal, QuorumCertificate, Signed
 from replication.storage.database import Store, Write
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class LyingNode(Liar):
-    """The member of a running node, as its attacks know it. It is its own world and clock: it knows what it has heard
+    """The voter of a running node, as its attacks know it. It is its own world and clock: it knows what it has heard
     itself, and has its own key only.
     """
 
@@ -43,14 +43,23 @@ class LyingNode(Liar):
         driver: Driver = fault.control.driver
         core = driver.core
         self.engine = self.world = self
-        self.core, self.member, self.endpoint, self.key = core, core.member, core.member, core._key
-        self.names, self.settings, self.seed = core.application.epoch.ids, core._settings, fault.seed
-        self.guilty, self.keys = frozenset({self.member}), {self.member: self.key}
-        self.genesis, self.by_member = core.genesis, defaultdict[str, list[Any]](list)
-        self.rng = random.Random(f"lying/{fault.seed}/{self.member}")
-        self.local_ms, self.fire = driver.clock, fault.tell
+        self.core = core
+        self.voter = core.voter
+        self.endpoint = core.voter
+        self.key = core._key
+        self.names = core.application.epoch.ids
+        self.settings = core._settings
+        self.seed = fault.seed
+        self.guilty = frozenset({self.voter})
+        self.keys = {self.voter: self.key}
+        self.genesis = core.genesis
+        self.by_voter = defaultdict[str, list[Any]](list)
+        self.rng = random.Random(f"lying/{fault.seed}/{self.voter}")
+        self.local_ms = driver.clock
+        self.fire = fault.tell
         self.cabal = Cabal(self)  # type: ignore[arg-type]  # as much of a world as it needs
-        self._driver, self._fault = driver, fault
+        self._driver = driver
+        self._fault = fault
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Future[None]] = set()
         self._next_us = 0
@@ -71,7 +80,7 @@ class LyingNode(Liar):
     def ask(self, _host: object, action: str, target: str, evidence: bytes) -> None:
         request_id = f"attack-{self.rng.randrange(2**48)}"
         signed, disclosure = split_evidence(action, evidence, self.rng.randbytes(16).hex())
-        proposal = SignedProposal(self.member, request_id, action, target, signed, 2_000, 0, self.local_ms())
+        proposal = Proposal(self.voter, request_id, action, target, signed, 2_000, 0, self.local_ms())
 
         async def propose() -> None:
             with suppress(ReplicationError):  # what becomes of it is the cluster's concern
@@ -115,7 +124,7 @@ def stand_between(control: Control) -> None:
 
     def leave(to: str | None, message: Message) -> None:
         control.reach("before-send")
-        own = own_statement(message, control.driver.core.member)
+        own = own_statement(message, control.driver.core.voter)
         if own is not None and (line := encode(own)) not in said:
             said.add(line)
             control.write("said.jsonl", line)

@@ -26,9 +26,9 @@ from replication.schema.records import (
     Equivocation,
     Header,
     InclusionProof,
+    Proposal,
     Receipt,
     Signed,
-    SignedProposal,
     Tally,
 )
 from replication.verify import VerificationError, verify_certificate, verify_export
@@ -55,11 +55,11 @@ class ExportedRecord:
         return [entry for block in self.blocks for entry in block.entries]
 
     @cached_property
-    def proposals(self) -> dict[str, SignedProposal]:
+    def proposals(self) -> dict[str, Proposal]:
         found = (
             (entry.proposal_id, entry.data.item) for entry in self.entries if isinstance(entry.data, InclusionProof)
         )
-        return {name: item for name, item in found if isinstance(item, SignedProposal)}
+        return {name: item for name, item in found if isinstance(item, Proposal)}
 
     @cached_property
     def decisions(self) -> dict[str, str]:
@@ -88,9 +88,9 @@ class ExportedRecord:
 class Material:
     """A finished run.
 
-    `records` are the exports of the members that answered at the end; `missing` says of the others why there is none.
+    `records` are the exports of the voters that answered at the end; `missing` says of the others why there is none.
     `healed_ms` is when the last fault was over, `end_ms` when all nodes had one record again, None if they never had.
-    `lags` are times, as beginning and end, in which the machine itself stood still. `culprits` are the members that the
+    `lags` are times, as beginning and end, in which the machine itself stood still. `culprits` are the voters that the
     scenario made contradict themselves, `robbed` those whose record it took away or set back. `said` are the statements
     that left each node, None where it ran without the wrapper. `certificates` were fetched at the end, by proposal and
     node. `unexpected_ends` are processes that ended by themselves, `unmet` what nodes failed to do about the faults
@@ -185,7 +185,8 @@ def check_exports(material: Material) -> Findings:
 def check_certificates(material: Material) -> Findings:
     texts = dict(material.certificates)
     for operation in material.answered("certificate"):
-        name, answer = operation.answer["proposal_id"], operation.answer
+        name = operation.answer["proposal_id"]
+        answer = operation.answer
         if answer["problem"]:
             yield f"{operation.node}: certificate of {name}: {answer['problem']}"
         else:
@@ -222,12 +223,14 @@ def check_acknowledged(material: Material) -> Findings:
 
 def _lack(operation: Operation, record: ExportedRecord, voted: set[tuple[str, str]]) -> str:
     """What was acknowledged and is not in a record; empty if all is there."""
-    name, decision = operation.answer["proposal_id"], operation.answer.get("decision")
+    name = operation.answer["proposal_id"]
+    decision = operation.answer.get("decision")
     if operation.kind == "vote":
         return "" if (name, operation.node) in voted else f"the vote of {operation.node} on {name}"
     if operation.kind == "execute":
         return "" if name in record.receipts else f"the execution of {name}"
-    digest, recorded = operation.answer["digest"], record.decisions.get(name)
+    digest = operation.answer["digest"]
+    recorded = record.decisions.get(name)
     if name not in record.proposals or record.proposals[name].digest != digest:
         return f"{name} with digest {digest[:16]}"
     return "" if decision in ("pending", recorded) else f"decision {decision} of {name} (it has {recorded})"
@@ -235,7 +238,7 @@ def _lack(operation: Operation, record: ExportedRecord, voted: set[tuple[str, st
 
 @check("nothing is in the record that was not asked for", "A2")
 def check_phantoms(material: Material) -> Findings:
-    """Nor with another content, nor if it was refused. A member that lies may propose what it likes: it is a member."""
+    """Nor with another content, nor if it was refused. A voter that lies may propose what it likes: it is a voter."""
     asked: dict[str, list[Operation]] = defaultdict(list)
     for operation in material.operations:
         if operation.kind == "propose":
@@ -245,7 +248,8 @@ def check_phantoms(material: Material) -> Findings:
         if not operations and proposal.proposer not in material.culprits:
             yield f"{name} is in the record, and nobody asked for it (request id {proposal.request_id})"
         for what in ("action", "target") if operations else ():
-            found, wanted = getattr(proposal, what), operations[0].request[what]
+            found = getattr(proposal, what)
+            wanted = operations[0].request[what]
             if found != wanted:
                 yield f"{name} has {what} {found!r}, but {wanted!r} was asked for"
         if operations and all(operation.outcome is OperationOutcome.REFUSED for operation in operations):
@@ -260,8 +264,10 @@ def check_changed(material: Material) -> Findings:
     told: dict[tuple[str, str], tuple[Any, int]] = {}
     answers = [item for item in material.operations if item.is_ok and "digest" in item.answer]
     for operation in answers:
-        answer, name = operation.answer, operation.answer["proposal_id"]
-        decision, recorded = answer["decision"], record.decisions.get(name)
+        answer = operation.answer
+        name = operation.answer["proposal_id"]
+        decision = answer["decision"]
+        recorded = record.decisions.get(name)
         for what in (*_FIXED, "decision") if decision != "pending" else _FIXED:
             before, earlier = told.setdefault((name, what), (answer[what], operation.id))
             if before != answer[what]:
@@ -277,7 +283,8 @@ def check_changed(material: Material) -> Findings:
 @check("no request takes effect twice", "A2")
 def check_doubled(material: Material) -> Findings:
     record = material.longest
-    made, answered = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+    made = defaultdict[str, set[str]](set)
+    answered = defaultdict[str, set[str]](set)
     for name, proposal in record.proposals.items():
         made[proposal.request_id].add(name)
     for operation in material.answered("propose"):
@@ -303,7 +310,8 @@ def check_doubled(material: Material) -> Findings:
 @check("reads show committed state, and never go back", "A4 A6")
 def check_reads(material: Material) -> Findings:
     """A node may be behind: reads are of its own record, and a cut-off node's record is old."""
-    heads, reads = material.answered("head"), material.answered("read")
+    heads = material.answered("head")
+    reads = material.answered("read")
     yield from _uncommitted(heads, reads, material.longest)
     yield from _backwards([item for item in heads if item.node not in material.robbed])
     yield from _forgotten([item for item in reads if item.node not in material.robbed])
@@ -319,7 +327,8 @@ def _uncommitted(heads: list[Operation], reads: list[Operation], record: Exporte
             yield f"{operation.node} (operation {operation.id}) showed a head that is not in the record: {shown}"
     votes = set(record.votes)
     for operation in reads:
-        answer, place = operation.answer, f"{operation.node} (operation {operation.id})"
+        answer = operation.answer
+        place = f"{operation.node} (operation {operation.id})"
         name = answer["proposal_id"]
         if name not in record.proposals or record.proposals[name].digest != answer["digest"]:
             yield f"{place} showed {name} with a digest that is not in the record"
@@ -349,7 +358,8 @@ def _forgotten(reads: list[Operation]) -> Iterator[str]:
     """A decision that a node showed must still be shown by that node later."""
     shown: dict[tuple[str, str], Operation] = {}
     for operation in sorted(reads, key=lambda item: item.end_ms or 0.0):
-        node, name = operation.node, operation.answer["proposal_id"]
+        node = operation.node
+        name = operation.answer["proposal_id"]
         earlier = shown.get((node, name))
         if operation.is_decided:
             shown.setdefault((node, name), operation)
@@ -357,42 +367,45 @@ def _forgotten(reads: list[Operation]) -> Iterator[str]:
             yield f"{node} showed {name} as undecided in operation {operation.id}, and decided in {earlier.id}"
 
 
-# ---------------------------------------------------------------------------------------------------- what members said
+# ---------------------------------------------------------------------------------------------------- what voters said
 
 
 @check("nobody signed two contradicting statements", "A5")
 def check_signatures(material: Material) -> Findings:
-    count, innocent = 0, [member for member in material.genesis.epoch.ids if member not in material.culprits]
-    for member in innocent:
-        spoken, voted = Spoken(), dict[tuple[str, int, int], str]()
-        statements = [decode(line, Signed) for line in material.said.get(member) or ()]
+    count = 0
+    innocent = [voter for voter in material.genesis.epoch.ids if voter not in material.culprits]
+    for voter in innocent:
+        spoken = Spoken()
+        voted = dict[tuple[str, int, int], str]()
+        statements = [decode(line, Signed) for line in material.said.get(voter) or ()]
         for record in material.records.values():
             commits = (block.commit for block in record.blocks)
             cosigned = (statement for commit in commits if commit for statement in commit.statements)
-            statements += [statement for statement in cosigned if statement.signer == member]
-            casts = (entry.data for entry in record.entries if entry.actor_id == member)
+            statements += [statement for statement in cosigned if statement.signer == voter]
+            casts = (entry.data for entry in record.entries if entry.actor_id == voter)
             for vote in (vote for cast in casts if isinstance(cast, Cast) for vote in cast.ballot.votes):
                 if voted.setdefault(vote.slot, vote.value) != vote.value:
-                    yield f"{member} votes twice on {vote.proposal[:16]}"
+                    yield f"{voter} votes twice on {vote.proposal[:16]}"
         for signed in statements:
             for contradiction in spoken.contradictions(signed.record):
-                yield f"{member} {contradiction}"
+                yield f"{voter} {contradiction}"
         count += len(statements) + len(voted)
     source = "what left the nodes, and" if any(material.said.values()) else "only"
-    return count, f"statements of {len(innocent)} members: {source} what is in the records"
+    return count, f"statements of {len(innocent)} voters: {source} what is in the records"
 
 
 @check("nobody is blamed without reason", "A8")
 def check_blame(material: Material) -> Findings:
-    bounds, entries = material.bounds, material.longest.entries
+    bounds = material.bounds
+    entries = material.longest.entries
     culprits = frozenset[str]() if bounds.innocent else material.culprits
     accused = [entry.data.accused for entry in entries if isinstance(entry.data, Equivocation)]
-    for member in accused:
-        if member not in culprits:
-            yield f"the record accuses {member}, which had done nothing"
+    for voter in accused:
+        if voter not in culprits:
+            yield f"the record accuses {voter}, which had done nothing"
     if len(accused) < bounds.accusations:
-        yield f"the record accuses {len(accused)} members, and {bounds.accusations} provably lied"
-    return len(entries), f"entries; {len(accused)} accusations, {len(culprits)} members at fault"
+        yield f"the record accuses {len(accused)} voters, and {bounds.accusations} provably lied"
+    return len(entries), f"entries; {len(accused)} accusations, {len(culprits)} voters at fault"
 
 
 # ---------------------------------------------------------------------------------------------------- was it of any use
@@ -400,7 +413,9 @@ def check_blame(material: Material) -> Findings:
 
 @check("the cluster goes on, and recovers in time", "A7")
 def check_progress(material: Material) -> Findings:
-    bounds, healed_ms, times = material.bounds, material.healed_ms, decision_times(material.operations)
+    bounds = material.bounds
+    healed_ms = material.healed_ms
+    times = decision_times(material.operations)
     seconds = bounds.recover_seconds
     in_time = [time for time in decision_times(material.operations, healed_ms) if time <= healed_ms + seconds * 1000]
     if len(in_time) < bounds.decisions_after_healing:
@@ -420,7 +435,8 @@ def check_progress(material: Material) -> Findings:
 
 @check("coordinators are replaced when they have to be", "A7")
 def check_views(material: Material) -> Findings:
-    limits, changes = material.bounds.view_changes, material.longest.count("coordinator")
+    limits = material.bounds.view_changes
+    changes = material.longest.count("coordinator")
     if changes < limits[0]:
         yield f"{changes} coordinators were replaced, at least {limits[0]} had to be"
     if len(limits) > 1 and changes > limits[1]:

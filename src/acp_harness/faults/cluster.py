@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from acp_harness.bugs import Bug, planted
-from acp_harness.faults.instrumented_node import InsideFolder
+from acp_harness.faults.instrumented_node import InsideDirectory
 from acp_harness.faults.namespaces import PORT, Namespaces
 from acp_harness.faults.nodes import NodeUnderTest
 from acp_harness.faults.proxy import CLIENTS, Links
@@ -24,12 +24,12 @@ from replication.admin.provision import provision_cluster
 from replication.api.messages import ClusterStatus
 from replication.client import (
     AsyncClient,
-    ClusterHandle,
+    ClientConfig,
     Endpoint,
     RemoteError,
     ResponseError,
     merge,
-    open_folder,
+    open_directory,
     wait_until_ready,
 )
 from replication.errors import OperatorError
@@ -39,7 +39,7 @@ from replication.schema.genesis import Genesis
 from replication.schema.voting_rules import Rules
 
 if TYPE_CHECKING:
-    from acp_harness.faults.scenario import DrillScenario
+    from acp_harness.faults.scenario import FaultScenario
 
 LOOK_SECONDS: Final = 1.0
 SAMPLE_SECONDS: Final = 0.25
@@ -59,10 +59,10 @@ APPROVE_ALL: Final = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "drill
 
 
 class Sample(Struct, frozen=True):
-    """One member at one moment. `view` and `height` are None when it did not answer, memory when it did not run."""
+    """One voter at one moment. `view` and `height` are None when it did not answer, memory when it did not run."""
 
     at_ms: float
-    member: str
+    voter: str
     view: int | None
     height: int | None
     memory_kib: int | None
@@ -99,14 +99,14 @@ class ClusterUnderTest:
     _standing: Standing | None = None
 
     @property
-    def members(self) -> tuple[str, ...]:
+    def voters(self) -> tuple[str, ...]:
         return self.genesis.epoch.ids
 
     @property
-    def operator(self) -> ClusterHandle:
+    def operator(self) -> ClientConfig:
         """A client's connection, by links of its own where there are any."""
-        handle = open_folder(self.directory, "operator")
-        found = tuple(Endpoint(address, member) for member, address in self.links.peers_of(CLIENTS).items())
+        handle = open_directory(self.directory, "operator")
+        found = tuple(Endpoint(address, voter) for voter, address in self.links.peers_of(CLIENTS).items())
         return replace(handle, endpoints=found or handle.endpoints)
 
     @property
@@ -129,10 +129,10 @@ class ClusterUnderTest:
     async def survey(self) -> dict[str, ClusterStatus]:
         return await self.observer.survey(timeout_seconds=self.patience)
 
-    async def look(self, member: str) -> ClusterStatus | None:
-        """What one member says; None if it does not answer soon."""
+    async def look(self, voter: str) -> ClusterStatus | None:
+        """What one voter says; None if it does not answer soon."""
         try:
-            return await self.observer.status(node=member, timeout_seconds=self.patience)
+            return await self.observer.status(node=voter, timeout_seconds=self.patience)
         except (RemoteError, ResponseError):
             return None
 
@@ -140,36 +140,39 @@ class ClusterUnderTest:
         """How things are in the highest view that anybody knows of; as last known if nobody answers."""
         if answers := await self.survey():
             picture = merge(answers)
-            status, height = picture.status, max(member.height for member in picture.members)
+            status = picture.status
+            height = max(voter.height for voter in picture.voters)
             self._standing = Standing(status.coordinator, (status.epoch, status.view), height)
-        return self._standing or Standing(self.members[0])
+        return self._standing or Standing(self.voters[0])
 
 
 async def sample(site: ClusterUnderTest, samples: list[Sample]) -> None:
     while True:
         at_ms = site.now_ms()
         answers = await site.observer.survey(timeout_seconds=LOOK_SECONDS)
-        for member, node in site.nodes.items():
-            status = answers.get(member)
-            own = None if status is None else status.member(member)
-            view, height = None if status is None else status.view, None if own is None else own.height
-            samples.append(Sample(at_ms, member, view, height, node.memory_kib()))
+        for voter, node in site.nodes.items():
+            status = answers.get(voter)
+            own = None if status is None else status.voter(voter)
+            view = None if status is None else status.view
+            height = None if own is None else own.height
+            samples.append(Sample(at_ms, voter, view, height, node.memory_kib()))
         await asyncio.sleep(SAMPLE_SECONDS)
 
 
 @asynccontextmanager
 async def running(
-    scenario: DrillScenario, directory: Path, seed: int, bug: Bug | None = None
+    scenario: FaultScenario, directory: Path, seed: int, bug: Bug | None = None
 ) -> AsyncIterator[ClusterUnderTest]:
     """The cluster of a scenario in `directory`/cluster, from its start to its end. `bug` is planted in every node.
     Raises OperatorError when it cannot be started.
     """
-    plan, home = scenario.cluster, directory / "cluster"
+    plan = scenario.cluster
+    node_dir = directory / "cluster"
     policy = directory / "policy.toml"
     policy.write_text(APPROVE_ALL, encoding="utf-8")
     genesis = await asyncio.to_thread(
         provision_cluster,
-        home,
+        node_dir,
         nodes=plan.nodes,
         name="drill",
         hosts=Namespaces.hosts(plan.nodes) if plan.namespaces else (),
@@ -178,22 +181,22 @@ async def running(
         rules=Rules(default_window_ms=0, max_active_proposals=1_000),
     )
     needs = {fault.needs for fault in scenario.all_faults}
-    addresses = {member.id: member.address for member in genesis.epoch.members}
+    addresses = {voter.id: voter.address for voter in genesis.epoch.voters}
     async with AsyncExitStack() as stack:
         links = await stack.enter_async_context(Links(addresses if "links" in needs else {}, seed))
         networks = stack.enter_context(Namespaces(genesis.epoch.ids if plan.namespaces else ()))
         environment = stack.enter_context(planted(bug))
-        observer = await stack.enter_async_context(AsyncClient(open_folder(home, "viewer")))
+        observer = await stack.enter_async_context(AsyncClient(open_directory(node_dir, "viewer")))
         nodes = {}
-        for member in genesis.epoch.ids:
-            _configure(home / member, scenario, links.peers_of(member))
-            inside = InsideFolder(directory / "inside" / member)
-            command = [*ACP, "node", "run", "--home", str((home / member).resolve())]
+        for voter in genesis.epoch.ids:
+            _configure(node_dir / voter, scenario, links.peers_of(voter))
+            inside = InsideDirectory(directory / "inside" / voter)
+            command = [*ACP, "node", "run", "--node-dir", str((node_dir / voter).resolve())]
             if "inside" in needs or plan.record_signatures:
-                command = inside.command(home / member)
-            nodes[member] = NodeUnderTest(member, home / member, networks.command(member, command), inside, environment)
+                command = inside.command(node_dir / voter)
+            nodes[voter] = NodeUnderTest(voter, node_dir / voter, networks.command(voter, command), inside, environment)
         stack.push_async_callback(_stop_all, nodes)
-        site = ClusterUnderTest(home, genesis, nodes, observer, links, networks)
+        site = ClusterUnderTest(node_dir, genesis, nodes, observer, links, networks)
         for node in nodes.values():
             node.start()
         await wait_until_ready(observer.handle, lambda: _require_alive(site), READY_SECONDS)
@@ -204,18 +207,18 @@ async def running(
         yield site
 
 
-def _configure(home: Path, scenario: DrillScenario, peers: Mapping[str, str]) -> None:
-    config = read_config(home / "config.toml")
+def _configure(node_dir: Path, scenario: FaultScenario, peers: Mapping[str, str]) -> None:
+    config = read_config(node_dir / "config.toml")
     timing = replace(config.timing, **scenario.cluster.timing)
     # In a drill one client has all nodes vote, wherever they are.
-    write_config(home / "config.toml", replace(config, timing=timing, peers=peers or config.peers, may_vote=None))
+    write_config(node_dir / "config.toml", replace(config, timing=timing, peers=peers or config.peers, may_vote=None))
 
 
 def _require_alive(site: ClusterUnderTest) -> None:
     for node in site.nodes.values():
         node.notice_end()
         if node.exits:
-            words = f"{node.member} ended ({node.exits[-1].how}) while the cluster was starting. Its log ends with:"
+            words = f"{node.voter} ended ({node.exits[-1].how}) while the cluster was starting. Its log ends with:"
             raise with_log(OperatorError(words), node.exits[-1].words)
 
 

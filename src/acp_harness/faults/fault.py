@@ -60,12 +60,12 @@ class Effect(Struct, frozen=True):
 
 
 class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_field="kind", tag=kebab):
-    """One fault. `target` are member ids or selectors such as "coordinator".
+    """One fault. `target` are voter ids or selectors such as "coordinator".
 
     It comes `at_seconds` after the start of the load at the earliest: it waits until those that were to end before are
     over, nodes that have to start again included. It lasts `for_seconds`, and on until it has taken effect; without,
     until everything is healed; if it is `permanent`, it is never healed. `until_replaced` makes it last on until
-    another member coordinates, for `for_seconds` stretched like the bounds at most.
+    another voter coordinates, for `for_seconds` stretched like the bounds at most.
     """
 
     target: str | tuple[str, ...] = "random"
@@ -98,15 +98,17 @@ class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_fie
         return {field.name: None if field.required else field.default for field in own}
 
     def on(self, log: FaultLog, site: ClusterUnderTest, draw: random.Random) -> Self:
-        """The fault at work on the members that `log` names, where it says what is seen."""
+        """The fault at work on the voters that `log` names, where it says what is seen."""
         live = copy(self)
         live._take_up(log, site, draw)
         return live
 
     def _take_up(self, log: FaultLog, site: ClusterUnderTest, draw: random.Random) -> None:
-        self.log, self.site, self.draw = log, site, draw
-        self.nodes = [site.nodes[member] for member in log.members]
-        self.exits = {node.member: len(node.exits) for node in self.nodes}
+        self.log = log
+        self.site = site
+        self.draw = draw
+        self.nodes = [site.nodes[voter] for voter in log.voters]
+        self.exits = {node.voter: len(node.exits) for node in self.nodes}
         self.who = f"{self.kind} {log.number}"
         """The name in which it keeps nodes down, impairs links, and arms nodes."""
 

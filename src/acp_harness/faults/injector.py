@@ -54,10 +54,11 @@ class Imposer:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def hit(self, what: Callable[[Fault], bool]) -> frozenset[str]:
-        return frozenset(member for log in self.logs if what(log.fault) for member in log.members)
+        return frozenset(voter for log in self.logs if what(log.fault) for voter in log.voters)
 
     async def _impose(self, log: FaultLog) -> None:
-        site, kind = self._site, log.fault.kind
+        site = self._site
+        kind = log.fault.kind
         await self._wait_for_turn(log)
         seen = {other.fault.kind for other in self.logs if other.took_effect}
         if self._time_is_up and log.drawn and kind in seen:
@@ -65,11 +66,11 @@ class Imposer:
             return
         draw = random.Random(f"fault {self._seed} {log.number}")
         before = await site.standing()
-        log.members = resolve_targets(log.fault.targets, site.members, before.coordinator, draw)
+        log.voters = resolve_targets(log.fault.targets, site.voters, before.coordinator, draw)
         fault = log.fault.on(log, site, draw)
         log.began_ms = site.now_ms()
-        self.active[log.number] = f"{kind} {', '.join(log.members)}"
-        site.say(f"{kind} begins: {', '.join(log.members)}")
+        self.active[log.number] = f"{kind} {', '.join(log.voters)}"
+        site.say(f"{kind} begins: {', '.join(log.voters)}")
         try:
             await fault.begin()
             again = asyncio.create_task(fault.go_on())
@@ -87,7 +88,7 @@ class Imposer:
         site.say(f"{kind} {'lasts' if fault.permanent else 'is over'}{log.problem and ': ' + log.problem}")
 
     async def _wait_for_turn(self, log: FaultLog) -> None:
-        """Wait for its moment, and until those that were to be over by then are: else more members would be
+        """Wait for its moment, and until those that were to be over by then are: else more voters would be
         down than the scenario means, where a restart takes long.
         """
         await asyncio.sleep(max(log.start_ms - self._site.now_ms(), 0) / 1000)
@@ -100,7 +101,8 @@ class Imposer:
         """Watch a fault until its time is over, and on until it has shown and done what it is to do. One without an end
         lasts until everything is healed.
         """
-        site, lasts_ms = self._site, None if log.end_ms is None else log.end_ms - log.start_ms
+        site = self._site
+        lasts_ms = None if log.end_ms is None else log.end_ms - log.start_ms
         began_ms = site.awake_ms()
         over_ms: float | None = None
         shown_ms: float | None = None
@@ -122,6 +124,6 @@ class Imposer:
             await asyncio.sleep(OBSERVE_SECONDS)
 
     async def _is_replaced(self, before: Standing) -> bool:
-        """Whether another member coordinates than before, and has added to the record."""
+        """Whether another voter coordinates than before, and has added to the record."""
         now = await self._site.standing()
         return now.place != before.place and now.height > self._first_heights.setdefault(now.place, now.height)

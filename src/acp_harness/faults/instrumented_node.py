@@ -1,16 +1,16 @@
 """The side of a drill that is inside of a node's process: the real server, changed from outside.
 
-    python -m acp_harness.faults.instrumented_node --home HOME --inside FOLDER --drill PID
+    python -m acp_harness.faults.instrumented_node --node-dir NODE_DIR --inside DIRECTORY --drill PID
 
 runs what `acp node` runs, started in the same way; before, a few functions are replaced by ones that ask the faults
 which the drill has armed (`inside_faults`). Nothing in a production node can be told to lie or to crash: what does that
 is here, in code that production never imports.
 
-The two sides talk by files in a folder of the node's own, outside of its home:
+The two sides talk by files in a directory of the node's own, outside of its node directory:
 
     armed.json      the faults that are armed now; replaced by the drill while the node runs
     effects.jsonl   what they did, one JSON object a line, written before the deed (it may be the last)
-    said.jsonl      every binding statement of the member that has left the process, signed, in canonical JSON
+    said.jsonl      every binding statement of the voter that has left the process, signed, in canonical JSON
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ PR_SET_PDEATHSIG: Final = 1
 """Of <linux/prctl.h>."""
 
 
-class InsideFolder:
-    """The drill's view of one node's folder."""
+class InsideDirectory:
+    """The drill's view of one node's directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,9 +53,9 @@ class InsideFolder:
         self._armed: dict[str, InsideFault] = {}
         self._write()
 
-    def command(self, home: Path) -> list[str]:
-        """What runs the node of this home so that faults can be armed in it."""
-        options = ("--home", home.resolve(), "--inside", self.path.resolve(), "--drill", os.getpid())
+    def command(self, node_dir: Path) -> list[str]:
+        """What runs the node of this node directory so that faults can be armed in it."""
+        options = ("--node-dir", node_dir.resolve(), "--inside", self.path.resolve(), "--drill", os.getpid())
         return [sys.executable, "-P", "-m", "acp_harness.faults.instrumented_node", *map(str, options)]
 
     @property
@@ -109,7 +109,8 @@ class Control:
             self.look_at = float("inf")  # reading may import modules, which ask for the time, and so come here
             text = (self.path / "armed.json").read_bytes()
             if text != self._text:
-                self._armed, self._text = self._read(text), text
+                self._armed = self._read(text)
+                self._text = text
             self.look_at = now + LOOK_SECONDS
         return list(self._armed.values())
 
@@ -170,14 +171,14 @@ def change_disk(control: Control) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Become the node. Ends the process with the exit code of `acp node`."""
-    parser = argparse.ArgumentParser(prog="inside", description="A node whose behaviour a drill can change.")
-    parser.add_argument("--home", type=Path, required=True)
+    parser = argparse.ArgumentParser(prog="inside", description="A node whose behavior a drill can change.")
+    parser.add_argument("--node-dir", type=Path, required=True)
     parser.add_argument("--inside", type=Path, required=True)
     parser.add_argument("--drill", type=int, required=True, help="pid of the parent")
     options = parser.parse_args(arguments)
     _die_with(options.drill)
     install(Control(options.inside))
-    sys.argv = ["acp", "node", "run", "--home", str(options.home)]
+    sys.argv = ["acp", "node", "run", "--node-dir", str(options.node_dir)]
     runpy.run_module("replication.cli", run_name="__main__", alter_sys=True)
 
 

@@ -47,10 +47,10 @@ def why_not() -> str | None:
 
 
 class Namespaces:
-    """The networks of these members, while it is entered. Only inside of a fresh network namespace."""
+    """The networks of these voters, while it is entered. Only inside of a fresh network namespace."""
 
-    def __init__(self, members: Sequence[str]) -> None:
-        self._places = {member: number for number, member in enumerate(members, 1)}
+    def __init__(self, voters: Sequence[str]) -> None:
+        self._places = {voter: number for number, voter in enumerate(voters, 1)}
         self._keepers: dict[str, subprocess.Popen[bytes]] = {}
 
     @staticmethod
@@ -64,22 +64,22 @@ class Namespaces:
             _must(f"ip link add {BRIDGE} type bridge")
             _must(f"ip addr add {SUBNET}.254/24 dev {BRIDGE}")
             _must(f"ip link set {BRIDGE} up")
-        for member, number in self._places.items():
+        for voter, number in self._places.items():
             # The keeper prints once it is in its namespace; before, the cable would be put into ours. It lives
             # for as long as our end of its standard input, so that it cannot outlive us.
-            keeper = self._keepers[member] = subprocess.Popen(
+            keeper = self._keepers[voter] = subprocess.Popen(
                 ["unshare", "--net", "sh", "-c", "echo; exec cat"],  # noqa: S607
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
             )
             if keeper.stdout is not None:
                 keeper.stdout.readline()
-            cable = self._cable(member)
+            cable = self._cable(voter)
             _must(f"ip link add {cable} type veth peer name {INSIDE} netns {keeper.pid}")
             _must(f"ip link set {cable} master {BRIDGE} up")
-            self._within(member, "ip link set lo up")
-            self._within(member, f"ip addr add {SUBNET}.{number}/24 dev {INSIDE}")
-            self._within(member, f"ip link set {INSIDE} up")
+            self._within(voter, "ip link set lo up")
+            self._within(voter, f"ip addr add {SUBNET}.{number}/24 dev {INSIDE}")
+            self._within(voter, f"ip link set {INSIDE} up")
         return self
 
     def __exit__(self, *_details: object) -> None:
@@ -87,35 +87,35 @@ class Namespaces:
             keeper.kill()
             keeper.wait(TOOL_SECONDS)
 
-    def command(self, member: str, command: Sequence[str]) -> list[str]:
-        """`command`, to be run in the member's network, if it has one."""
-        keeper = self._keepers.get(member)
+    def command(self, voter: str, command: Sequence[str]) -> list[str]:
+        """`command`, to be run in the voter's network, if it has one."""
+        keeper = self._keepers.get(voter)
         return [*command] if keeper is None else ["nsenter", f"--net=/proc/{keeper.pid}/ns/net", "--", *command]
 
-    def set_cable(self, member: str, *, up: bool) -> None:
-        _must(f"ip link set {self._cable(member)} {'up' if up else 'down'}")
+    def set_cable(self, voter: str, *, up: bool) -> None:
+        _must(f"ip link set {self._cable(voter)} {'up' if up else 'down'}")
 
     def set_route(self, source: str, target: str, *, lost: bool) -> None:
-        """Lose all packets from one member to another, or stop losing them."""
+        """Lose all packets from one voter to another, or stop losing them."""
         self._within(source, f"ip route {'add' if lost else 'del'} blackhole {SUBNET}.{self._places[target]}/32")
 
-    def set_queue(self, member: str, settings: str) -> None:
-        """Let the kernel's netem mistreat what the member sends; without settings, no longer."""
+    def set_queue(self, voter: str, settings: str) -> None:
+        """Let the kernel's netem mistreat what the voter sends; without settings, no longer."""
         what = f"add dev {INSIDE} root netem {settings}" if settings else f"del dev {INSIDE} root"
-        self._within(member, f"tc qdisc {what}")
+        self._within(voter, f"tc qdisc {what}")
 
-    def traffic(self, member: str) -> tuple[int, int]:
-        """Bytes that went to and came from the member, at the bridge's end of its cable."""
-        command = f"ip -j -s link show dev {self._cable(member)}".split()
+    def traffic(self, voter: str) -> tuple[int, int]:
+        """Bytes that went to and came from the voter, at the bridge's end of its cable."""
+        command = f"ip -j -s link show dev {self._cable(voter)}".split()
         answer = subprocess.run(command, capture_output=True, timeout=TOOL_SECONDS, check=True)  # noqa: S603
         link: Any = json.loads(answer.stdout)[0]
         return link["stats64"]["tx"]["bytes"], link["stats64"]["rx"]["bytes"]
 
-    def _cable(self, member: str) -> str:
-        return f"acp-out-{self._places[member]}"
+    def _cable(self, voter: str) -> str:
+        return f"acp-out-{self._places[voter]}"
 
-    def _within(self, member: str, command: str) -> None:
-        _must(command, self.command(member, ()))
+    def _within(self, voter: str, command: str) -> None:
+        _must(command, self.command(voter, ()))
 
 
 def _must(command: str, before: Sequence[str] = ()) -> None:

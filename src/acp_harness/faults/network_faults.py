@@ -37,7 +37,7 @@ class LinkFault(Fault):
     direction: Direction = "both"
 
     def affected(self) -> list[tuple[str, str]]:
-        return links_of(self.site.members, self.log.members, self.direction)
+        return links_of(self.site.voters, self.log.voters, self.direction)
 
     def impairment(self) -> Impairment:
         """What is wrong with them: what it has settings for."""
@@ -75,10 +75,10 @@ class Partition(LinkFault):
     how: Literal["stall", "refuse"] = "stall"
 
     def affected(self) -> list[tuple[str, str]]:
-        cuts = shape_cuts(self.shape, self.site.members, self.log.members, self.draw)
+        cuts = shape_cuts(self.shape, self.site.voters, self.log.voters, self.draw)
         if self.direction == "both":
             return cuts
-        return [pair for pair in cuts if pair[self.direction == "incoming"] in self.log.members]
+        return [pair for pair in cuts if pair[self.direction == "incoming"] in self.log.voters]
 
     def impairment(self) -> Impairment:
         return Impairment(refuse=True) if self.how == "refuse" else SILENCE
@@ -126,7 +126,7 @@ class HalfOpen(LinkFault):
 
     def impose(self) -> None:
         for pair in self.pairs:
-            is_own = pair[0] in self.log.members
+            is_own = pair[0] in self.log.voters
             self.site.links.impose(self.who, [pair], Impairment(stall_forward=is_own, stall_backward=not is_own))
 
 
@@ -154,7 +154,7 @@ class Forgotten(LinkFault):
     """
 
     def affected(self) -> list[tuple[str, str]]:
-        return [*super().affected(), *((CLIENTS, member) for member in self.log.members)]
+        return [*super().affected(), *((CLIENTS, voter) for voter in self.log.voters)]
 
     def impose(self) -> None:
         self._connections = {pair: self._count(pair) for pair in self.pairs}
@@ -184,16 +184,16 @@ class Cable(Fault):
     needs = "namespaces"
 
     async def strike(self, node: NodeUnderTest) -> None:
-        self.site.namespaces.set_cable(node.member, up=False)
+        self.site.namespaces.set_cable(node.voter, up=False)
 
     async def look(self, node: NodeUnderTest) -> None:
-        before = self.site.namespaces.traffic(node.member)
+        before = self.site.namespaces.traffic(node.voter)
         await asyncio.sleep(0.3)
-        if self.site.namespaces.traffic(node.member) == before:
-            self.effect(f"{node.member}: no byte passed its interface")
+        if self.site.namespaces.traffic(node.voter) == before:
+            self.effect(f"{node.voter}: no byte passed its interface")
 
     async def heal(self, node: NodeUnderTest) -> None:
-        self.site.namespaces.set_cable(node.member, up=True)
+        self.site.namespaces.set_cable(node.voter, up=True)
 
 
 class Blackhole(Fault):
@@ -203,17 +203,17 @@ class Blackhole(Fault):
     direction: Direction = "both"
 
     def _set(self, *, lost: bool) -> None:
-        for source, target in links_of(self.site.members, self.log.members, self.direction):
+        for source, target in links_of(self.site.voters, self.log.voters, self.direction):
             self.site.namespaces.set_route(source, target, lost=lost)
 
     async def begin(self) -> None:
         self._set(lost=True)
 
     async def observe(self) -> None:
-        hit = self.log.members
+        hit = self.log.voters
         for status in (await self.site.survey()).values():
-            others = hit if status.node_id not in hit else self.site.members
-            if lost := [member for member in others if _misses(status, member)]:
+            others = hit if status.node_id not in hit else self.site.voters
+            if lost := [voter for voter in others if _misses(status, voter)]:
                 self.effect(f"{status.node_id} no longer hears {', '.join(lost)}")
 
     async def end(self) -> None:
@@ -237,11 +237,11 @@ class Packets(Fault):
         settings += "".join(f" {name} {share:g}%" for name, share in shares.items() if share)
         if not settings:
             raise NotPossibleError("no setting says what should happen to packets")
-        self.site.namespaces.set_queue(node.member, settings)
-        self.effect(f"{node.member}: sends through netem {settings}")
+        self.site.namespaces.set_queue(node.voter, settings)
+        self.effect(f"{node.voter}: sends through netem {settings}")
 
     async def heal(self, node: NodeUnderTest) -> None:
-        self.site.namespaces.set_queue(node.member, "")
+        self.site.namespaces.set_queue(node.voter, "")
 
 
 class CertificateExpires(ProcessFault):
@@ -261,7 +261,7 @@ class CertificateExpires(ProcessFault):
         self._put_certificate(node, valid_seconds)
         await super().heal(node)
         await asyncio.sleep(max(expiry + 1.0 - time.monotonic(), 0.0))  # certificates count whole seconds
-        self.site.links.reset(links_of(self.site.members, [node.member], "both"))
+        self.site.links.reset(links_of(self.site.voters, [node.voter], "both"))
 
     @property
     def is_complete(self) -> bool:
@@ -269,27 +269,27 @@ class CertificateExpires(ProcessFault):
 
     async def observe(self) -> None:
         answers = await self.site.survey()
-        for member in self.log.members:
-            if deaf := sorted(status.node_id for status in answers.values() if _misses(status, member)):
-                self.effect(f"{', '.join(deaf)} no longer hear {member}, whose certificate has expired")
+        for voter in self.log.voters:
+            if deaf := sorted(status.node_id for status in answers.values() if _misses(status, voter)):
+                self.effect(f"{', '.join(deaf)} no longer hear {voter}, whose certificate has expired")
 
     async def heal(self, node: NodeUnderTest) -> None:
         await node.hold(self.who)
         refused = await run_to_its_end(node)
-        self.effect(f"{node.member}: started again, it ended ({refused})")
+        self.effect(f"{node.voter}: started again, it ended ({refused})")
         if refused.code != OPERATOR_EXIT or "expired" not in refused.words:
-            self.violation(f"{node.member}: started on an expired certificate, {refused}")
+            self.violation(f"{node.voter}: started on an expired certificate, {refused}")
         self._put_certificate(node, 3600.0)
         await super().heal(node)
 
     def _put_certificate(self, node: NodeUnderTest, seconds: float) -> None:
         genesis = self.site.genesis
-        identity = Identity(genesis.cluster, Role.NODE, node.member)
-        signing_key = genesis.epoch.key(node.member) or b""
+        identity = Identity(genesis.cluster, Role.NODE, node.voter)
+        signing_key = genesis.epoch.key(node.voter) or b""
         certificate, key = load_authority(self.site.directory).issue(identity, seconds / DAY, signing_key)
-        node.home.tls_certificate.write_bytes(certificate)
-        write_private(node.home.tls_key, key)
+        node.node_dir.tls_certificate.write_bytes(certificate)
+        write_private(node.node_dir.tls_key, key)
 
 
-def _misses(status: ClusterStatus, member: str) -> bool:
-    return any(state.id == member and not state.reachable for state in status.members)
+def _misses(status: ClusterStatus, voter: str) -> bool:
+    return any(state.id == voter and not state.reachable for state in status.voters)

@@ -1,7 +1,7 @@
 """Faults inside of node processes: lies, silence, crashes at the worst moments, wrong clocks and failing disks.
 
 One class has both sides: what the drill does about its nodes, and what the fault does in a node's process, where
-`inside.Control` asks it. And there is a second process with a copy of a node's home: its twin.
+`inside.Control` asks it. And there is a second process with a copy of a node's node directory: its twin.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ class InsideFault(ProcessFault):
 
     async def look(self, node: NodeUnderTest) -> None:
         for text in node.inside.effects(self.who):
-            self.effect(f"{node.member}: {text}")
+            self.effect(f"{node.voter}: {text}")
         if self.ends and (ended := self.ended(node)):
-            self.effect(f"{node.member}: ended ({ended.how})")
+            self.effect(f"{node.voter}: ended ({ended.how})")
 
     async def heal(self, node: NodeUnderTest) -> None:
         node.inside.disarm(self.who)
@@ -82,7 +82,7 @@ class InsideFault(ProcessFault):
             if node.inside.effects(self.who) and not self.ended(node):
                 await node.wait_gone(END_SECONDS * self.site.pace)
                 if not self.ended(node):
-                    self.violation(f"{node.member} goes on after {self.kind}, and has to stop")
+                    self.violation(f"{node.voter} goes on after {self.kind}, and has to stop")
             await self.look(node)
             await super().heal(node)
         await self.look(node)
@@ -90,7 +90,9 @@ class InsideFault(ProcessFault):
     # In the node's process.
 
     def arm(self, control: Control, who: str) -> None:
-        self.control, self.who, self.count = control, who, 0
+        self.control = control
+        self.who = who
+        self.count = 0
 
     def tell(self, text: str) -> None:
         """Write down what is about to happen."""
@@ -116,7 +118,7 @@ class InsideFault(ProcessFault):
 
 
 class MessageFault(InsideFault):
-    """Concerns some kinds of messages, to or from some members or all."""
+    """Concerns some kinds of messages, to or from some voters or all."""
 
     messages: Kinds = (ALL,)
     to: tuple[str, ...] = (ALL,)
@@ -131,7 +133,7 @@ class MessageFault(InsideFault):
 
 
 class Withholding(MessageFault, tag="silent"):
-    """The node does not send some kinds of messages, to some members or to all."""
+    """The node does not send some kinds of messages, to some voters or to all."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         return () if self.concerns(message, to, "not sent") else (message,)
@@ -150,14 +152,14 @@ class Late(MessageFault):
 
 
 class Deaf(MessageFault):
-    """The node ignores some kinds of messages of some members, or of all: censorship."""
+    """The node ignores some kinds of messages of some voters, or of all: censorship."""
 
     def ignores(self, sender: str, message: Message) -> bool:
         return self.concerns(message, sender, "ignored")
 
 
 class Censoring(InsideFault, tag="censor"):
-    """The node ignores every command of some members, whoever sends or passes it on."""
+    """The node ignores every command of some voters, whoever sends or passes it on."""
 
     authors: tuple[str, ...]
 
@@ -267,7 +269,7 @@ class SlowDisk(InsideFault):
 
 
 class Twin(Fault):
-    """A second process with a copy of the node's home and key, at another port: it may contradict itself."""
+    """A second process with a copy of the node's node directory and key, at another port: it may contradict itself."""
 
     blames = True
 
@@ -277,29 +279,29 @@ class Twin(Fault):
 
     async def strike(self, node: NodeUnderTest) -> None:
         if not node.pause(self.who):
-            raise NotPossibleError(f"{node.member} does not run")
-        home = self.site.directory / self.who.replace(" ", "-") / node.member
-        await asyncio.to_thread(shutil.copytree, node.home.path, home)
+            raise NotPossibleError(f"{node.voter} does not run")
+        node_dir = self.site.directory / self.who.replace(" ", "-") / node.voter
+        await asyncio.to_thread(shutil.copytree, node.node_dir.path, node_dir)
         node.release(self.who)
-        (home / "node.log").unlink(missing_ok=True)
-        config = read_config(home / "config.toml")
+        (node_dir / "node.log").unlink(missing_ok=True)
+        config = read_config(node_dir / "config.toml")
         (port,) = pick_free_ports(1)
-        write_config(home / "config.toml", replace(config, listen=f"{config.listen.rpartition(':')[0]}:{port}"))
-        self.children[home] = spawn_node(home)
+        write_config(node_dir / "config.toml", replace(config, listen=f"{config.listen.rpartition(':')[0]}:{port}"))
+        self.children[node_dir] = spawn_node(node_dir)
 
     async def observe(self) -> None:
-        for home, child in self.children.items():
+        for node_dir, child in self.children.items():
             code = child.poll()
             if code is not None:
-                self.effect(f"the twin of {home.name} ended ({Exit(code, log_tail(home, 1))})")
-            elif "stream is open" in log_tail(home, 50):
-                self.effect(f"the twin of {home.name} (pid {child.pid}) is connected to others")
+                self.effect(f"the twin of {node_dir.name} ended ({Exit(code, log_tail(node_dir, 1))})")
+            elif "stream is open" in log_tail(node_dir, 50):
+                self.effect(f"the twin of {node_dir.name} (pid {child.pid}) is connected to others")
 
     async def end(self) -> None:
-        for home, child in self.children.items():
+        for node_dir, child in self.children.items():
             child.kill()
             await asyncio.to_thread(child.wait)
-            shutil.rmtree(home, ignore_errors=True)
+            shutil.rmtree(node_dir, ignore_errors=True)
 
 
 def kind_of(message: Message) -> str:

@@ -18,9 +18,9 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from acp_harness.faults.instrumented_node import InsideFolder
+from acp_harness.faults.instrumented_node import InsideDirectory
 from replication.admin.local_cluster import log_tail, spawn_node
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 
 POLL_SECONDS: Final = 0.02
 STOP_SECONDS: Final = 10.0
@@ -66,13 +66,18 @@ class Claim(Enum):
 
 
 class NodeUnderTest:
-    """The node of one home, run by `command` in this environment. `pace` is that of the site."""
+    """The node of one node directory, run by `command` in this environment. `pace` is that of the site."""
 
     def __init__(
-        self, member: str, home: Path, command: Sequence[str], inside: InsideFolder, env: dict[str, str] | None = None
+        self,
+        voter: str,
+        node_dir: Path,
+        command: Sequence[str],
+        inside: InsideDirectory,
+        env: dict[str, str] | None = None,
     ) -> None:
-        self.member = member
-        self.home = NodeHome(home)
+        self.voter = voter
+        self.node_dir = NodeDirectory(node_dir)
         self.inside = inside
         self.env = env
         self.exits: list[Exit] = []
@@ -95,7 +100,7 @@ class NodeUnderTest:
         if self._child is None and not self.is_claimed(Claim.DOWN):
             self.claims = {who: claim for who, claim in self.claims.items() if claim is not Claim.PAUSED}
             self._log_at_start = len(self.log())
-            self._child = spawn_node(self.home.path, self._command, self.env)
+            self._child = spawn_node(self.node_dir.path, self._command, self.env)
 
     def notice_end(self) -> None:
         """Take note if the process has ended since the last look."""
@@ -103,7 +108,7 @@ class NodeUnderTest:
             self._child = None
             is_expected = self.is_claimed(Claim.DOWN, Claim.MAY_END)
             was_up = UP_WORDS in self.log(self._log_at_start)
-            self.exits.append(Exit(code, log_tail(self.home.path, 4), is_expected, was_up))
+            self.exits.append(Exit(code, log_tail(self.node_dir.path, 4), is_expected, was_up))
 
     async def hold(self, who: str, number: signals.Signals = signals.SIGKILL) -> Exit | None:
         """Keep it down for `who`: signal the process, by force if it takes too long. How it ended; None if none ran."""
@@ -176,7 +181,7 @@ class NodeUnderTest:
 
     def log(self, start: int = 0) -> bytes:
         """What the node has logged so far, from a byte on."""
-        return self.home.log.read_bytes()[start:] if self.home.log.exists() else b""
+        return self.node_dir.log.read_bytes()[start:] if self.node_dir.log.exists() else b""
 
     @property
     def is_stopping(self) -> bool:

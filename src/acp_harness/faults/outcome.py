@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from acp_harness.faults.scenario import DrillScenario, FaultLog
+from acp_harness.faults.scenario import FaultLog, FaultScenario
 from replication.errors import OperatorError
 
 T = TypeVar("T", bound=Struct)
@@ -41,7 +41,7 @@ class CheckResult(Struct, frozen=True):
 class RunPlan(Struct, frozen=True):
     """A scenario with everything drawn, so that it can be run again. `bug` is planted in every node (`faults.bugs`)."""
 
-    scenario: DrillScenario
+    scenario: FaultScenario
     seed: int
     schedule: tuple[FaultLog, ...]
     bug: str = ""
@@ -86,12 +86,13 @@ def judge(checks: Sequence[CheckResult], faults: Sequence[FaultLog]) -> tuple[Ve
 
     A violation counts whatever else was the matter. Without one, a fault that was not there, or a check that
     saw nothing, means that nothing was shown. Of the drawn faults of one kind, one has to have been there:
-    the draw does not know which members are down already.
+    the draw does not know which voters are down already.
     """
     failed = [check for check in checks if check.verdict is Verdict.FAILED]
     if failed:
         return Verdict.FAILED, [f"{check.name}: {check.violations[0]}" for check in failed]
-    seen, reasons = {log.fault.kind for log in faults if log.took_effect}, []
+    seen = {log.fault.kind for log in faults if log.took_effect}
+    reasons = []
     for log in faults:
         if not log.took_effect and not (log.drawn and log.fault.kind in seen):
             why = f": {log.problem}" if log.problem else " had no effect that could be seen"
@@ -110,18 +111,18 @@ def write_file(path: Path, value: Struct) -> None:
     path.write_bytes(msgspec.json.format(msgspec.json.encode(value)) + b"\n")
 
 
-def read_file(path: Path, kind: type[T], what: str, folder: str) -> T:
-    """Read it again; errors say `what` it should be, and in which `folder`. Raises OperatorError."""
+def read_file(path: Path, kind: type[T], what: str, directory: str) -> T:
+    """Read it again; errors say `what` it should be, and in which `directory`. Raises OperatorError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except OSError as error:
-        raise OperatorError(f"{path} cannot be read: {error.strerror}. Give the folder of {folder}.") from error
+        raise OperatorError(f"{path} cannot be read: {error.strerror}. Give the directory of {directory}.") from error
     except msgspec.DecodeError as error:
         raise OperatorError(f"{path} is not {what}: {error}") from error
 
 
 def read_result(directory: Path) -> RunResult:
-    """The result in a run's folder. Raises OperatorError if there is none that can be read."""
+    """The result in a run's directory. Raises OperatorError if there is none that can be read."""
     return read_file(directory / RESULT_FILE, RunResult, "the result of a run", "a run that has finished")
 
 

@@ -27,7 +27,7 @@ END_SECONDS: Final = 15.0
 """How long a node that has to stop may take to end its calls and close its files."""
 
 OPERATOR_EXIT: Final = 8
-"""The exit code of `acp` for what a person has to put right."""
+"""The exit code of `acp` for what an approver has to put right."""
 
 
 State = Literal["up", "ended", "taken", "late"]
@@ -40,15 +40,15 @@ class ProcessFault(Fault):
     def ended(self, node: NodeUnderTest) -> Exit | None:
         """How the process has ended since the fault came, if it has."""
         node.notice_end()
-        return node.exits[-1] if len(node.exits) > self.exits[node.member] else None
+        return node.exits[-1] if len(node.exits) > self.exits[node.voter] else None
 
     async def take_down(self, node: NodeUnderTest, number: signal.Signals = signal.SIGKILL) -> None:
         """End the process. One that is asked to stop has to end with 0."""
         ended = await node.hold(self.who, number)
         if ended is not None:
-            self.effect(f"{node.member}: ended ({ended.how})")
+            self.effect(f"{node.voter}: ended ({ended.how})")
             if number is signal.SIGTERM and not ended.is_orderly:
-                self.violation(f"{node.member} ended with {ended.how} after SIGTERM, not with 0")
+                self.violation(f"{node.voter} ended with {ended.how} after SIGTERM, not with 0")
 
     async def wait_up(self, node: NodeUnderTest, is_well: Callable[[ClusterStatus], bool] = bool) -> State:
         """Wait until a node that was started answers, and is well."""
@@ -59,7 +59,7 @@ class ProcessFault(Fault):
                 return "taken"
             if node.pid is None:
                 return "ended"
-            if (status := await self.site.look(node.member)) and is_well(status):
+            if (status := await self.site.look(node.voter)) and is_well(status):
                 return "up"
             await asyncio.sleep(0.05)
         return "late"
@@ -69,11 +69,11 @@ class ProcessFault(Fault):
         node.release(self.who)
         state = await self.wait_up(node)
         if state == "up":
-            self.effect(f"{node.member}: answers again after its start")
+            self.effect(f"{node.voter}: answers again after its start")
         elif state == "late":
-            self.violation(f"{node.member} does not answer, long after its start")
+            self.violation(f"{node.voter} does not answer, long after its start")
         elif state == "ended" and not node.is_claimed(Claim.MAY_END):
-            self.violation(f"{node.member} did not come up again: {node.exits[-1]}")
+            self.violation(f"{node.voter} did not come up again: {node.exits[-1]}")
 
 
 class Kill(ProcessFault):
@@ -114,7 +114,7 @@ class Pause(Fault):
 
     async def look(self, node: NodeUnderTest) -> None:
         if node.state_letter() == "T":
-            self.effect(f"{node.member}: stopped, as /proc says")
+            self.effect(f"{node.voter}: stopped, as /proc says")
 
     async def heal(self, node: NodeUnderTest) -> None:
         node.release(self.who)
@@ -134,7 +134,7 @@ class CrashLoop(ProcessFault):
                 node.release(self.who)
             await asyncio.sleep(self.lives_seconds * self.draw.uniform(0.5, 1.5))
             await asyncio.gather(*(node.hold(self.who) for node in self.nodes))
-            self.effect(f"crash {crash} of {', '.join(self.log.members)}")
+            self.effect(f"crash {crash} of {', '.join(self.log.voters)}")
 
     async def heal(self, node: NodeUnderTest) -> None:
         await node.hold(self.who)  # it may have been on its way down
@@ -142,20 +142,22 @@ class CrashLoop(ProcessFault):
 
 
 class StartTwice(Fault):
-    """A second process on the home of a running node; it must refuse to run, and the first one must not notice."""
+    """A second process on the node directory of a running node; it must refuse to run, and the first one must not notice."""
 
     instant = True
 
     async def strike(self, node: NodeUnderTest) -> None:
         first = node.pid
         if first is None:
-            raise NotPossibleError(f"{node.member} does not run")
+            raise NotPossibleError(f"{node.voter} does not run")
         second = await run_to_its_end(node)
-        self.effect(f"{node.member}: a second process was started, and ended ({second})")
+        self.effect(f"{node.voter}: a second process was started, and ended ({second})")
         if second.code != OPERATOR_EXIT or "in use" not in second.words:
-            self.violation(f"{node.member}: a second process on its home ended with {second.how}: {second.words}")
+            self.violation(
+                f"{node.voter}: a second process on its node directory ended with {second.how}: {second.words}"
+            )
         if node.pid != first:
-            self.violation(f"{node.member}: the first process ended when a second one was started")
+            self.violation(f"{node.voter}: the first process ended when a second one was started")
 
 
 class LimitFault(ProcessFault):
@@ -169,14 +171,14 @@ class LimitFault(ProcessFault):
 
     async def strike(self, node: NodeUnderTest) -> None:
         if node.pid is None:
-            raise NotPossibleError(f"{node.member} does not run")
+            raise NotPossibleError(f"{node.voter} does not run")
         node.allow_end(self.who)
         _, hard = resource.prlimit(node.pid, self.limit)
         resource.prlimit(node.pid, self.limit, (self.allowed(node), hard))
 
     async def look(self, node: NodeUnderTest) -> None:
         if ended := self.ended(node):
-            self.effect(f"{node.member}: ended because of it ({ended})")
+            self.effect(f"{node.voter}: ended because of it ({ended})")
 
     async def heal(self, node: NodeUnderTest) -> None:
         if node.pid is not None:
@@ -201,11 +203,11 @@ class FewFiles(LimitFault):
     async def look(self, node: NodeUnderTest) -> None:
         await super().look(node)
         # A connection of its own: those that are open go on.
-        async with AsyncClient(self.site.observer.handle.only(node.member), rounds=1) as client:
+        async with AsyncClient(self.site.observer.handle.only(node.voter), rounds=1) as client:
             try:
                 await client.status(timeout_seconds=self.site.patience)
             except RemoteError:
-                self.effect(f"{node.member}: accepts no new connection")
+                self.effect(f"{node.voter}: accepts no new connection")
 
 
 class LittleMemory(LimitFault):
@@ -220,8 +222,8 @@ class LittleMemory(LimitFault):
 
 
 async def run_to_its_end(node: NodeUnderTest) -> Exit:
-    """Run a second process on the home of a node, as an operator would, until it refuses; else it is killed."""
-    command = [*ACP, "node", "run", "--home", str(node.home.path)]
+    """Run a second process on the node directory of a node, as an operator would, until it refuses; else it is killed."""
+    command = [*ACP, "node", "run", "--node-dir", str(node.node_dir.path)]
     child = await asyncio.create_subprocess_exec(
         *command, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, start_new_session=True, env=node.env
     )

@@ -36,7 +36,7 @@ CLOG_BYTES: Final = 32 * 1024 * 1024
 """How much a clogged direction takes in, to let it go in one burst."""
 
 CLIENTS: Final = "clients"
-"""Where the links begin by which clients reach the members."""
+"""Where the links begin by which clients reach the voters."""
 
 CONNECT_SECONDS: Final = 2.0
 _LINGER_NONE: Final = struct.pack("ii", 1, 0)
@@ -267,8 +267,8 @@ Pair = tuple[str, str]
 
 
 class Links:
-    """The proxies between all members, and from clients to each, while it is entered: on loopback, on ports that the
-    system chooses. `addresses` are where the members really listen, ``host:port`` by id.
+    """The proxies between all voters, and from clients to each, while it is entered: on loopback, on ports that the
+    system chooses. `addresses` are where the voters really listen, ``host:port`` by id.
     """
 
     def __init__(self, addresses: Mapping[str, str], seed: int) -> None:
@@ -285,10 +285,10 @@ class Links:
     async def __aexit__(self, *_details: object) -> None:
         await asyncio.gather(*(proxy.stop() for proxy in self.proxies.values()))
 
-    def peers_of(self, member: str) -> dict[str, str]:
-        """Where a member finds the others: `[peers]` in its configuration. Where clients do, for `CLIENTS`."""
+    def peers_of(self, voter: str) -> dict[str, str]:
+        """Where a voter finds the others: `[peers]` in its configuration. Where clients do, for `CLIENTS`."""
         return {
-            target: f"127.0.0.1:{proxy.port}" for (source, target), proxy in self.proxies.items() if source == member
+            target: f"127.0.0.1:{proxy.port}" for (source, target), proxy in self.proxies.items() if source == voter
         }
 
     def impose(self, key: str, pairs: Iterable[Pair], impairment: Impairment) -> None:
@@ -311,37 +311,37 @@ class Links:
         return sum((self.proxies[pair].counts for pair in pairs), Counter())
 
 
-def links_of(members: Sequence[str], hit: Sequence[str], direction: str) -> list[Pair]:
-    """The links between the members `hit` and everybody: "outgoing", "incoming" or "both"."""
+def links_of(voters: Sequence[str], hit: Sequence[str], direction: str) -> list[Pair]:
+    """The links between the voters `hit` and everybody: "outgoing", "incoming" or "both"."""
     return [
         (source, target)
-        for source, target in permutations(members, 2)
+        for source, target in permutations(voters, 2)
         if (source in hit and direction != "incoming") or (target in hit and direction != "outgoing")
     ]
 
 
-def shape_cuts(shape: str, members: Sequence[str], hit: Sequence[str], draw: random.Random) -> list[Pair]:
+def shape_cuts(shape: str, voters: Sequence[str], hit: Sequence[str], draw: random.Random) -> list[Pair]:
     """The directed links that are cut when the network has this shape.
 
-    * isolate: the members `hit` from all others (those are still together).
-    * halves: two sides as equal as can be, drawn; of an odd number, the smaller side has the first member
+    * isolate: the voters `hit` from all others (those are still together).
+    * halves: two sides as equal as can be, drawn; of an odd number, the smaller side has the first voter
       `hit`.
-    * ring: everybody hears only its two neighbours, in an order that is drawn.
-    * bridge: two sides that only the first member `hit` can speak to.
+    * ring: everybody hears only its two neighbors, in an order that is drawn.
+    * bridge: two sides that only the first voter `hit` can speak to.
     * chain: as ring, but open, so that news must travel from end to end.
     """
-    order = list(members)
+    order = list(voters)
     draw.shuffle(order)
     if shape == "isolate":
-        return _between(hit, [member for member in members if member not in hit])
+        return _between(hit, [voter for voter in voters if voter not in hit])
     if shape == "halves":
-        order.sort(key=lambda member: member not in hit)
+        order.sort(key=lambda voter: voter not in hit)
         return _between(order[: len(order) // 2], order[len(order) // 2 :])
     if shape == "bridge":
-        rest = [member for member in order if member != hit[0]]
+        rest = [voter for voter in order if voter != hit[0]]
         return _between(rest[: len(rest) // 2], rest[len(rest) // 2 :])
     near = set(pairwise([*order, order[0]] if shape == "ring" else order))
-    return [(one, other) for one, other in permutations(members, 2) if not {(one, other), (other, one)} & near]
+    return [(one, other) for one, other in permutations(voters, 2) if not {(one, other), (other, one)} & near]
 
 
 def _between(side: Sequence[str], other: Sequence[str]) -> list[Pair]:

@@ -30,8 +30,8 @@ LOWEST_MS: Final = 1.0
 TIME_STEPS: Final = (1, 2, 5, 10, 20, 60, 120, 600, 3600, 7200, 86400)
 MOST_TICKS: Final = 12
 
-NODE_COLOURS: Final = 8
-"""How many colours of the style sheet tell nodes apart; more nodes share them."""
+NODE_COLORS: Final = 8
+"""How many colors of the style sheet tell nodes apart; more nodes share them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class RunView:
 
 
 def load_run(directory: Path) -> RunView:
-    """A run from its folder. What a run that never started does not have is left out.
+    """A run from its directory. What a run that never started does not have is left out.
 
     Raises `OperatorError` if there is no result, or a file of it cannot be read.
     """
@@ -77,7 +77,9 @@ def _overview(runs: Sequence[RunView]) -> Markup:
 
 
 def _section(run: RunView) -> Markup:
-    result, figures, plan = run.result, run.result.figures, run.result.plan
+    result = run.result
+    figures = run.result.figures
+    plan = run.result.plan
     shown: dict[str, object] = {"seed": plan.seed, "nodes": plan.scenario.cluster.nodes}
     shown |= {name: figures.get(name) for name in ("decisions", "operations", "height", "pace")}
     shown |= {
@@ -107,7 +109,9 @@ def _section(run: RunView) -> Markup:
 
 
 def _fault(log: FaultLog) -> Sequence[object]:
-    fault, began, ended = log.fault, log.began_ms, log.ended_ms
+    fault = log.fault
+    began = log.began_ms
+    ended = log.ended_ms
     own = fault.settings()
     settings = (f"{name} = {value}" for name, value in msgspec.to_builtins(fault).items() if name in own)
     seen = [f"{effect.at_ms / 1000:.2f} s: {effect.text}" for effect in log.effects]
@@ -117,7 +121,7 @@ def _fault(log: FaultLog) -> Sequence[object]:
         lasted += "the end" if ended is None else f"{ended / 1000:.2f} s"
     return (
         Markup(f'{text(fault.kind)}<br><span class="faint">{text(", ".join(settings))}</span>'),
-        ", ".join(log.members or fault.targets),
+        ", ".join(log.voters or fault.targets),
         lasted,
         join([bullets(seen), bullets(problem, "not run"), bullets(log.unmet, "failed")]),
     )
@@ -164,7 +168,7 @@ class Course:
         """A bar for each fault, with a tick for each thing that was seen of it."""
         self._text("band", LEFT, self.top - 8, "faults")
         for fault in faults:
-            name = f"{fault.fault.kind} {', '.join(fault.members or fault.fault.targets)}"
+            name = f"{fault.fault.kind} {', '.join(fault.voters or fault.fault.targets)}"
             self._text("row", LEFT - 8, self.top + 13, name if len(name) <= 22 else f"{name[:21]}…")
             if fault.began_ms is not None:
                 style = "fault" if fault.took_effect else "fault absent"
@@ -204,16 +208,19 @@ class Course:
         """The view of each node over time; a gap where it did not answer."""
         steps = max((sample.view or 0 for sample in samples), default=0) or 1
         bottom = self._band("view of each node", str(steps), "0")
-        for index, member in enumerate(dict.fromkeys(sample.member for sample in samples)):
-            path, pen_is_down, colour = "", False, f"node{index % NODE_COLOURS}"
-            for sample in (sample for sample in samples if sample.member == member):
+        for index, voter in enumerate(dict.fromkeys(sample.voter for sample in samples)):
+            path = ""
+            pen_is_down = False
+            color = f"node{index % NODE_COLORS}"
+            for sample in (sample for sample in samples if sample.voter == voter):
                 if sample.view is not None:
-                    x, y = self._x(sample.at_ms), round(bottom - BAND * sample.view / steps - index * 1.5, 1)
+                    x = self._x(sample.at_ms)
+                    y = round(bottom - BAND * sample.view / steps - index * 1.5, 1)
                     path += f"H{x}V{y}" if pen_is_down else f"M{x} {y}"
                 pen_is_down = sample.view is not None
-            self._shape("path", f"view {colour}", member, d=path)
+            self._shape("path", f"view {color}", voter, d=path)
             if index < 5:
-                self._text(f"row {colour}", LEFT - 8, bottom - BAND + 30 + index * 12, member)
+                self._text(f"row {color}", LEFT - 8, bottom - BAND + 30 + index * 12, voter)
 
     def _band(self, label: str, highest: object, lowest: object) -> int:
         """A band with its scale; the place of its bottom."""
@@ -243,7 +250,8 @@ class Course:
         self._shape("line", style, title, x1=self._x(at_ms), x2=self._x(at_ms), y1=y1, y2=y2)
 
     def _bar(self, style: str, begin_ms: float, end_ms: float, y: float, height: float, title: str) -> None:
-        x, width = self._x(begin_ms), max(self._x(end_ms) - self._x(begin_ms) - 0.5, 0.5)
+        x = self._x(begin_ms)
+        width = max(self._x(end_ms) - self._x(begin_ms) - 0.5, 0.5)
         self._shape("rect", style, title, x=x, y=round(y, 1), width=round(width, 1), height=round(height, 1))
 
 
@@ -264,7 +272,7 @@ def _cells(styles: Sequence[str], row: Iterable[object]) -> str:
 
 
 def bullets(items: Sequence[object], style: str = "") -> Markup:
-    """A list, empty for no items. `style` is a verdict, in its colour."""
+    """A list, empty for no items. `style` is a verdict, in its color."""
     if not items:
         return Markup("")
     inner = "".join(f"<li>{text(item)}</li>" for item in items)

@@ -43,10 +43,10 @@ from acp_harness.faults.outcome import (
     write_file,
     write_lines,
 )
-from acp_harness.faults.scenario import DrillScenario, make_schedule
+from acp_harness.faults.scenario import FaultScenario, make_schedule
 from acp_harness.faults.workload import Workload, decision_times
 from replication import __version__
-from replication.client import AsyncClient, RemoteError, ResponseError, merge, open_folder
+from replication.client import AsyncClient, RemoteError, ResponseError, merge, open_directory
 from replication.errors import OperatorError
 from replication.verify import VerificationError
 
@@ -63,12 +63,12 @@ CERTIFICATES: Final = 12
 
 
 class Tell(Protocol):
-    """Told how a run is going, for the person who waits: what has happened, or, `passing`, how things are now."""
+    """Told how a run is going, for the approver who waits: what has happened, or, `passing`, how things are now."""
 
     def __call__(self, text: str, *, passing: bool = False) -> None: ...
 
 
-def plan_run(scenario: DrillScenario, seed: int | None = None, bug: str = "") -> RunPlan:
+def plan_run(scenario: FaultScenario, seed: int | None = None, bug: str = "") -> RunPlan:
     """Draw the schedule of a run; without a seed, that of the scenario."""
     chosen = scenario.seed if seed is None else seed
     return RunPlan(scenario, chosen, make_schedule(scenario, chosen), bug)
@@ -80,12 +80,12 @@ def write_plan(plan: RunPlan, directory: Path) -> None:
 
 
 def read_plan(directory: Path) -> RunPlan:
-    """The plan of an earlier run. Raises OperatorError if the folder is not that of a run."""
+    """The plan of an earlier run. Raises OperatorError if the directory is not that of a run."""
     return read_file(directory / RUN_FILE, RunPlan, "the plan of a run", "an earlier run")
 
 
 def result_of(plan: RunPlan, directory: Path, verdict: Verdict, reasons: Sequence[str], **more: Any) -> RunResult:
-    """The result of a run, which is kept in its folder too."""
+    """The result of a run, which is kept in its directory too."""
     result = RunResult(plan=plan, verdict=verdict, reasons=tuple(reasons), **more)
     write_file(directory / RESULT_FILE, result)
     return result
@@ -140,7 +140,8 @@ async def carry_out(plan: RunPlan, directory: Path, tell: Tell, *, keep: bool = 
 
 async def _perform(plan: RunPlan, directory: Path, tell: Tell) -> tuple[Material, dict[str, Any]]:
     """All that happens while the cluster runs: what the checks are to judge, and the figures."""
-    scenario, samples = plan.scenario, list[Sample]()
+    scenario = plan.scenario
+    samples = list[Sample]()
     tell(f"starting {scenario.cluster.nodes} nodes", passing=True)
     async with running(scenario, directory, plan.seed, find_bug(plan.bug) if plan.bug else None) as site:
         site.say = lambda text: tell(f"  {site.now_ms() / 1000:7.2f} s  {text}")
@@ -177,9 +178,9 @@ async def _break(
         await asyncio.sleep(TICK_SECONDS)
     await workload.stop()
     abandoned = imposer.hit(lambda fault: fault.permanent)
-    expected = [member for member in site.members if member not in abandoned]
+    expected = [voter for voter in site.voters if voter not in abandoned]
     is_settled = await wait_for_one_record(site.observer, expected, bounds.recover_seconds)
-    ends = [(member, ended) for member, node in site.nodes.items() for ended in node.exits]
+    ends = [(voter, ended) for voter, node in site.nodes.items() for ended in node.exits]
     return Material(
         genesis=site.genesis,
         operations=workload.operations,
@@ -189,8 +190,8 @@ async def _break(
         lags=site.lags,
         culprits=imposer.hit(lambda fault: fault.blames),
         robbed=imposer.hit(lambda fault: fault.robs),
-        said={member: node.inside.said for member, node in site.nodes.items()},
-        unexpected_ends=[f"{member} ended by itself: {ended}" for member, ended in ends if not ended.expected],
+        said={voter: node.inside.said for voter, node in site.nodes.items()},
+        unexpected_ends=[f"{voter} ended by itself: {ended}" for voter, ended in ends if not ended.expected],
         unmet=[text for log in plan.schedule for text in log.unmet],
         **await _gather(site, expected, exports),
     )
@@ -210,7 +211,8 @@ async def _watch(site: ClusterUnderTest, workload: Workload, imposer: Imposer, t
 
 def _tidy(directory: Path, keep: bool) -> None:
     """Keep the nodes' logs; remove the cluster's own files, keys and all, unless they are to be kept."""
-    cluster, logs = directory / "cluster", directory / "logs"
+    cluster = directory / "cluster"
+    logs = directory / "logs"
     logs.mkdir(exist_ok=True)
     for log in cluster.glob("*/node.log"):
         shutil.copyfile(log, logs / f"{log.parent.name}.log")
@@ -218,20 +220,20 @@ def _tidy(directory: Path, keep: bool) -> None:
         shutil.rmtree(cluster, ignore_errors=True)
 
 
-async def wait_for_one_record(client: AsyncClient, members: Collection[str], seconds: float) -> bool:
-    """Wait until all of `members` answer and have one and the same record; False when the time is up."""
+async def wait_for_one_record(client: AsyncClient, voters: Collection[str], seconds: float) -> bool:
+    """Wait until all of `voters` answer and have one and the same record; False when the time is up."""
     give_up = time.monotonic() + seconds
     while True:
         answers = await client.survey(timeout_seconds=SURVEY_SECONDS)
-        if set(members) <= set(answers) and merge({member: answers[member] for member in members}).settled:
+        if set(voters) <= set(answers) and merge({voter: answers[voter] for voter in voters}).settled:
             return True
         if time.monotonic() > give_up:
             return False
         await asyncio.sleep(TICK_SECONDS)
 
 
-async def _gather(site: ClusterUnderTest, members: Collection[str], exports: Path) -> dict[str, Any]:
-    """Fetch the export of each of `members` and keep it as a file, and certificates of decisions from all over the
+async def _gather(site: ClusterUnderTest, voters: Collection[str], exports: Path) -> dict[str, Any]:
+    """Fetch the export of each of `voters` and keep it as a file, and certificates of decisions from all over the
     record, each asked of another node.
     """
     records: dict[str, ExportedRecord] = {}
@@ -239,16 +241,16 @@ async def _gather(site: ClusterUnderTest, members: Collection[str], exports: Pat
     certificates: dict[tuple[str, str], str] = {}
     exports.mkdir(exist_ok=True)
     # Without a genesis file the client hands out what it gets: the checks are to judge it.
-    async with AsyncClient(replace(open_folder(site.directory, "viewer"), genesis=None), rounds=2) as client:
-        for member in members:
+    async with AsyncClient(replace(open_directory(site.directory, "viewer"), genesis=None), rounds=2) as client:
+        for voter in voters:
             try:
-                lines = client.export_chain(node=member, timeout_seconds=EXPORT_SECONDS)
+                lines = client.export_chain(node=voter, timeout_seconds=EXPORT_SECONDS)
                 record = ExportedRecord(tuple([f"{line}\n".encode() async for line in lines]))
-                await asyncio.to_thread((exports / f"{member}.jsonl").write_bytes, b"".join(record.lines))
+                await asyncio.to_thread((exports / f"{voter}.jsonl").write_bytes, b"".join(record.lines))
                 record.headers  # noqa: B018  # it is read once here, to know that it can be
-                records[member] = record
+                records[voter] = record
             except (RemoteError, ResponseError, ValueError, VerificationError) as error:
-                missing[member] = f"{type(error).__name__}: {error}"
+                missing[voter] = f"{type(error).__name__}: {error}"
         decided = list(max(records.values(), key=lambda record: len(record.lines), default=ExportedRecord()).decisions)
         for index, name in enumerate(decided[:: max(len(decided) // CERTIFICATES, 1)]):
             node = sorted(records)[index % len(records)]
@@ -262,7 +264,8 @@ async def _gather(site: ClusterUnderTest, members: Collection[str], exports: Pat
 
 def _figures(material: Material, samples: Sequence[Sample], site: ClusterUnderTest) -> dict[str, Any]:
     latencies = sorted(item.latency_ms for item in material.answered("propose") if item.latency_ms is not None)
-    times, healed_ms = decision_times(material.operations), material.healed_ms
+    times = decision_times(material.operations)
+    healed_ms = material.healed_ms
     recovered = [time - healed_ms for time in times if time >= healed_ms]
     return {
         "operations": len(material.operations),

@@ -92,14 +92,14 @@ class ClusterPlan(PlanTable, frozen=True):
     record_signatures: bool = True
 
     @property
-    def members(self) -> list[str]:
+    def voters(self) -> list[str]:
         return [f"node-{number}" for number in range(1, self.nodes + 1)]
 
 
 class WorkloadPlan(PlanTable, frozen=True):
     """What clients do meanwhile.
 
-    `proposers` propose and wait for the decision; `readers` read from random nodes; members with a manual policy get a
+    `proposers` propose and wait for the decision; `readers` read from random nodes; voters with a manual policy get a
     voter each. `seconds` is how long the phase of faults lasts, or longer until each fault has had its time;
     `call_seconds` is how long a client waits for an answer.
     """
@@ -148,7 +148,7 @@ class Bounds(PlanTable, frozen=True):
         return replace(self, recover_seconds=self.recover_seconds * pace, stall_seconds=stall)
 
 
-class DrillScenario(PlanTable, frozen=True):
+class FaultScenario(PlanTable, frozen=True):
     """One drill."""
 
     name: Annotated[str, Meta(pattern=r"\A[a-z0-9]+(-[a-z0-9]+)*\Z")]
@@ -170,12 +170,12 @@ class DrillScenario(PlanTable, frozen=True):
 # ------------------------------------------------------------------------------------------------------------- reading
 
 
-def parse_scenario(text: str, origin: str) -> DrillScenario:
+def parse_scenario(text: str, origin: str) -> FaultScenario:
     """The scenario that `text` describes; `origin` names it in errors. Raises ScenarioError."""
     try:
         data: Any = parse_toml(text)
         _hint(data)
-        scenario = msgspec.convert(data, DrillScenario)
+        scenario = msgspec.convert(data, FaultScenario)
     except TomlError as error:
         raise ScenarioError(f"{origin} is not valid TOML: {error}") from error
     except (msgspec.ValidationError, ValueError) as error:
@@ -191,22 +191,24 @@ def _hint(data: dict[str, Any]) -> None:
             raise ValueError(f"{kind!r:.60} is not a kind of fault; {did_you_mean(kind, FAULTS)}")
 
 
-def with_nodes(scenario: DrillScenario, nodes: int) -> DrillScenario:
+def with_nodes(scenario: FaultScenario, nodes: int) -> FaultScenario:
     """The same scenario on a cluster of another size. Raises ScenarioError if that makes no sense."""
     if not 1 <= nodes <= MAX_NODES:
         raise ScenarioError(f"A drill with {nodes} nodes is not possible. Choose 1 to {MAX_NODES}.")
     return _sensible(replace(scenario, cluster=replace(scenario.cluster, nodes=nodes)), scenario.name)
 
 
-def _sensible(scenario: DrillScenario, origin: str) -> DrillScenario:
+def _sensible(scenario: FaultScenario, origin: str) -> FaultScenario:
     """The scenario. What is legal in each part, and not together, is refused."""
     for problem in _problems(scenario):
         raise ScenarioError(f"{origin}: {problem}")
     return scenario
 
 
-def _problems(scenario: DrillScenario) -> Iterator[str]:
-    cluster, seconds, plan = scenario.cluster, scenario.workload.seconds, scenario.random
+def _problems(scenario: FaultScenario) -> Iterator[str]:
+    cluster = scenario.cluster
+    seconds = scenario.workload.seconds
+    plan = scenario.random
     for name, value in cluster.timing.items():
         low, high = TIMING_RANGES.get(name, (0, -1))
         if not low <= value <= high:
@@ -230,9 +232,9 @@ def _problems(scenario: DrillScenario) -> Iterator[str]:
 
 def _problems_of(fault: Fault, cluster: ClusterPlan) -> Iterator[str]:
     for target in fault.targets:
-        if target not in SELECTORS and target not in cluster.members:
+        if target not in SELECTORS and target not in cluster.voters:
             known = ", ".join(SELECTORS)
-            yield f"target {target!r:.60} is neither a member of {cluster.nodes} nor one of {known}"
+            yield f"target {target!r:.60} is neither a voter of {cluster.nodes} nor one of {known}"
     if not fault.targets:
         yield "it hits nobody"
     if fault.instant and (fault.for_seconds is not None or fault.permanent):
@@ -250,7 +252,7 @@ def _problems_of(fault: Fault, cluster: ClusterPlan) -> Iterator[str]:
 # --------------------------------------------------------------------------------------------------------- the library
 
 
-def read_scenario(path: Path) -> DrillScenario:
+def read_scenario(path: Path) -> FaultScenario:
     try:
         raw = path.read_bytes()
         if len(raw) > MAX_BYTES:
@@ -263,21 +265,21 @@ def read_scenario(path: Path) -> DrillScenario:
 
 
 def find_library(given: Path | None = None) -> Path:
-    """The folder of scenarios: the given one, `deploy/faults` here, or that of the source. Raises OperatorError."""
+    """The directory of scenarios: the given one, `deploy/faults` here, or that of the source. Raises OperatorError."""
     if given is not None and not given.is_dir():
-        raise OperatorError(f"{given} is not a folder of scenarios.")
+        raise OperatorError(f"{given} is not a directory of scenarios.")
     for candidate in (given or Path("deploy/faults"), Path(__file__).parents[3] / "deploy" / "faults"):
         if candidate.is_dir():
             return candidate
     raise OperatorError(
-        "There are no scenarios here. Run it in the project's folder, or name their folder with --library."
+        "There are no scenarios here. Run it in the project's directory, or name their directory with --library."
     )
 
 
-def load_library(folder: Path) -> list[DrillScenario]:
-    """All scenarios of a folder, by group and name; each file must have the name of its own. Raises ScenarioError."""
+def load_library(directory: Path) -> list[FaultScenario]:
+    """All scenarios of a directory, by group and name; each file must have the name of its own. Raises ScenarioError."""
     scenarios = []
-    for path in sorted(folder.glob("*.toml")):
+    for path in sorted(directory.glob("*.toml")):
         scenarios.append(read_scenario(path))
         if scenarios[-1].name != path.stem:
             raise ScenarioError(f'{path}: name = "{scenarios[-1].name}", but the file is called {path.stem}')
@@ -285,12 +287,12 @@ def load_library(folder: Path) -> list[DrillScenario]:
     return sorted(scenarios, key=lambda scenario: (order.index(scenario.group), scenario.name))
 
 
-def find_scenario(word: str, folder: Path | None = None) -> DrillScenario:
+def find_scenario(word: str, directory: Path | None = None) -> FaultScenario:
     """The scenario in the file `word`, or the one of that name in the library. Raises OperatorError without either."""
     path = Path(word)
     if path.suffix == ".toml" or path.is_file():
         return read_scenario(path)
-    library = find_library(folder)
+    library = find_library(directory)
     known = {scenario.name: scenario for scenario in load_library(library)}
     if word not in known:
         raise OperatorError(f"There is no scenario {word!r:.80} in {library}; {did_you_mean(word, known)}.")
@@ -305,7 +307,7 @@ class FaultLog(Struct):
     milliseconds from the start of the load.
 
     `end_ms` is None for one that lasts until everything is healed, or, if it is permanent, to the very end. `drawn`: it
-    comes from the seed, and may meet a member that another fault has already. `problem` says why it could not be
+    comes from the seed, and may meet a voter that another fault has already. `problem` says why it could not be
     imposed; `unmet` what the nodes did not do that they have to do.
     """
 
@@ -314,7 +316,7 @@ class FaultLog(Struct):
     start_ms: int
     end_ms: int | None = None
     drawn: bool = False
-    members: tuple[str, ...] = ()
+    voters: tuple[str, ...] = ()
     began_ms: float | None = None
     ended_ms: float | None = None
     effects: list[Effect] = []
@@ -330,7 +332,7 @@ class FaultLog(Struct):
         return self.number < other.number and self.end_ms is not None and self.end_ms <= other.start_ms
 
 
-def make_schedule(scenario: DrillScenario, seed: int) -> tuple[FaultLog, ...]:
+def make_schedule(scenario: FaultScenario, seed: int) -> tuple[FaultLog, ...]:
     """All faults of a run in the order in which they begin. The same scenario and seed give the same schedule; who the
     coordinator is shows only when the time has come.
     """
@@ -340,16 +342,18 @@ def make_schedule(scenario: DrillScenario, seed: int) -> tuple[FaultLog, ...]:
     return tuple(replace(log, number=number) for number, log in enumerate(found, 1))
 
 
-def _drawn(scenario: DrillScenario, draw: random.Random) -> Iterator[FaultLog]:
+def _drawn(scenario: FaultScenario, draw: random.Random) -> Iterator[FaultLog]:
     """The random faults: one after a pause, never more than `at_once` at a time."""
     plan = scenario.random
     if plan is None:
         return
-    ends, at = [0.0] * plan.at_once, plan.from_seconds
+    ends = [0.0] * plan.at_once
+    at = plan.from_seconds
     while True:
         slot = min(range(plan.at_once), key=ends.__getitem__)
         at = max(at, ends[slot])
-        lasts, fault = draw.uniform(*plan.for_seconds), draw.choice(plan.faults)
+        lasts = draw.uniform(*plan.for_seconds)
+        fault = draw.choice(plan.faults)
         if at + lasts > scenario.workload.seconds:
             return
         yield _planned(fault, at, lasts, drawn=True)
@@ -367,24 +371,24 @@ def _planned(fault: Fault, at: float, lasts: float | None, *, drawn: bool = Fals
 SELECTORS: Final = (
     "coordinator", "next-coordinator", "follower", "random", "minority", "minority-with-coordinator", "majority", "all",
 )  # fmt: skip
-"""What may stand in place of a member's id. A minority are as many as may be faulty, a majority one more."""
+"""What may stand in place of a voter's id. A minority are as many as may be faulty, a majority one more."""
 
 
 def resolve_targets(
-    targets: Sequence[str], members: Sequence[str], coordinator: str, draw: random.Random
+    targets: Sequence[str], voters: Sequence[str], coordinator: str, draw: random.Random
 ) -> tuple[str, ...]:
-    """The members that `targets` mean now, in the order of the cluster, each once; the same for the same `draw`."""
-    others = [member for member in members if member != coordinator] or list(members)
-    faulty = max((len(members) - 1) // 3, 1)
+    """The voters that `targets` mean now, in the order of the cluster, each once; the same for the same `draw`."""
+    others = [voter for voter in voters if voter != coordinator] or list(voters)
+    faulty = max((len(voters) - 1) // 3, 1)
     meant = {
         "coordinator": lambda: [coordinator],
-        "next-coordinator": lambda: [members[(members.index(coordinator) + 1) % len(members)]],
+        "next-coordinator": lambda: [voters[(voters.index(coordinator) + 1) % len(voters)]],
         "follower": lambda: [draw.choice(others)],
-        "random": lambda: [draw.choice(members)],
-        "minority": lambda: draw.sample(members, faulty),
+        "random": lambda: [draw.choice(voters)],
+        "minority": lambda: draw.sample(voters, faulty),
         "minority-with-coordinator": lambda: [coordinator, *draw.sample(others, faulty - 1)],
-        "majority": lambda: draw.sample(members, min(faulty + 1, len(members))),
-        "all": lambda: list(members),
+        "majority": lambda: draw.sample(voters, min(faulty + 1, len(voters))),
+        "all": lambda: list(voters),
     }
-    chosen = {member for target in targets for member in (meant[target]() if target in meant else [target])}
-    return tuple(member for member in members if member in chosen)
+    chosen = {voter for target in targets for voter in (meant[target]() if target in meant else [target])}
+    return tuple(voter for voter in voters if voter in chosen)

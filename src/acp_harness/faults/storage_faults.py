@@ -23,10 +23,10 @@ from msgspec import Meta
 from acp_harness.faults.fault import Lasting, NotPossibleError, Share
 from acp_harness.faults.nodes import Claim, NodeUnderTest
 from acp_harness.faults.process_faults import LimitFault, ProcessFault
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 
 REFUSALS: Final = (8, 9)
-"""Exit codes of a node that refuses: something a person has to put right; a damaged record or a failed disk."""
+"""Exit codes of a node that refuses: something an approver has to put right; a damaged record or a failed disk."""
 
 LOG_BYTES: Final = 32 * 1024
 """What a node may still print when its disk is full."""
@@ -34,9 +34,9 @@ LOG_BYTES: Final = 32 * 1024
 Expected = Literal["refuse", "recover", "either"]
 
 
-def ledger_files(home: NodeHome) -> list[Path]:
+def ledger_files(node_dir: NodeDirectory) -> list[Path]:
     """The database and what SQLite keeps beside it."""
-    return [home.ledger.with_name(home.ledger.name + suffix) for suffix in ("", "-wal", "-shm")]
+    return [node_dir.ledger.with_name(node_dir.ledger.name + suffix) for suffix in ("", "-wal", "-shm")]
 
 
 class DamageFault(ProcessFault):
@@ -50,43 +50,43 @@ class DamageFault(ProcessFault):
         """Whether the damage stays until somebody repairs it: the node may find it later than at its start."""
         return False
 
-    def damage(self, home: NodeHome) -> str:
-        """Ruin the files of a home; say what was done."""
+    def damage(self, node_dir: NodeDirectory) -> str:
+        """Ruin the files of a node directory; say what was done."""
         raise NotImplementedError
 
-    def repair(self, home: NodeHome) -> None:
+    def repair(self, node_dir: NodeDirectory) -> None:
         """What an operator does about it."""
-        remove_files(ledger_files(home))
+        remove_files(ledger_files(node_dir))
 
     async def strike(self, node: NodeUnderTest) -> None:
         await self.take_down(node)
-        self.effect(f"{node.member}: {await asyncio.to_thread(self.damage, node.home)}")
+        self.effect(f"{node.voter}: {await asyncio.to_thread(self.damage, node.node_dir)}")
         node.allow_end(self.who)
         state = await self.wait_up(node)
         if state == "up":
-            self.effect(f"{node.member}: runs again on what is left")
+            self.effect(f"{node.voter}: runs again on what is left")
             if self.expect == "refuse":
-                self.violation(f"{node.member} started, although {self.kind} has to be refused")
+                self.violation(f"{node.voter} started, although {self.kind} has to be refused")
         elif state == "late":
-            self.violation(f"{node.member} neither refused nor answered")
+            self.violation(f"{node.voter} neither refused nor answered")
         elif state == "ended":
             refused = node.exits[-1]
             await node.hold(self.who)  # until it is repaired
-            self.effect(f"{node.member}: refused to start ({refused})")
+            self.effect(f"{node.voter}: refused to start ({refused})")
             if refused.code not in REFUSALS:
-                self.violation(f"{node.member} ended with {refused} on a damaged disk")
+                self.violation(f"{node.voter} ended with {refused} on a damaged disk")
             elif self.expect == "recover":
-                self.violation(f"{node.member} refused to start, although it has to recover by itself: {refused}")
+                self.violation(f"{node.voter} refused to start, although it has to recover by itself: {refused}")
 
     async def heal(self, node: NodeUnderTest) -> None:
         """Also wait until the node signs again: until then it counts as faulty, so no other may follow."""
         if self.lasts or node.claims.get(self.who) is Claim.DOWN:
             await node.hold(self.who)
-            self.repair(node.home)
-            self.effect(f"{node.member}: repaired by its operator")
+            self.repair(node.node_dir)
+            self.effect(f"{node.voter}: repaired by its operator")
         await super().heal(node)
-        if await self.wait_up(node, lambda status: not status.why_silent) == "late":
-            self.violation(f"{node.member} was not let back in")
+        if await self.wait_up(node, lambda status: not status.signing_disabled_reason) == "late":
+            self.violation(f"{node.voter} was not let back in")
 
 
 class FlipBytes(DamageFault):
@@ -99,10 +99,10 @@ class FlipBytes(DamageFault):
     def lasts(self) -> bool:
         return self.file == "ledger"  # of a -wal, SQLite takes what its checksums cover, and writes over the rest
 
-    def damage(self, home: NodeHome) -> str:
+    def damage(self, node_dir: NodeDirectory) -> str:
         if self.file == "ledger":
-            write_back_wal(home.ledger)
-        return flip_bytes(ledger_files(home)[self.file == "wal"], self.count, self.draw)
+            write_back_wal(node_dir.ledger)
+        return flip_bytes(ledger_files(node_dir)[self.file == "wal"], self.count, self.draw)
 
 
 class TruncateFile(DamageFault):
@@ -114,9 +114,9 @@ class TruncateFile(DamageFault):
     def lasts(self) -> bool:
         return True
 
-    def damage(self, home: NodeHome) -> str:
-        write_back_wal(home.ledger)
-        return truncate(home.ledger, self.keep_share)
+    def damage(self, node_dir: NodeDirectory) -> str:
+        write_back_wal(node_dir.ledger)
+        return truncate(node_dir.ledger, self.keep_share)
 
 
 class SwapRows(DamageFault):
@@ -126,15 +126,15 @@ class SwapRows(DamageFault):
     def lasts(self) -> bool:
         return True
 
-    def damage(self, home: NodeHome) -> str:
-        return swap_rows(home.ledger, self.draw)
+    def damage(self, node_dir: NodeDirectory) -> str:
+        return swap_rows(node_dir.ledger, self.draw)
 
 
 class RemoveWal(DamageFault):
     """The -wal of the record removed by somebody who took it for rubbish: its newest blocks are gone."""
 
-    def damage(self, home: NodeHome) -> str:
-        return remove_files(ledger_files(home)[1:])
+    def damage(self, node_dir: NodeDirectory) -> str:
+        return remove_files(ledger_files(node_dir)[1:])
 
 
 class WipeDisk(DamageFault):
@@ -142,8 +142,8 @@ class WipeDisk(DamageFault):
 
     expect: Expected = "recover"
 
-    def damage(self, home: NodeHome) -> str:
-        return remove_files(list(home.data.iterdir()))
+    def damage(self, node_dir: NodeDirectory) -> str:
+        return remove_files(list(node_dir.data.iterdir()))
 
 
 class RollBack(DamageFault):
@@ -153,19 +153,19 @@ class RollBack(DamageFault):
 
     async def strike(self, node: NodeUnderTest) -> None:
         if not node.pause(self.who):
-            raise NotPossibleError(f"{node.member} does not run")
-        await asyncio.to_thread(snapshot, ledger_files(node.home), self._copies(node.home))
+            raise NotPossibleError(f"{node.voter} does not run")
+        await asyncio.to_thread(snapshot, ledger_files(node.node_dir), self._copies(node.node_dir))
         node.release(self.who)
         await asyncio.sleep(self.age_seconds)
         await super().strike(node)
 
-    def damage(self, home: NodeHome) -> str:
-        done = put_back(self._copies(home), ledger_files(home))
-        shutil.rmtree(self._copies(home))
+    def damage(self, node_dir: NodeDirectory) -> str:
+        done = put_back(self._copies(node_dir), ledger_files(node_dir))
+        shutil.rmtree(self._copies(node_dir))
         return done
 
-    def _copies(self, home: NodeHome) -> Path:
-        return self.site.directory / f"copy {self.who} {home.path.name}"
+    def _copies(self, node_dir: NodeDirectory) -> Path:
+        return self.site.directory / f"copy {self.who} {node_dir.path.name}"
 
 
 class WrongPermissions(DamageFault):
@@ -175,12 +175,12 @@ class WrongPermissions(DamageFault):
     lasts = True
     expect: Expected = "refuse"
 
-    def damage(self, home: NodeHome) -> str:
-        home.signing_key.chmod(0o644)
-        return f"{home.signing_key.name}: readable for everybody"
+    def damage(self, node_dir: NodeDirectory) -> str:
+        node_dir.signing_key.chmod(0o644)
+        return f"{node_dir.signing_key.name}: readable for everybody"
 
-    def repair(self, home: NodeHome) -> None:
-        home.signing_key.chmod(0o600)
+    def repair(self, node_dir: NodeDirectory) -> None:
+        node_dir.signing_key.chmod(0o600)
 
 
 class DiskFull(LimitFault):
@@ -240,7 +240,7 @@ def swap_rows(database: Path, draw: random.Random) -> str:
 
 
 def remove_files(paths: Sequence[Path]) -> str:
-    """Remove files and folders; those that are not there do not matter."""
+    """Remove files and directories; those that are not there do not matter."""
     removed = [path.name for path in paths if path.exists()]
     for path in paths:
         if path.is_dir():
@@ -253,7 +253,7 @@ def remove_files(paths: Sequence[Path]) -> str:
 
 
 def snapshot(paths: Sequence[Path], target: Path) -> None:
-    """Copy files to a folder, as a backup does. The process that writes them must not run meanwhile."""
+    """Copy files to a directory, as a backup does. The process that writes them must not run meanwhile."""
     target.mkdir(parents=True, exist_ok=True)
     for path in paths:
         if path.exists():

@@ -17,10 +17,10 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from acp_harness.faults.scenario import DrillScenario
+from acp_harness.faults.scenario import FaultScenario
 from replication.api.convert import plain
 from replication.api.messages import AuditHead, ProposalInfo, ProposalStatus, VoteValue
-from replication.client import AsyncClient, ClusterHandle, RemoteError, ResponseError, new_request_id
+from replication.client import AsyncClient, ClientConfig, RemoteError, ResponseError, new_request_id
 from replication.client.async_client import Certificate
 from replication.client.errors import (
     CallCancelledError,
@@ -55,7 +55,7 @@ class OperationOutcome(StrEnum):
 
 class Operation(Struct):
     """One call of a client. Times are milliseconds since the start of the load; `end_ms` is None without an end. `node`
-    is the member that was asked, empty for any.
+    is the voter that was asked, empty for any.
     """
 
     id: int
@@ -96,15 +96,13 @@ def decision_times(operations: Iterable[Operation], since_ms: float = 0.0) -> li
 class Workload:
     """The clients of one run, and their `operations`. They work until `stop`; `now_ms` is the time since the start."""
 
-    def __init__(
-        self, operator: ClusterHandle, scenario: DrillScenario, seed: int, now_ms: Callable[[], float]
-    ) -> None:
+    def __init__(self, operator: ClientConfig, scenario: FaultScenario, seed: int, now_ms: Callable[[], float]) -> None:
         self.operations: list[Operation] = []
         self._plan = scenario.workload
         self._seed = seed
         self._now_ms = now_ms
         self._operator = operator
-        self._members = [endpoint.member_id or "" for endpoint in self._operator.endpoints]
+        self._voters = [endpoint.voter_id or "" for endpoint in self._operator.endpoints]
         self._is_manual = scenario.cluster.policy == "manual"
         self._known: list[str] = []
         self._proposers: list[asyncio.Task[None]] = []
@@ -117,8 +115,8 @@ class Workload:
             self._proposers.append(self._spawn(f"proposer-{number + 1}", self._propose_all, handle))
         for number in range(self._plan.readers):
             self._others.append(self._spawn(f"reader-{number + 1}", self._read_all, self._operator))
-        for member in self._members if self._is_manual else ():
-            self._others.append(self._spawn(f"voter-of-{member}", self._vote_all, self._operator.only(member)))
+        for voter in self._voters if self._is_manual else ():
+            self._others.append(self._spawn(f"voter-of-{voter}", self._vote_all, self._operator.only(voter)))
 
     async def stop(self) -> None:
         """Let every client finish, voters last: proposers wait for their votes. Raises what one of them broke on."""
@@ -136,7 +134,7 @@ class Workload:
         return [result for result in done if isinstance(result, Exception)]
 
     def _spawn(
-        self, process: str, work: Callable[..., Coroutine[Any, Any, None]], handle: ClusterHandle
+        self, process: str, work: Callable[..., Coroutine[Any, Any, None]], handle: ClientConfig
     ) -> asyncio.Task[None]:
         async def run() -> None:
             async with AsyncClient(handle) as client:
@@ -156,18 +154,21 @@ class Workload:
             operation.answer = {**request, "text": found.text, "problem": ""} if is_certificate else answer_of(found)
             operation.outcome = OperationOutcome.OK
         except VerificationError as error:  # what the client refuses is an answer too: the checks judge it
-            operation.answer, operation.outcome = {**request, "text": "", "problem": str(error)}, OperationOutcome.OK
+            operation.answer = {**request, "text": "", "problem": str(error)}
+            operation.outcome = OperationOutcome.OK
         except (UnavailableError, DeadlineExceededError, CallCancelledError, ServerFailureError, ResponseError) as lost:
             operation.error = f"{type(lost).__name__}: {lost}"[:300]
         except (RemoteError, UsageError) as error:  # all others say that it did not happen
-            operation.error, operation.outcome = f"{error.reason}: {error}"[:300], OperationOutcome.REFUSED
+            operation.error = f"{error.reason}: {error}"[:300]
+            operation.outcome = OperationOutcome.REFUSED
         operation.end_ms = self._now_ms()
         return operation
 
     # ------------------------------------------------------------------------------------------- proposers
 
     async def _propose_all(self, process: str, client: AsyncClient, draw: random.Random) -> None:
-        number, seconds = 0, self._plan.call_seconds
+        number = 0
+        seconds = self._plan.call_seconds
 
         def propose(request: dict[str, Any]) -> Awaitable[Operation]:
             call = client.propose(
@@ -196,7 +197,8 @@ class Workload:
             if done.is_ok:
                 self._known.append(done.answer["proposal_id"])
                 if done.answer["decision"] == "approved" and draw.random() < EXECUTE_SHARE:
-                    name, own_id = self._known[-1], new_request_id()
+                    name = self._known[-1]
+                    own_id = new_request_id()
                     call = client.record_execution(
                         name, "succeeded", "drill", request_id=own_id, timeout_seconds=seconds
                     )
@@ -213,23 +215,23 @@ class Workload:
     # ---------------------------------------------------------------------------------------------- voters
 
     async def _vote_all(self, process: str, client: AsyncClient, draw: random.Random) -> None:
-        """Vote on whatever is open, once on each, as a person at this node would."""
-        member = process.removeprefix("voter-of-")
+        """Vote on whatever is open, once on each, as an approver at this node would."""
+        voter = process.removeprefix("voter-of-")
         done: set[str] = set()
         while True:
-            for name in await self._open_proposals(client, member):
+            for name in await self._open_proposals(client, voter):
                 if name not in done:
                     value = draw.choice((VoteValue.APPROVE, VoteValue.APPROVE, VoteValue.REJECT))
                     request = {"proposal_id": name, "value": value.value}
-                    call = client.vote(name, value, "drill", timeout_seconds=self._plan.call_seconds, node=member)
-                    vote = await self._call(process, "vote", member, request, call)
+                    call = client.vote(name, value, "drill", timeout_seconds=self._plan.call_seconds, node=voter)
+                    vote = await self._call(process, "vote", voter, request, call)
                     if vote.outcome is not OperationOutcome.UNKNOWN:
                         done.add(name)
             await asyncio.sleep(VOTER_PAUSE_SECONDS)
 
-    async def _open_proposals(self, client: AsyncClient, member: str) -> list[str]:
+    async def _open_proposals(self, client: AsyncClient, voter: str) -> list[str]:
         try:
-            listing = client.list_proposals(ProposalStatus.OPEN, node=member, timeout_seconds=READ_SECONDS)
+            listing = client.list_proposals(ProposalStatus.OPEN, node=voter, timeout_seconds=READ_SECONDS)
             return [proposal.id async for proposal in listing]
         except (RemoteError, ResponseError):
             return []
@@ -239,16 +241,17 @@ class Workload:
     async def _read_all(self, process: str, client: AsyncClient, draw: random.Random) -> None:
         """Read from one node after another, whatever state it is in."""
         while True:
-            member, choice = draw.choice(self._members), draw.random()
-            where: dict[str, Any] = {"node": member, "timeout_seconds": READ_SECONDS}
+            voter = draw.choice(self._voters)
+            choice = draw.random()
+            where: dict[str, Any] = {"node": voter, "timeout_seconds": READ_SECONDS}
             if choice < 0.4 or not self._known:
-                await self._call(process, "head", member, {}, client.audit_head(**where))
+                await self._call(process, "head", voter, {}, client.audit_head(**where))
             else:
                 name = draw.choice(self._known[-KNOWN_PROPOSALS:])
                 reads: dict[str, Callable[..., Awaitable[Any]]]
                 reads = {"read": client.get_proposal, "certificate": client.certificate}
                 kind = "read" if choice < 0.85 else "certificate"
-                await self._call(process, kind, member, {"proposal_id": name}, reads[kind](name, **where))
+                await self._call(process, kind, voter, {"proposal_id": name}, reads[kind](name, **where))
             await asyncio.sleep(READER_PAUSE_SECONDS)
 
 

@@ -8,6 +8,6 @@ objects (`material`, out of a simulated cluster) by edits of bytes, of JSON tree
 One number names one input (`targets.input_of`), in any process, so that a range of seeds is a piece of work that can be
 repeated, divided and resumed (`runner`). Time and memory are bounded too.
 
-What is not here: attacks on running nodes (tests/e2e, tests/benchmarks), and members that lie within the protocol
+What is not here: attacks on running nodes (tests/e2e, tests/benchmarks), and voters that lie within the protocol
 (`faults.simulation`).
 """

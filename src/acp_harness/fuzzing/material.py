@@ -21,7 +21,7 @@ from acp_harness.simulation.world import World
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.ordering.messages import Message
-from replication.schema.epochs import Amend, Remove, Replace
+from replication.schema.epochs import Remove, Replace, UpdateRules
 from replication.schema.genesis import Genesis
 from replication.schema.records import Change
 from replication.schema.voting_rules import Rules
@@ -32,7 +32,7 @@ KEPT: Final = 12
 
 SCENARIO: Final = Scenario(
     seed=5,
-    members=4,
+    voters=4,
     spares=1,
     faulty=(Faulty(3, ("double-vote", "equivocate")),),
     network=NetworkFaults(drop_chance=0.1),
@@ -97,8 +97,8 @@ def material() -> Corpus:
         found.stored = [store.promise("signed"), store.promise("checkpoint"), *store.promises("body ").values()]
         for start in range(1, height, max(1, height // KEPT)):
             found.stored += store.blocks(start, 1)[0]
-        first = found.genesis.epoch.members[0]
-        changes = Amend(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
+        first = found.genesis.epoch.voters[0]
+        changes = UpdateRules(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
         made = [entry.data for _, entry in store.entries(0, 10_000) if isinstance(entry.data, Change)]
         found.changes = [*map(encode, changes), *(bytes(change.change) for change in made)]
     return found

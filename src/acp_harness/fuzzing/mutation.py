@@ -104,7 +104,8 @@ def _edit_tree(tree: Any, rng: Random) -> Any:
     if not isinstance(tree, dict | list) or not tree or rng.random() < 0.1:
         return _edit_leaf(tree, rng)
     keys: list[Any] = list(tree) if isinstance(tree, dict) else list(range(len(tree)))
-    key, choice = rng.choice(keys), rng.random()
+    key = rng.choice(keys)
+    choice = rng.random()
     if choice < 0.1:
         del tree[key]
     elif choice < 0.2:
@@ -132,7 +133,8 @@ def _edit_leaf(leaf: Any, rng: Random) -> Any:
 def edit_lines(text: bytes, rng: Random) -> bytes:
     """A file of JSON lines with a line edited, left out, doubled or moved."""
     lines = text.splitlines(keepends=True)
-    at, choice = rng.randrange(len(lines)), rng.random()
+    at = rng.randrange(len(lines))
+    choice = rng.random()
     if choice < 0.6:
         lines[at] = edit_json(lines[at], rng) + b"\n"
     elif choice < 0.7:

@@ -36,16 +36,16 @@ CHUNKS_A_STEP: Final = 10
 
 @dataclass(frozen=True)
 class FailingInput:
-    """An input that broke a rule; `detail` is for people."""
+    """An input that broke a rule; `detail` is for approvers."""
 
     target: str
     seed: int
     detail: str
     text: bytes
 
-    def save(self, folder: Path) -> Path:
-        folder.mkdir(parents=True, exist_ok=True)
-        path = folder / f"{self.target}-{self.seed}.input"
+    def save(self, directory: Path) -> Path:
+        directory.mkdir(parents=True, exist_ok=True)
+        path = directory / f"{self.target}-{self.seed}.input"
         path.write_bytes(self.text)
         return path
 
@@ -108,7 +108,8 @@ def _run_piece(only: str | None, seeds: range) -> RunsSummary:
     names = schedule() if only is None else (only,)
     for name in set(names):
         input_of(name, 0)  # the corpus is made once in a process; not to be counted as growth
-    summary, before = RunsSummary(), _peak_mib()
+    summary = RunsSummary()
+    before = _peak_mib()
     began = time.process_time()
     for seed in seeds:
         run_seed(names[seed % len(names)], seed, summary)

@@ -25,7 +25,7 @@ from replication.ledger.admission import check_content, read_command
 from replication.node.config import NodeConfig, format_config, parse_config
 from replication.ordering import messages
 from replication.ordering.application import CommandError
-from replication.ordering.safety_rules import SignedState
+from replication.ordering.safety_rules import SafetyState
 from replication.policy.engine import PolicyError, parse_cel_policy
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import Approvable, ChangeError, apply_change
@@ -76,8 +76,10 @@ def _corpus(make: Callable[[], Sequence[bytes]]) -> Sequence[bytes]:
 
 def input_of(name: str, seed: int) -> bytes:
     """The input that a seed names, in any process."""
-    target, rng = TARGETS[name], Random(f"{name}/{seed}")
-    choice, text = rng.random(), rng.choice(target.inputs)
+    target = TARGETS[name]
+    rng = Random(f"{name}/{seed}")
+    choice = rng.random()
+    text = rng.choice(target.inputs)
     if choice < 0.02:
         return noise(rng)
     return target.edit(text, rng) if choice < 0.7 else edit_bytes(text, rng, target.inputs)
@@ -128,7 +130,8 @@ def _transport(raw: bytes) -> None:
         _require(check_authorities(trusted) == trusted, "authorities have one text")
     else:
         check_certificate(raw, AUTHORITY, _NOW)
-        found, real = x509.load_pem_x509_certificate(raw), x509.load_pem_x509_certificate(NODE)
+        found = x509.load_pem_x509_certificate(raw)
+        real = x509.load_pem_x509_certificate(NODE)
         _require(found.tbs_certificate_bytes == real.tbs_certificate_bytes, "a certificate cannot be changed")
 
 
@@ -184,13 +187,13 @@ def _calls(name: str, what: str, kinds: Sequence[tuple[type[Message], type[Any]]
 _CONFIG: Final = NodeConfig(
     "node-1", "0.0.0.0:7001", PolicySettings("cel", file="policy.toml"), peers={"node-2": "host:7001"}
 )
-_STORED: Final = SignedState | Checkpoint | Block | Header | Signed | QuorumCertificate
+_STORED: Final = SafetyState | Checkpoint | Block | Header | Signed | QuorumCertificate
 _TRANSPORT: Final = (NODE, b"\0acp://" + b"ab" * 32 + b"/node/node-1", b"\1" + AUTHORITY)
 
 TARGETS: Final = {
     target.name: target
     for target in (
-        Target("message", "messages between members", _form(messages.Message), (MalformedError,), 30,
+        Target("message", "messages between voters", _form(messages.Message), (MalformedError,), 30,
                lambda: [raw for kept in material().messages.values() for raw in kept], edit_json),
         Target("command", "commands, which are ordered and signed", _command, (CommandError,), 40,
                lambda: material().commands, edit_json),

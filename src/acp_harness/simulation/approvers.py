@@ -1,4 +1,4 @@
-"""People in a simulation: they approve, reject, and change their devices through any member, and so do thieves."""
+"""Approvers in a simulation: they approve, reject, and change their devices through any voter, and so do thieves."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from msgspec import structs
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
-from replication.consensus.approval import MEMBERSHIP, ActionRules, ApprovalRules
+from replication.consensus.approval import GOVERNANCE, ActionRules, ApprovalRules
 from replication.ledger.results import Outcome
 from replication.ledger.state import State
-from replication.schema.epochs import Amend
+from replication.schema.epochs import UpdateRules
 from replication.schema.records import (
     DEVICE_REQUEST_LIFE_MS,
     AddDevice,
     Approval,
     Device,
     DeviceSigned,
-    Dismiss,
-    Enrol,
+    EnrollApprover,
     Relay,
+    RemoveApprover,
     RemoveDevice,
     Statement,
 )
@@ -36,7 +36,7 @@ PLACES: Final = {"laptop": "", "phone": "https://one.example", "tablet": "https:
 
 
 def needing(count: int) -> ApprovalRules:
-    """Rules under which most actions need so many people."""
+    """Rules under which most actions need so many approvers."""
     actions = dict.fromkeys(("terminate", "release", "restrict"), ActionRules(requires={"oncall": count}))
     return ApprovalRules(groups={"oncall": frozenset(f"@{name}" for name in NAMES)}, actions=actions)
 
@@ -45,8 +45,9 @@ class Team:
     """Plans `Scenario.statements`. The verifier judges at the end what they have put on record."""
 
     def __init__(self, world: World) -> None:
-        self._world, self._cluster = world, world.genesis.cluster
-        self._rng = random.Random(f"people/{world.scenario.seed}")
+        self._world = world
+        self._cluster = world.genesis.cluster
+        self._rng = random.Random(f"approvers/{world.scenario.seed}")
         self._said: list[Statement] = []
         self._next_change_us = dict.fromkeys(NAMES, 0)
 
@@ -57,11 +58,12 @@ class Team:
 
     def _act(self) -> None:
         rng = self._rng
-        host, name = rng.choice(self._world.correct), rng.choice(NAMES)
-        if host.core is None or host.member not in host.core.application.epoch:
+        host = rng.choice(self._world.correct)
+        name = rng.choice(NAMES)
+        if host.core is None or host.voter not in host.core.application.epoch:
             return
         state = host.core.application.state
-        if name not in state.people or rng.random() < 0.03:
+        if name not in state.approvers or rng.random() < 0.03:
             self._propose(host, state, name)
             return
         statement = rng.choice(self._said) if self._said and rng.random() < 0.2 else self._statement(state, name)
@@ -69,25 +71,29 @@ class Team:
         host.put(lambda core, now: core.say(self._answered, lambda epoch: Relay(self._cluster, epoch, statement), now))
 
     def _propose(self, host: Host, state: State, name: str) -> None:
-        changes: list[object] = [Enrol(self._claim(name))]
-        if name in state.people:
-            changes += [Dismiss(name), Amend(replace(state.epoch.rules, approval=needing(self._rng.randint(1, 3))))]
+        changes: list[object] = [EnrollApprover(self._claim(name))]
+        if name in state.approvers:
+            changes += [
+                RemoveApprover(name),
+                UpdateRules(replace(state.epoch.rules, approval=needing(self._rng.randint(1, 3)))),
+            ]
         if self._world.engine.now_us >= self._next_change_us[name]:
             self._next_change_us[name] = self._world.engine.now_us + 1_500_000
-            self._world.ask(host, MEMBERSHIP, name, encode(self._rng.choice(changes)))
+            self._world.ask(host, GOVERNANCE, name, encode(self._rng.choice(changes)))
 
     def _statement(self, state: State, name: str) -> Statement:
-        rng, person = self._rng, state.people[name]
+        rng = self._rng
+        approver = state.approvers[name]
         record: Approval | AddDevice | RemoveDevice
         expires_ms = state.time_ms + DEVICE_REQUEST_LIFE_MS
         if state.open and rng.random() < 0.7:
             digest = rng.choice(list(state.open))
             record = Approval(self._cluster, name, digest, "approve" if rng.random() < 0.7 else "reject", "", 0)
         elif rng.random() < 0.5:
-            record = AddDevice(self._cluster, name, person.sequence, expires_ms, self._claim(name))
+            record = AddDevice(self._cluster, name, approver.sequence, expires_ms, self._claim(name))
         else:
-            record = RemoveDevice(self._cluster, name, person.sequence, expires_ms, rng.choice(person.devices).key)
-        own = rng.choice(person.devices)
+            record = RemoveDevice(self._cluster, name, approver.sequence, expires_ms, rng.choice(approver.devices).key)
+        own = rng.choice(approver.devices)
         if rng.random() < 0.8:
             return DeviceSigned.by(FastKey(f"{name} {own.label}"), record)
         stolen = DeviceSigned.by(FastKey(f"{rng.choice(NAMES)} {rng.choice(list(PLACES))}"), record)
@@ -99,5 +105,5 @@ class Team:
 
     def _answered(self, host: Host, answer: Outcome | Exception) -> None:
         if isinstance(answer, Outcome) and answer.accepted and not answer.reason:
-            self._world.engine.fired[f"people: {'approval' if answer.proposal_id else 'device'}"] += 1
+            self._world.engine.fired[f"approvers: {'approval' if answer.proposal_id else 'device'}"] += 1
             self._world.checkers.acknowledged(host, answer)

@@ -27,7 +27,7 @@ from acp_harness.simulation.network import Network
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.world import World, states
 from replication._util.codec import encode
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.crypto.keys import verifications
 from replication.errors import PeerError
@@ -37,8 +37,8 @@ from replication.node.core import Core, UnforeseenError
 from replication.node.quotas import Inbox
 from replication.ordering.messages import MESSAGES, Message, Proposed
 from replication.ordering.replica import BlockRefusedError
-from replication.schema.epochs import Add, Amend, ExecutorIdentity, Hire, Member, Remove, prove_possession
-from replication.schema.records import SignedProposal
+from replication.schema.epochs import Add, AddExecutor, ExecutorIdentity, Remove, UpdateRules, Voter, prove_possession
+from replication.schema.records import Proposal
 from replication.schema.voting_rules import Rules
 
 SIGNATURE_US: Final = 90.0
@@ -51,15 +51,15 @@ left. The last stands for all that is written in Python, within a factor of two.
 TURN_US: Final = 5_000
 """How long a node takes messages in before it carries out what they ask for, as `node.driver` does."""
 
-MEMBERS: Final = 4
+VOTERS: Final = 4
 FORMER, NEWCOMER, STRANGER, EXECUTOR = range(-4, 0)
-"""Positions in `Arena.names` of those who are no members. The stranger has a node's certificate and nothing else."""
+"""Positions in `Arena.names` of those who are no voters. The stranger has a node's certificate and nothing else."""
 
 THINK_US: Final = 100_000
 """Between two questions of a client."""
 
 RECORD_MIB: Final = 8
-"""By so much may all members make the record longer in a day: little, so that an attacker meets the limit."""
+"""By so much may all voters make the record longer in a day: little, so that an attacker meets the limit."""
 
 
 class Work:
@@ -104,7 +104,9 @@ class Shot(bytes):
     @classmethod
     def of(cls, case: str, message: Any, attacker: Host) -> Shot:
         shot = cls(encode(message))
-        shot.case, shot.message, shot.attacker = case, message, attacker
+        shot.case = case
+        shot.message = message
+        shot.attacker = attacker
         return shot
 
 
@@ -150,8 +152,12 @@ class TimedNode(Host):
 
     def _hear(self, core: Core, sender: str, raw: bytes, now_ms: int) -> None:
         """As `node.driver` does it, with work for time."""
-        work, authors, is_wasted = self.world.work, list[str](), False
-        began_us, signatures, prepared = work.us, verifications.count, core.replica.sign_state.prepare
+        work = self.world.work
+        authors = list[str]()
+        is_wasted = False
+        began_us = work.us
+        signatures = verifications.count
+        prepared = core.replica.sign_state.prepare
         work.bytes += len(raw)
         try:
             with work.counted(if_=isinstance(raw, Shot)):
@@ -177,37 +183,37 @@ class TimedNode(Host):
 class Lines(Network):
     """Attackers have the best ones."""
 
-    def delay_us(self, sender: str, member: str) -> int | None:
-        delay_us = super().delay_us(sender, member)
-        return self._faults.min_delay_us if {sender, member} & self._world.guilty else delay_us
+    def delay_us(self, sender: str, voter: str) -> int | None:
+        delay_us = super().delay_us(sender, voter)
+        return self._faults.min_delay_us if {sender, voter} & self._world.guilty else delay_us
 
 
 class Arena(World):
-    """The members, with a client at each honest one."""
+    """The voters, with a client at each honest one."""
 
     has_power_cuts = False
     counts_all = False
     """Whether all work takes time, and not only what an attacker causes directly."""
 
-    def __init__(self, attackers: dict[int, type[Host]], members: int) -> None:
+    def __init__(self, attackers: dict[int, type[Host]], voters: int) -> None:
         """`attackers`: by their position in `names`."""
         self._seats = attackers
         self.work = Work()
         self.decided = 0
         """Proposals of clients."""
         self.refusals: list[str] = []
-        """What honest members refused of each other, and clients were refused."""
+        """What honest voters refused of each other, and clients were refused."""
         self.unforeseen: list[str] = []
         """Messages that were refused by an accident, and not by a rule."""
         self.unserved: set[str] = set()
-        """Members without clients, since they are often away."""
+        """Voters without clients, since they are often away."""
         self._last: tuple[Any, bytes] = (None, b"")
         self._round = 0
-        super().__init__(Scenario(1, members + 1, spares=3, proposals=0, sync_us=(200, 1_000), max_events=10**9))
-        self.members = tuple(self.names[:members])
+        super().__init__(Scenario(1, voters + 1, spares=3, proposals=0, sync_us=(200, 1_000), max_events=10**9))
+        self.voters = tuple(self.names[:voters])
         self.guilty = frozenset({*self.attackers, self.names[FORMER]})
         self.network = Lines(self)
-        # Often, so that what a member keeps is soon seen in what it says.
+        # Often, so that what a voter keeps is soon seen in what it says.
         self.settings = dataclasses.replace(self.settings, heartbeat_ms=40)
 
     def _make_hosts(self) -> dict[str, Host]:
@@ -219,7 +225,7 @@ class Arena(World):
     @property
     def honest(self) -> list[Host]:
         """Those that are up."""
-        return [host for host in self.hosts.values() if host.core is not None and host.member not in self.attackers]
+        return [host for host in self.hosts.values() if host.core is not None and host.voter not in self.attackers]
 
     def until(self, holds: Callable[[], bool], within_ms: int) -> bool:
         """Run until something holds, a property of the protocol is broken, or time is up."""
@@ -235,13 +241,13 @@ class Arena(World):
     # Messages are bytes here.
 
     def send(self, host: Host, to: str, message: Any) -> None:
-        """Nobody takes what is larger than the table of messages has it: no honest member may be brought to say it."""
+        """Nobody takes what is larger than the table of messages has it: no honest voter may be brought to say it."""
         if self.hosts[to].core is None and to not in self.attackers:
             return
         raw = message if isinstance(message, bytes) else self._encoded(host, message)
         if isinstance(message, bytes) or len(raw) <= MESSAGES[type(message)].most_bytes:
             self.network.send(host, to, raw)  # type: ignore[arg-type]  # it carries anything
-        elif host.member not in self.attackers:
+        elif host.voter not in self.attackers:
             self.engine.violate("too large", f"{host.endpoint} says {len(raw)} bytes: {raw[:200]!r}")
 
     def _encoded(self, host: Host, message: Any) -> bytes:
@@ -260,11 +266,11 @@ class Arena(World):
         host.receive(sender, message)
 
     def refused(self, host: Host, sender: str, raw: bytes, error: PeerError) -> None:
-        """A member refuses what another says: by a rule, and never the block of an honest coordinator."""
+        """A voter refuses what another says: by a rule, and never the block of an honest coordinator."""
         if isinstance(error, UnforeseenError):
             what = f"of {sender}: {getattr(raw, 'case', raw[:100])}"
             self.unforeseen.append(f"{host.endpoint} has no rule for a message {what}: {error}")
-        if sender in self.attackers or host.member in self.attackers:
+        if sender in self.attackers or host.voter in self.attackers:
             return
         if isinstance(error, BlockRefusedError):
             self.engine.violate("refused block", f"{host.endpoint} refuses the block of {sender}: {error}")
@@ -276,18 +282,19 @@ class Arena(World):
     # Clients.
 
     def work_on(self) -> None:
-        """At each honest member a client asks for something; when all is decided, they think, and ask again."""
+        """At each honest voter a client asks for something; when all is decided, they think, and ask again."""
         self._round += 1
-        served = [host for host in self.honest if host.member not in self.unserved]
-        waiting = {host.member for host in served}
+        served = [host for host in self.honest if host.voter not in self.unserved]
+        waiting = {host.voter for host in served}
         for host in served:
             self._ask(host, partial(self._decided, self._round, waiting))
 
     def _ask(self, host: Host, decided: Callable[..., None]) -> None:
-        number, target = f"r{self.engine.now_us}-{host.member}", f"agent-{host.member}"
+        number = f"r{self.engine.now_us}-{host.voter}"
+        target = f"agent-{host.voter}"
         window_ms = self.scenario.window_ms
         evidence, disclosure = split_evidence("quarantine", b'{"score":0.97}', f"{self.engine.now_us:032x}")
-        proposal = SignedProposal(host.member, number, "quarantine", target, evidence, window_ms, 0, host.local_ms())
+        proposal = Proposal(host.voter, number, "quarantine", target, evidence, window_ms, 0, host.local_ms())
 
         def recorded(_host: Host, answer: Outcome | Exception) -> None:
             if isinstance(answer, Outcome) and answer.accepted:
@@ -301,7 +308,7 @@ class Arena(World):
     def _decided(self, number: int, waiting: set[str], host: Host, _answer: Outcome | Exception) -> None:
         if number == self._round:
             self.decided += 1
-            waiting.discard(host.member)
+            waiting.discard(host.voter)
             if not waiting:
                 self.engine.after(THINK_US, self._think, number)
 
@@ -315,7 +322,7 @@ class Arena(World):
 
 @dataclass(frozen=True)
 class Past:
-    """A cluster in which most things have happened once: what its members have on disk, and what was said."""
+    """A cluster in which most things have happened once: what its voters have on disk, and what was said."""
 
     disks: dict[str, sqlite3.Connection]
     now_us: int
@@ -324,20 +331,20 @@ class Past:
 
 
 class Prelude(Arena):
-    """One member more than will be left. The coordinator is away for a while; the last member contradicts itself, and
+    """One voter more than will be left. The coordinator is away for a while; the last voter contradicts itself, and
     is removed; a new one is approved, and does not come; an executor is hired; the rules change; one loses its disk.
     """
 
-    def __init__(self, members: int) -> None:
-        super().__init__({}, members)
-        self.known = Forger(self.names[FORMER], self.keys[self.names[FORMER]], self.members)
+    def __init__(self, voters: int) -> None:
+        super().__init__({}, voters)
+        self.known = Forger(self.names[FORMER], self.keys[self.names[FORMER]], self.voters)
 
     def said(self, host: Host, message: Any) -> None:
         self.known.hear(message)
 
     def live(self, record_mib: int) -> Past:
         former = self.names[FORMER]
-        for name in (*self.members, former):
+        for name in (*self.voters, former):
             self.hosts[name].boot()
         self._decide()
         self.hosts["m0"].pause(1_200_000)
@@ -345,26 +352,27 @@ class Prelude(Arena):
         self._contradict()
         self._change(Remove(former))
         self.hosts[former].vanish()
-        self._change(Add(Member(*self._enrolled(NEWCOMER), address="10.0.1.1:7001")))
-        self._change(Hire(ExecutorIdentity(*self._enrolled(EXECUTOR))))
+        self._change(Add(Voter(*self._enrolled(NEWCOMER), address="10.0.1.1:7001")))
+        self._change(AddExecutor(ExecutorIdentity(*self._enrolled(EXECUTOR))))
         rules = dataclasses.replace(
             self.genesis.founders.rules,
-            record_mib_per_day=record_mib,
+            audit_log_mib_per_day=record_mib,
             max_active_proposals=Rules().max_active_proposals,
         )
-        self._change(Amend(rules))
+        self._change(UpdateRules(rules))
         self.hosts["m3"].wipe()
         self.until(lambda: self.checkers.epoch.number == 5, 10_000)
         self._decide()
         if self.engine.violations or self.checkers.epoch.number != 5:
             raise RuntimeError(f"no cluster to attack: {self.engine.violations}, {states(self.honest)}")
         return Past(
-            {name: self.hosts[name].disk for name in self.members}, self.engine.now_us, self.known, self.checkers
+            {name: self.hosts[name].disk for name in self.voters}, self.engine.now_us, self.known, self.checkers
         )
 
     def _enrolled(self, seat: int) -> tuple[str, bytes, bytes]:
         """Name, public key and proof of possession."""
-        name, key = self.names[seat], self.keys[self.names[seat]]
+        name = self.names[seat]
+        key = self.keys[self.names[seat]]
         return name, key.public_key, prove_possession(key, name, self.genesis.nonce)
 
     def _decide(self) -> None:
@@ -378,22 +386,22 @@ class Prelude(Arena):
         kind = kinds(Message)["signed prepare"]
         one = self.known.changes(kind, self.known.make(kind))["height next"]()
         for said in (one, self.known.changes(kind, one)["block another"]()):
-            for name in self.members:
+            for name in self.voters:
                 self.send(self.hosts[self.names[FORMER]], name, said)
         self.pass_ms(300)
 
     def _change(self, change: Any) -> None:
         """Have the cluster approve a change of itself."""
         epoch = self.checkers.epoch.number
-        self.ask(self.hosts["m2"], MEMBERSHIP, "members", encode(change))
+        self.ask(self.hosts["m2"], GOVERNANCE, "voters", encode(change))
         self.until(lambda: self.checkers.epoch.number > epoch, 5_000)
         self.pass_ms(200)
 
 
 @cache
-def past(members: int, record_mib: int) -> Past:
+def past(voters: int, record_mib: int) -> Past:
     """Made once in a process."""
-    return Prelude(members).live(record_mib)
+    return Prelude(voters).live(record_mib)
 
 
 # ------------------------------------------------------------------------------------------------------------ the fight
@@ -410,13 +418,13 @@ class Plan:
     burst_ms: int = 0
     is_restless: bool = False
     is_flood: bool = False
-    members: int = MEMBERS
+    voters: int = VOTERS
     record_mib: int = RECORD_MIB
 
     @property
     def past(self) -> Past:
         """The cluster before the attack."""
-        return past(self.members, self.record_mib)
+        return past(self.voters, self.record_mib)
 
 
 RECOVERY_MS: Final = 10_000
@@ -427,7 +435,7 @@ CALM_MS: Final = 600
 
 @dataclass
 class FightResult:
-    """How many decisions were made under attack, when it was over, and after a restart of the honest members; how much
+    """How many decisions were made under attack, when it was over, and after a restart of the honest voters; how much
     was said to each, by how much the file of one has grown, and how much it has in memory for it (if that was counted);
     for each case the longest time that it took its receiver, and with how many bytes; and what must not be.
     `too_costly` has the cases that cost more than their limit, each with the reason.
@@ -449,10 +457,11 @@ class Fight(Arena):
 
     def __init__(self, plan: Plan, attackers: dict[int, type[Host]]) -> None:
         self.plan = plan
-        super().__init__(attackers, plan.members)
+        super().__init__(attackers, plan.voters)
         before = plan.past
         self.engine.now_us = before.now_us
-        self.checkers.chain, self.checkers.epoch = list(before.checkers.chain), before.checkers.epoch
+        self.checkers.chain = list(before.checkers.chain)
+        self.checkers.epoch = before.checkers.epoch
         self.result = FightResult()
         for name, disk in before.disks.items():
             self.hosts[name].disk = copied(disk)
@@ -478,7 +487,8 @@ class Fight(Arena):
             self._attack(begin, end)
             problem = self._works("when it was over")
             self.counts_all = False
-            during, after = result.decided[0], self.pass_ms(CALM_MS)
+            during = result.decided[0]
+            after = self.pass_ms(CALM_MS)
             problem = problem or self._restart()
             result.decided = during, after, self.pass_ms(CALM_MS)
         if problem and not self.engine.violations:
@@ -489,7 +499,8 @@ class Fight(Arena):
         return result
 
     def _attack(self, begin: Callable[[], None], end: Callable[[], None]) -> None:
-        size, self.counts_all = self._size(), self.plan.is_flood
+        size = self._size()
+        self.counts_all = self.plan.is_flood
         begin()
         if self.plan.is_restless:
             self.engine.after(1_000_000, self._pause_coordinator)
@@ -501,17 +512,21 @@ class Fight(Arena):
             self.result.kept_bytes = size_of(self.honest[0].core)
 
     def _restart(self) -> str:
-        """Start all members again, at once."""
-        for name in self.members:
+        """Start all voters again, at once."""
+        for name in self.voters:
             self.hosts[name].reboot()
         return self._works("after a restart")
 
     def _works(self, when: str) -> str:
         """Why no decision is made for each client soon; empty when it is."""
         began = self.engine.now_us
-        self.until(lambda: not any(host.core and host.core.replica.why_silent for host in self.honest), RECOVERY_MS)
+        self.until(
+            lambda: not any(host.core and host.core.replica.signing_disabled_reason for host in self.honest),
+            RECOVERY_MS,
+        )
         self.work_on()
-        number, goal = self._round, self.decided + len(self.honest) - len(self.unserved)
+        number = self._round
+        goal = self.decided + len(self.honest) - len(self.unserved)
         left_ms = RECOVERY_MS - (self.engine.now_us - began) // 1000
         is_well = self.until(lambda: self._round > number or self.decided >= goal, left_ms)
         return "" if is_well else f"{when}, nothing is decided within {RECOVERY_MS} ms"
@@ -522,7 +537,7 @@ class Fight(Arena):
             self.hosts[replica.coordinator].pause(900_000)
 
     def _size(self) -> int:
-        """Bytes of the file of an honest member that hold something."""
+        """Bytes of the file of an honest voter that hold something."""
         ask = self.honest[0].disk.execute
         pages, free, size = (
             ask(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "freelist_count", "page_size")
@@ -532,7 +547,9 @@ class Fight(Arena):
 
 def size_of(root: object) -> int:
     """How many bytes an object takes in memory, with all that it refers to."""
-    seen, waiting, size = set[int](), [root], 0
+    seen = set[int]()
+    waiting = [root]
+    size = 0
     while waiting:
         one = waiting.pop()
         if id(one) not in seen and not isinstance(one, type | FunctionType | ModuleType):

@@ -1,6 +1,6 @@
-"""Faulty members: the real node, with attacks between it and the network.
+"""Faulty voters: the real node, with attacks between it and the network.
 
-Each attack is one way to misbehave; a member has several, chained: what one lets out, the next sees. They attack
+Each attack is one way to misbehave; a voter has several, chained: what one lets out, the next sees. They attack
 simulated nodes and, in the process of a real node, real clusters (`faults.harness`). *To add one, write a class here:
 its name there is that of the class.*
 """
@@ -51,9 +51,9 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedVote,
     Suspect,
     Timeout,
+    Vote,
     message_of,
     proves,
 )
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 ACT_US: Final = (15_000, 250_000)
 WINDOW_US: Final = 20_000
 LINE_PER_WINDOW: Final = 40
-"""What an attacker may send of its own in a window (three to each member in large clusters): an answer to each answer
+"""What an attacker may send of its own in a window (three to each voter in large clusters): an answer to each answer
 would otherwise fill the simulation with nothing else.
 """
 
@@ -90,7 +90,7 @@ class Attack:
         self.host = host
         self.world = host.world
         self.cabal = host.world.cabal
-        self.peers: list[str] = [name for name in host.world.names if name != host.member]
+        self.peers: list[str] = [name for name in host.world.names if name != host.voter]
         self.rng = random.Random(f"{self.name}/{host.seed}/{host.endpoint}")
 
     # Hooks.
@@ -136,7 +136,7 @@ class Attack:
         self.host.fire(f"attack: {self.name}{what and ': ' + what}")
 
     def others(self) -> list[str]:
-        return [name for name in self.epoch.ids if name != self.host.member]
+        return [name for name in self.epoch.ids if name != self.host.voter]
 
     def some(self) -> list[str]:
         """A random part of the others, at least one."""
@@ -154,7 +154,7 @@ class Attack:
         return ()
 
     def sign(self, record: S) -> Signed[S]:
-        return Signed.by(self.host.member, self.host.key, record)
+        return Signed.by(self.host.voter, self.host.key, record)
 
     def about(self, kind: type[Propose | Prepare | Commit], block: Block, view: int) -> Any:
         if kind is Commit:
@@ -162,7 +162,7 @@ class Attack:
         return kind(self.cluster, block.header.epoch, view, block.height, block.hash)  # type: ignore[call-arg, arg-type]
 
     def new_block(self, commands: Iterable[bytes], time_ms: int | None = None) -> Block | None:
-        """A valid block on top of what this member has committed, signed by nobody yet; None if these make none."""
+        """A valid block on top of what this voter has committed, signed by nobody yet; None if these make none."""
         at_ms = max(self.host.local_ms(), self.replica.head.time_ms + 1) if time_ms is None else time_ms
         try:
             return self.replica._new_block(tuple(self.core.application.admit(raw) for raw in commands), at_ms)
@@ -170,13 +170,13 @@ class Attack:
             return None
 
     def proposed(self, block: Block, view: int, parent: QuorumCertificate[Commit] | None) -> Proposed:
-        """This member's proposal of a block, which its accomplices know from now on."""
+        """This voter's proposal of a block, which its accomplices know from now on."""
         self.cabal.keep(block)
         return Proposed(self.sign(self.about(Propose, block, view)), block, parent)
 
 
 class Liar:
-    """A faulty member as its attacks know it: in a simulation (`FaultyHost`), and in the process of a real node."""
+    """A faulty voter as its attacks know it: in a simulation (`FaultyHost`), and in the process of a real node."""
 
     core: Core | None
     engine: Any
@@ -188,17 +188,18 @@ class Liar:
         """Whether an attack may send one more message now; if so, it counts as sent."""
         window = self.engine.now_us // WINDOW_US
         if window != self._window:
-            self._window, self._sent = window, 0
+            self._window = window
+            self._sent = 0
         self._sent += 1
         return self._sent <= max(LINE_PER_WINDOW, 3 * len(self.world.names))
 
     def lose_shame(self, core: Core) -> None:
-        """A faulty member does not fall silent when its lies are found out."""
+        """A faulty voter does not fall silent when its lies are found out."""
         core.replica._signer.silence = lambda _reason: None  # type: ignore[method-assign, assignment]
         core.replica._check_incarnation = lambda *_: None  # type: ignore[method-assign]
 
     def hears(self, sender: str, message: Message) -> bool:
-        """See a message, and share it with the other faulty members; whether the node is to have it."""
+        """See a message, and share it with the other faulty voters; whether the node is to have it."""
         self.world.cabal.observe(message)
         for attack in self.attacks:
             if attack.ignores(message):
@@ -226,12 +227,12 @@ class Liar:
 
 
 class FaultyHost(Liar, Host):  # type: ignore[misc]  # both say what they need
-    """A member that does not keep to the protocol, or whose disk does not keep what it was given."""
+    """A voter that does not keep to the protocol, or whose disk does not keep what it was given."""
 
     is_faulty = True
 
-    def __init__(self, world: World, member: str, endpoint: str, position: int, attacks: tuple[str, ...]) -> None:
-        super().__init__(world, member, endpoint, position)
+    def __init__(self, world: World, voter: str, endpoint: str, position: int, attacks: tuple[str, ...]) -> None:
+        super().__init__(world, voter, endpoint, position)
         self.seed = world.scenario.seed
         self.attacks = [ATTACKS[name](self) for name in attacks]
         self._is_acting = False
@@ -317,7 +318,7 @@ class Stall(Attack):
 
 
 class Censor(Attack):
-    """Keeps the commands of some members from its own node."""
+    """Keeps the commands of some voters from its own node."""
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
@@ -332,14 +333,14 @@ class Censor(Attack):
 
 
 class Twins(Attack):
-    """Two processes with one key. Each other member talks with one of them, or both, and that changes."""
+    """Two processes with one key. Each other voter talks with one of them, or both, and that changes."""
 
     def act(self) -> None:
         if self.rng.random() < 0.3:
             sides = self.world.network.sides
             for name in self.world.names:
                 is_on = self.rng.random() < 0.7
-                for other in self.world.by_member[name] if name != self.host.member else ():
+                for other in self.world.by_voter[name] if name != self.host.voter else ():
                     sides[self.host.endpoint, other.endpoint] = sides[other.endpoint, self.host.endpoint] = is_on
             self.fire()
 
@@ -382,14 +383,14 @@ class RejoinStorm(Attack):
         return self._is_tyrant and isinstance(message, CommandOffer)
 
     def act(self) -> None:
-        if self.host.member in self.epoch:
+        if self.host.voter in self.epoch:
             self.fire()
             raw = encode(self.sign(Rejoin(self.cluster, self.epoch.number, self.rng.randbytes(32).hex())))
             self.send(self.others(), CommandOffer(Raw(raw), self.rng.random() < 0.5))
 
 
 class Selective(Attack):
-    """Selective truth: nothing that the member says is false, but it chooses whom to tell, and when.
+    """Selective truth: nothing that the voter says is false, but it chooses whom to tell, and when.
 
     For each height it draws anew who hears which kind of message. What would prove it faulty it does not say: so nobody
     can blame it.
@@ -408,7 +409,7 @@ class Selective(Attack):
             self._audience.clear()
         if isinstance(message, TimeoutMessage) and self._is_reticent:
             message = self._humble(message)
-        own = own_statement(message, self.host.member)
+        own = own_statement(message, self.host.voter)
         if own is not None:
             if self._contradicts(own):
                 self.fire("kept back")
@@ -426,7 +427,8 @@ class Selective(Attack):
     def _plan(self, kind: object) -> tuple[set[str], int]:
         """Who hears this kind of message at this height, and how much later."""
         if kind not in self._audience:
-            rng, everyone = self.rng, set(self.peers)
+            rng = self.rng
+            everyone = set(self.peers)
             group = set(rng.sample(self.peers, rng.randint(1, len(self.peers))))
             idle_us = 1000 * self.world.settings.idle_timeout_ms
             delay_us = 0 if rng.random() < 0.85 else rng.choice((idle_us // 4, idle_us // 2, idle_us))
@@ -435,7 +437,7 @@ class Selective(Attack):
         return self._audience[kind]
 
     def _humble(self, report: TimeoutMessage) -> TimeoutMessage:
-        """A timeout that leaves out a lock which nobody can prove that this member has."""
+        """A timeout that leaves out a lock which nobody can prove that this voter has."""
         record: Any = replace(report.timeout.record, lock=None)
         humble = self.sign(record)
         return report if self._contradicts(humble) else TimeoutMessage(humble, report.committed, None, report.seen)
@@ -457,7 +459,7 @@ class Boast(Attack):
 
 
 class Equivocate(Attack):
-    """Another block for half of the members, just as valid."""
+    """Another block for half of the voters, just as valid."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, Proposed) or (self.world.names.index(to) + self.host.seed) % 2 == 0:
@@ -503,7 +505,7 @@ class ChooseFloor(Attack):
 
     def act(self) -> None:
         for view in range(max(1, self.replica.view - 1), self.replica.view + 3):
-            if self.epoch.ids[view % self.epoch.n] == self.host.member:
+            if self.epoch.ids[view % self.epoch.n] == self.host.voter:
                 self._open(view)
 
     def _open(self, view: int) -> None:
@@ -545,12 +547,13 @@ class BadBlock(Attack):
 
     def changed(self, block: Block) -> Block | None:
         """What is proposed instead of a block, if anything."""
-        header, rng = block.header, self.rng
+        header = block.header
+        rng = self.rng
         any_hash = rng.randbytes(32).hex()
         lies: list[tuple[str, Any]] = [
             ("head", any_hash), ("size", header.size + rng.choice((-1, 1))), ("entries", any_hash),
             ("commands", any_hash), ("parent", any_hash), ("height", header.height + 1), ("epoch", header.epoch + 1),
-            ("cluster", any_hash), ("members", any_hash),
+            ("cluster", any_hash), ("voters", any_hash),
         ]  # fmt: skip
         choice = rng.randrange(len(lies) + 2)
         if choice < len(lies):
@@ -566,7 +569,8 @@ class BadTime(BadBlock):
     def changed(self, block: Block) -> Block | None:
         if self.replica.height + 1 != block.height:
             return None
-        time_ms, parent_ms = block.header.time_ms, self.replica.head.time_ms
+        time_ms = block.header.time_ms
+        parent_ms = self.replica.head.time_ms
         ahead_ms = self.world.genesis.epoch.rules.clock_bound_ms
         wrong = self.rng.choice((time_ms + ahead_ms + 4_000, time_ms + 50 * ahead_ms, parent_ms, parent_ms - 1_000, 0))
         return self.new_block(block.commands, max(0, wrong))
@@ -586,14 +590,15 @@ class VoteAll(Attack):
 
 
 class HideLock(Attack):
-    """Its timeouts report no lock, or an older height; different things to different members."""
+    """Its timeouts report no lock, or an older height; different things to different voters."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, TimeoutMessage) or self.rng.random() < 0.2:
             return (message,)
         self.fire()
         record: Any = message.timeout.record
-        height, committed = record.height, message.committed
+        height = record.height
+        committed = message.committed
         older = [proof for proof in self.cabal.certified(Commit) if proof.record.height < height]
         if older and self.rng.random() < 0.3:
             committed = self.rng.choice(older)
@@ -610,7 +615,9 @@ class BadTimeout(Attack):
         if not isinstance(message, TimeoutMessage) or self.rng.random() < 0.3:
             return (message,)
         self.fire()
-        rng, committed, lock = self.rng, message.committed, message.lock
+        rng = self.rng
+        committed = message.committed
+        lock = message.lock
         changed: Any = message.timeout.record
         if rng.random() < 0.4:
             changed = replace(changed, height=changed.height + rng.choice((1, 2, 1_000)))
@@ -621,7 +628,7 @@ class BadTimeout(Attack):
         if rng.random() < 0.3:
             made = Prepare(self.cluster, changed.epoch, changed.view, changed.height + 1, rng.randbytes(32).hex())
             changed = replace(changed, lock=Lock(changed.view, made.block))
-            lock = QuorumCertificate(made, {self.host.member: self.sign(made).signature})
+            lock = QuorumCertificate(made, {self.host.voter: self.sign(made).signature})
         return (TimeoutMessage(self.sign(changed), None if rng.random() < 0.2 else committed, lock, message.seen),)
 
 
@@ -629,7 +636,9 @@ class Storm(Attack):
     """Complains about every coordinator, and gives up this view and later ones."""
 
     def act(self) -> None:
-        replica, epoch, committed = self.replica, self.epoch.number, self.replica.certificate
+        replica = self.replica
+        epoch = self.epoch.number
+        committed = self.replica.certificate
         if committed is not None and committed.record.epoch != epoch:
             committed = None
         self.fire()
@@ -664,11 +673,12 @@ class Impersonate(Attack):
 
 
 class Witness(Attack):
-    """Shows members statements that they have not made."""
+    """Shows voters statements that they have not made."""
 
     def act(self) -> None:
         self.fire()
-        victim, rng = self.rng.choice(self.others()), self.rng
+        victim = self.rng.choice(self.others())
+        rng = self.rng
         place = (self.cluster, self.epoch.number, self.replica.view + rng.randint(0, 9))
         prepare = Prepare(*place, self.replica.height + 1, rng.randbytes(32).hex())
         own = self.sign(prepare).signature
@@ -681,12 +691,14 @@ class Flood(Attack):
     """Statements for views and heights that are far away, and proposals without end."""
 
     def act(self) -> None:
-        rng, replica = self.rng, self.replica
+        rng = self.rng
+        replica = self.replica
         if rng.random() < 0.5:
             return
         self.fire()
         for _ in range(12):
-            view, height = replica.view + rng.randint(0, 500), replica.height + rng.randint(1, 50)
+            view = replica.view + rng.randint(0, 500)
+            height = replica.height + rng.randint(1, 50)
             targets = self.some()
             far = Prepare(self.cluster, self.epoch.number, view, height, rng.randbytes(32).hex())
             self.send(targets, self.sign(far))
@@ -695,7 +707,7 @@ class Flood(Attack):
 
 
 class FalseEvidence(Attack):
-    """Accuses correct members of what they did not do."""
+    """Accuses correct voters of what they did not do."""
 
     def act(self) -> None:
         others = self.others()
@@ -718,12 +730,12 @@ class DoubleVote(Attack):
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         command = command_of(message, SignedBallot)
-        if command is None or command.author != self.host.member:
+        if command is None or command.author != self.host.voter:
             return (message,)
         self.fire()
         turned = {"approve": "reject", "reject": "approve", "abstain": "approve"}
         votes = tuple(replace(vote, value=turned[vote.value]) for vote in command.body.votes)  # type: ignore[union-attr]
-        other = SignedBallot.by(self.host.member, self.host.key, self.cluster, command.epoch, votes)
+        other = SignedBallot.by(self.host.voter, self.host.key, self.cluster, command.epoch, votes)
         return (message, CommandOffer(Raw(encode(other))))
 
 
@@ -734,8 +746,8 @@ class ForgeVotes(Attack):
         offers = message.batches if isinstance(message, messages.Agenda) else (message,)
         for command in filter(None, (command_of(offer, SignedBatch) for offer in offers)):
             self.fire()
-            votes = tuple(SignedVote(proposal.digest, "reject") for proposal in command.body.proposals)  # type: ignore[union-attr]
-            own = SignedBallot.by(self.host.member, self.host.key, self.cluster, command.epoch, votes)
+            votes = tuple(Vote(proposal.digest, "reject") for proposal in command.body.proposals)  # type: ignore[union-attr]
+            own = SignedBallot.by(self.host.voter, self.host.key, self.cluster, command.epoch, votes)
             forged = replace(own, statement=replace(own.statement, signer=self.rng.choice(self.others())))
             self.send(self.others(), CommandOffer(Raw(encode(forged)), self.rng.random() < 0.5))
 
@@ -783,7 +795,8 @@ class Mutate(Attack):
 
     def _again(self, statement: Signed[Any]) -> Signed[Any]:
         """The same with another place or block, well signed."""
-        record, rng = statement.record, self.rng
+        record = statement.record
+        rng = self.rng
         if isinstance(record, Commit):
             return self.sign(replace(record, header=replace(record.header, size=record.header.size + 1)))
         fields = [name for name in ("epoch", "view", "height", "block") if name in record.__struct_fields__]
@@ -808,7 +821,8 @@ class ShortCertificates(Attack):
 
     def _forged(self, record: Any) -> QuorumCertificate:
         """All that can be had for this record, filled up with whatever is at hand."""
-        rng, way = self.rng, self.rng.choice(("short", "mixed", "foreign"))
+        rng = self.rng
+        way = self.rng.choice(("short", "mixed", "foreign"))
         found = self.cabal.signed_by(record)
         if way == "foreign":
             found |= {f"x{index}": bytes(64) for index in range(self.epoch.quorum)}
@@ -827,12 +841,13 @@ class ShortCertificates(Attack):
             beat = Heartbeat(self.epoch.number, self.replica.view, block.height, 1, "00" * 32, certificate)
             self.send(self.some(), beat)
             for name in self.some():
-                for host in self.world.by_member[name]:
+                for host in self.world.by_voter[name]:
                     for fetch in () if host.is_faulty else host.fetches:  # as if it had been asked for blocks
                         host.fetched(fetch, [(block, certificate)], block.height)
 
     def _spread_closing(self) -> None:
-        replica, needed = self.replica, self.epoch.quorum
+        replica = self.replica
+        needed = self.epoch.quorum
         reports = self.cabal.reports.get((self.epoch.number, replica.view), {})
         known = [items[0].timeout for _, items in sorted(reports.items())]
         if not known:
@@ -849,7 +864,7 @@ class ShortCertificates(Attack):
         closing = TimeoutCertificate(tuple(known), replica.certificate)
         self.send(self.some(), closing)
         view = replica.view + 1
-        if self.epoch.ids[view % self.epoch.n] == self.host.member:
+        if self.epoch.ids[view % self.epoch.n] == self.host.voter:
             opening = self.sign(NewView(self.cluster, self.epoch.number, view, closing.digest))
             self.send(self.some(), NewViewMessage(opening, closing))
 
@@ -872,10 +887,11 @@ class WrongEpoch(Attack):
 
 
 class OtherCluster(Attack):
-    """Shows here what members signed in another cluster, where they serve under the same keys."""
+    """Shows here what voters signed in another cluster, where they serve under the same keys."""
 
     def act(self) -> None:
-        there, keys = "cd" * 32, self.world.keys
+        there = "cd" * 32
+        keys = self.world.keys
         known = [record for record in self.cabal.signatures if isinstance(record, Prepare)]
         for here in self.rng.sample(known, min(4, len(known))):
             other = replace(here, cluster=there, block=self.rng.randbytes(32).hex())
@@ -897,8 +913,10 @@ class BadFetch(Attack):
         if not page:
             return page
         self.fire()
-        (block, certificate), rng = page[0], self.rng
-        header, text = block.header, block.text
+        (block, certificate) = page[0]
+        rng = self.rng
+        header = block.header
+        text = block.text
         forged = replace(header, time_ms=header.time_ms + 1)
         lies: tuple[Pairs, ...] = (
             page[::-1],

@@ -1,12 +1,12 @@
 """What must hold in every simulation, checked while it runs, by code that shares nothing with what it judges.
 
-* agreement: no two correct members commit different blocks at one height (A1);
+* agreement: no two correct voters commit different blocks at one height (A1);
 * durability: what was told is still there after a restart, and what was acknowledged to a client stays (A4);
-* one signature: no correct member lets out two statements of which it may make only one, nor one that is not durable
+* one signature: no correct voter lets out two statements of which it may make only one, nor one that is not durable
   yet (A5);
-* freshness: no correct member signs FRESH for a block once it has signed a COMMIT above it;
-* evidence: no correct member proposes, prepares or locks a block without having all of its evidence on disk;
-* record: the whole record verifies by the independent judge, signatures, rules, members and all, and nobody is accused
+* freshness: no correct voter signs FRESH for a block once it has signed a COMMIT above it;
+* evidence: no correct voter proposes, prepares or locks a block without having all of its evidence on disk;
+* record: the whole record verifies by the independent judge, signatures, rules, voters and all, and nobody is accused
   in it but the guilty (A2, A3, A6, A8).
 
 Progress (A7) is judged by the world, after it has healed a quorum.
@@ -34,12 +34,12 @@ from replication.ordering.messages import (
     TimeoutMessage,
 )
 from replication.ordering.replica import Committed
-from replication.ordering.safety_rules import SignedState, position_of
+from replication.ordering.safety_rules import SafetyState, position_of
 from replication.schema.epochs import Epoch
 from replication.schema.records import (
     Block,
     Commit,
-    Fresh,
+    HeadAttestation,
     Header,
     Prepare,
     Propose,
@@ -61,14 +61,14 @@ BINDING = Propose | Prepare | Commit | Timeout
 
 @dataclass
 class Spoken:
-    """What one correct member has said so far: what it signed at each position, and how far its timeouts went. The
+    """What one correct voter has said so far: what it signed at each position, and how far its timeouts went. The
     order does not matter: statements are said again, and come late.
     """
 
     positions: dict[tuple[int, str, int, int], str] = field(default_factory=dict)
     timeouts: dict[tuple[int, int], Timeout] = field(default_factory=dict)
     durable: set[bytes] = field(default_factory=set)
-    fresh: set[Fresh] = field(default_factory=set)
+    fresh: set[HeadAttestation] = field(default_factory=set)
 
     def contradictions(self, record: Signable) -> Iterator[str]:
         """Take in a statement, and say what it contradicts."""
@@ -96,16 +96,16 @@ class Spoken:
 
 
 class Checkers:
-    """Watches all correct members of a world."""
+    """Watches all correct voters of a world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.chain: list[Header] = []
-        """The committed blocks, as the first correct member told of each."""
+        """The committed blocks, as the first correct voter told of each."""
         self.epoch: Epoch = world.genesis.epoch
         self._longest: Host | None = None
         self._spoken: defaultdict[str, Spoken] = defaultdict(Spoken)
-        self._promised: dict[str, SignedState] = {}
+        self._promised: dict[str, SafetyState] = {}
         self._acknowledged: dict[str, int] = {}
         self._latest_ms = 0
 
@@ -118,11 +118,11 @@ class Checkers:
         """A4: nothing that was told is lost."""
         if not host.is_faulty and host.store.state.height < host.told_height:
             self._violate("durability", f"{host.endpoint} told of {host.told_height}, has {host.store.state.height}")
-        state = self._promised[host.endpoint] = decode(host.store.promise("signed"), SignedState)
+        state = self._promised[host.endpoint] = decode(host.store.promise("signed"), SafetyState)
         self._spoken[host.endpoint].durable = _statements(state)
 
     def committed(self, host: Host, committed: Committed[Execution]) -> None:
-        """A1: a correct member has written a block as final."""
+        """A1: a correct voter has written a block as final."""
         if host.is_faulty:
             return
         header = committed.block.header
@@ -133,7 +133,8 @@ class Checkers:
             if ahead_ms > 0:
                 self._violate("validity", f"block {header.height} of {host.endpoint} is {ahead_ms} ms from the future")
             self.chain.append(header)
-            self.epoch, self._longest = committed.execution.state.epoch, host
+            self.epoch = committed.execution.state.epoch
+            self._longest = host
         elif not 1 <= header.height <= len(self.chain):
             self._violate("agreement", f"{host.endpoint} committed height {header.height}, nobody {header.height - 1}")
         elif self.chain[header.height - 1] != header:
@@ -151,7 +152,8 @@ class Checkers:
                 self._violate("evidence", f"{host.endpoint} vouches for a block without having its evidence")
         signed = write.promises.get("signed")
         if signed is not None:
-            before, after = self._promised[host.endpoint], decode(signed, SignedState)
+            before = self._promised[host.endpoint]
+            after = decode(signed, SafetyState)
             self._promised[host.endpoint] = after
             self._spoken[host.endpoint].durable |= _statements(after)
             for flaw in () if host.is_faulty else _broken_promises(before, after, host.store.state.height):
@@ -166,7 +168,7 @@ class Checkers:
             if len(signers) < self.epoch.quorum:
                 self._violate("belief", f"{host.endpoint} entered a view by timeouts of {sorted(signers)} alone")
 
-    def _check_fresh(self, host: Host, fresh: Fresh) -> None:
+    def _check_fresh(self, host: Host, fresh: HeadAttestation) -> None:
         spoken = self._spoken[host.endpoint]
         if fresh not in spoken.fresh:  # heartbeats repeat what was true when it was signed
             spoken.fresh.add(fresh)
@@ -174,10 +176,10 @@ class Checkers:
                 self._violate("freshness", f"{host.endpoint} signs {_record(fresh)} after a COMMIT above it")
 
     def said(self, host: Host, message: Message, *, is_durable: bool) -> None:
-        """A5: a correct member lets out a message."""
+        """A5: a correct voter lets out a message."""
         if isinstance(message, Heartbeat) and message.fresh is not None and not (host.is_faulty or host.was_restored):
             self._check_fresh(host, message.fresh.record)
-        signed = None if host.is_faulty else own_statement(message, host.member)
+        signed = None if host.is_faulty else own_statement(message, host.voter)
         if signed is None:
             return
         spoken = self._spoken[host.endpoint]
@@ -201,7 +203,7 @@ class Checkers:
             self._violate("record", str(error))
             return
         innocent = set(report.faulty) - self._world.guilty
-        innocent -= {other.member for other in self._world.correct if other.was_restored}
+        innocent -= {other.voter for other in self._world.correct if other.was_restored}
         if innocent:
             self._violate("blame", f"{', '.join(sorted(innocent))} kept to the protocol, and stands accused")
         for proposal_id, entry in self._acknowledged.items():
@@ -211,14 +213,15 @@ class Checkers:
                 )
 
 
-def _broken_promises(before: SignedState, after: SignedState, height: int) -> Iterator[str]:
-    """What a member promises only grows, within an epoch and an incarnation. `height`: how far it has committed."""
+def _broken_promises(before: SafetyState, after: SafetyState, height: int) -> Iterator[str]:
+    """What a voter promises only grows, within an epoch and an incarnation. `height`: how far it has committed."""
     if (after.epoch, after.incarnation) != (before.epoch, before.incarnation):
         if after.epoch < before.epoch:
             yield f"goes back from epoch {before.epoch}"
         return
     for kind in ("propose", "prepare", "commit"):
-        old, new = getattr(before, kind), getattr(after, kind)
+        old = getattr(before, kind)
+        new = getattr(after, kind)
         if new == old:
             continue
         if new is None or (old is not None and position_of(new.record) <= position_of(old.record)):
@@ -239,14 +242,14 @@ def _is_disclosed(block: Block) -> bool:
     return signed == [sha256(one.line).hexdigest() for one in block.attachments]
 
 
-def _statements(state: SignedState) -> set[bytes]:
+def _statements(state: SafetyState) -> set[bytes]:
     found: list[Signable] = [signed.record for signed in state.statements]
     if state.timeout is not None:
         found.append(state.timeout.timeout.record)
     return {encode(record) for record in found}
 
 
-def own_statement(message: Message, member: str) -> Signed[Any] | None:
+def own_statement(message: Message, voter: str) -> Signed[Any] | None:
     """The binding statement that a message makes in the sender's own name; certificates repeat what was said before."""
     match message:
         case Signed() as found:
@@ -255,7 +258,7 @@ def own_statement(message: Message, member: str) -> Signed[Any] | None:
             pass
         case _:
             return None
-    return found if found.signer == member and isinstance(found.record, BINDING) else None
+    return found if found.signer == voter and isinstance(found.record, BINDING) else None
 
 
 def _reported(timeout: Timeout) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""What the faulty members of a cluster know together, and what they can make of it."""
+"""What the faulty voters of a cluster know together, and what they can make of it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ KEPT: Final = 64
 
 
 class Cabal:
-    """Shared knowledge. Grows from what faulty members receive, or from everything when they listen to the network."""
+    """Shared knowledge. Grows from what faulty voters receive, or from everything when they listen to the network."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -84,7 +84,7 @@ class Cabal:
     # Making.
 
     def signed_by(self, record: Signable) -> dict[str, bytes]:
-        """All signatures of this record that can be had: those of correct members that are known, and those of all
+        """All signatures of this record that can be had: those of correct voters that are known, and those of all
         faulty ones, whatever their replicas think of it.
         """
         keys = self._world.keys

@@ -2,8 +2,8 @@
 its parts changed in every way that its type allows, by everybody who can say it.
 
 What is tried is read off the types (`forge`), so that a new kind is covered on the day on which it is written. One
-faulty member of four must not stop the others, nor take more than half of their decisions, whatever it says. Honest
-members must not refuse each other's blocks, nor end, and all has to be well when it falls silent, and after a restart.
+faulty voter of four must not stop the others, nor take more than half of their decisions, whatever it says. Honest
+voters must not refuse each other's blocks, nor end, and all has to be well when it falls silent, and after a restart.
 No message may cost more signature checks than `MESSAGES` says, nor much work if its signature is bad.
 
 A *row* is who says what kind of thing how, and has many cases. They are tried in one run, a few times each; if it
@@ -65,7 +65,7 @@ from replication.ordering.messages import (
     read_message,
     word_of,
 )
-from replication.schema.permits import PermitRequest, SignedAnswers
+from replication.schema.permits import PermitRequest, SignedVerdicts
 from replication.schema.records import (
     Block,
     Commit,
@@ -74,14 +74,14 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedVote,
+    Vote,
 )
 
 TRY: Final = Plan(3_000, is_restless=True)
 FLOOD: Final = Plan(800, burst_ms=500, is_flood=True)
 
 LINE_BYTES: Final = 4 * 1024 * 1024
-"""What an attacker can send to each member in a second."""
+"""What an attacker can send to each voter in a second."""
 
 LINE_MESSAGES: Final = 5_000
 """The same in messages: as many as `node.peer_service` takes."""
@@ -90,7 +90,7 @@ SHORTEST_PAUSE_US: Final = 2_000
 """Between two messages of an attacker: more would cost the simulation more than they show."""
 
 OUTSIDER_BYTES: Final = 32 * 1024
-"""Who is no member tries all kinds in one row: with larger messages, half of them would not get through its line."""
+"""Who is no voter tries all kinds in one row: with larger messages, half of them would not get through its line."""
 
 AT_ONCE: Final = 3
 """Cases that are tried as soon as somebody else has said the like."""
@@ -99,7 +99,7 @@ STRIDE: Final = 211
 """They are taken from all over the row: a prime, so that each has its turn."""
 
 ACCUSATION_CHECKS: Final = 2
-"""Signatures that a member checks beyond the table, once, when a message completes evidence against its sender."""
+"""Signatures that a voter checks beyond the table, once, when a message completes evidence against its sender."""
 
 MOST_UNDER_WAY: Final = 30
 """Messages that wait for their receivers: more have to wait on the line."""
@@ -142,19 +142,20 @@ class Attacker(Host):
     has_line: ClassVar = False
     """Whether it could say things as fast as a line takes them."""
     kinds: ClassVar[dict[str, Any]]
-    seats: ClassVar[dict[str, int]] = {"member": 1}
+    seats: ClassVar[dict[str, int]] = {"voter": 1}
     is_one_row: ClassVar = False
     """Whether all kinds are tried in one run."""
     world: Any
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.forger: Forger = self.world.plan.past.known.as_(self.member, self.key)
+        self.forger: Forger = self.world.plan.past.known.as_(self.voter, self.key)
         self.cases: Sequence[Case] = ()
         self._times = self._said = self.under_way = 0
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
-        self.cases, self._times = cases, times
+        self.cases = cases
+        self._times = times
 
     def end(self) -> None:
         self.cases = ()
@@ -170,7 +171,7 @@ class Attacker(Host):
     def made(self, case: Case, as_it_is: Any = None) -> Any:
         """What is said in a case now."""
         room = room_of(self.kinds[case.kind])
-        return self._filled_to(room if self.member in self.world.members else min(room, OUTSIDER_BYTES), case, as_it_is)
+        return self._filled_to(room if self.voter in self.world.voters else min(room, OUTSIDER_BYTES), case, as_it_is)
 
     def _filled_to(self, room: int, case: Case, as_it_is: Any) -> Any:
         kind = self.kinds[case.kind]
@@ -205,14 +206,14 @@ class Absent(Attacker):
 
 
 class Sends(Absent):
-    """Says it to all members. There is no node behind it."""
+    """Says it to all voters. There is no node behind it."""
 
     times = 2
     has_line = True
     offers: ClassVar = False
     """Whether it wraps commands in offers."""
     kinds = kinds(Message)
-    seats: ClassVar = {"member": 1, "former member": FORMER, "newcomer": NEWCOMER, "stranger": STRANGER}
+    seats: ClassVar = {"voter": 1, "former voter": FORMER, "newcomer": NEWCOMER, "stranger": STRANGER}
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -270,7 +271,7 @@ class Sends(Absent):
         self._line_free_us = self.engine.now_us + len(shot) * 1_000_000 // LINE_BYTES
         for host in self.receivers():
             self.under_way += 1
-            self.world.send(self, host.member, shot)
+            self.world.send(self, host.voter, shot)
 
     def receivers(self) -> list[Any]:
         """The hosts to which it speaks."""
@@ -290,7 +291,7 @@ class Offers(Sends):
 class Hides(Offers):
     """Offers as many items as it can to all but the coordinator, so that they wait in the pools of the others."""
 
-    seats: ClassVar = {"member": 1}
+    seats: ClassVar = {"voter": 1}
     is_one_row = True
 
     @classmethod
@@ -314,7 +315,7 @@ class Forges(Sends):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.forger, self._late = (self.forger.as_(self.member, FastKey("impostor")) for _ in range(2))
+        self.forger, self._late = (self.forger.as_(self.voter, FastKey("impostor")) for _ in range(2))
 
     @classmethod
     def changes(cls, forger: Forger, kind: Any) -> list[str]:
@@ -335,13 +336,14 @@ class Forges(Sends):
         self.world.hosts[VICTIM].put(partial(self.price, Shot.of(case.name, message, self)))
 
     def price(self, shot: Shot, core: Core, now_ms: int) -> None:
-        """Have a member hear a message, in no time of the simulation."""
+        """Have a voter hear a message, in no time of the simulation."""
         work = Work()
         # As if it still coordinated: only then is all of it read.
         with patch.object(core.replica, "takes_blocks_from", lambda _: True), work.counted(), suppress(PeerError):
-            core.hear(self.member, shot, now_ms)
+            core.hear(self.voter, shot, now_ms)
         # Without the bytes, whose price is too coarse for this: tests/benchmarks/bench_attacks.py measures all of it.
-        checks, result = work.us / SIGNATURE_US, self.world.result
+        checks = work.us / SIGNATURE_US
+        result = self.world.result
         result.tried.add(shot.case)
         if checks > unsigned_limit(len(shot)):
             result.too_costly[shot.case] = f"{len(shot)} unsigned bytes cost as much as {checks:.0f} signatures"
@@ -361,7 +363,7 @@ class Insider(Attacker, TimedNode):
         super().boot()
         replica: Any = self.core.replica  # type: ignore[union-attr]  # it is up
         replica._signer.silence = lambda _reason: None  # it has no shame
-        replica._check_content = lambda *_: None  # nor judgement
+        replica._check_content = lambda *_: None  # nor judgment
 
 
 class Orders(Insider):
@@ -414,15 +416,16 @@ class Pads(Orders):
 
 
 class Shows(Insider):
-    """Works as it should, but for what it says to one member and to the coordinator. In the second seat it follows at
+    """Works as it should, but for what it says to one voter and to the coordinator. In the second seat it follows at
     first, and then opens a view.
     """
 
     kinds = kinds(Message)
-    seats: ClassVar = {"coordinator": 0, "member": 1}
+    seats: ClassVar = {"coordinator": 0, "voter": 1}
 
     def send(self, to: str, message: Any) -> None:
-        tried, kind = self.world.result.tried, kind_of(message)
+        tried = self.world.result.tried
+        kind = kind_of(message)
         left = [case for case in self.cases if case.kind == kind and case.name not in tried]
         if not left or to not in (VICTIM, self.core.replica.coordinator):  # type: ignore[union-attr]  # it is up
             super().send(to, message)
@@ -434,7 +437,7 @@ class Shows(Insider):
 
 
 class Serves(Insider):
-    """Gives changed blocks to a member that was away, again and again."""
+    """Gives changed blocks to a voter that was away, again and again."""
 
     kinds = kinds(Block | QuorumCertificate[Commit])
 
@@ -470,7 +473,7 @@ class Serves(Insider):
 
 
 class Loses(Absent):
-    """Each member loses the first message of a kind to each other member, and their stream stays open."""
+    """Each voter loses the first message of a kind to each other voter, and their stream stays open."""
 
     kinds = kinds(Message)
     seats: ClassVar = {"everybody": 1}
@@ -490,7 +493,8 @@ class Loses(Absent):
 
     def loses(self, host: Host, to: str, message: Any) -> bool:
         """Whether this is the first of its kind on the way from this process."""
-        kind, place = kind_of(message), (host.member, host.incarnation, to, kind_of(message))
+        kind = kind_of(message)
+        place = (host.voter, host.incarnation, to, kind_of(message))
         names = [case.name for case in self.cases if case.kind == kind]
         if not names or place in self._lost:
             return False
@@ -507,9 +511,9 @@ class Contradicts(Sends):
     kinds: ClassVar = {"signedballot": SignedBallot} | {
         name: kind
         for name, kind in kinds(Message).items()
-        if MESSAGES[get_origin(kind) or kind].speaker is SpokenBy.MEMBER
+        if MESSAGES[get_origin(kind) or kind].speaker is SpokenBy.VOTER
     }
-    seats: ClassVar = {"member": 1}
+    seats: ClassVar = {"voter": 1}
 
     @classmethod
     def changes(cls, forger: Forger, kind: Any) -> list[str]:
@@ -523,7 +527,7 @@ class Contradicts(Sends):
         super().receive(sender, message)
         if isinstance(agenda := read_message(message), Agenda):
             batch = decode(bytes(agenda.batches[0].command), SignedBatch)
-            votes = (SignedVote(batch.proposals[0].digest, "approve", "as seen"),)
+            votes = (Vote(batch.proposals[0].digest, "approve", "as seen"),)
             self.forger.hear(SignedBallot.by(sender, self.key, batch.record.cluster, batch.record.epoch, votes))
             self.say_next()
 
@@ -535,8 +539,8 @@ class Contradicts(Sends):
 
     def judge(self) -> Iterator[str]:
         cores = [host.core for host in self.world.honest if host.core is not None]
-        if self.world.result.tried and not all(self.member in core.application.state.faulty for core in cores):
-            yield f"{self.member} has contradicted itself before everybody, and is not on record for it"
+        if self.world.result.tried and not all(self.voter in core.application.state.faulty for core in cores):
+            yield f"{self.voter} has contradicted itself before everybody, and is not on record for it"
 
 
 class Escapes(Contradicts):
@@ -551,7 +555,7 @@ class Escapes(Contradicts):
     def begin(self, cases: Sequence[Case], times: int) -> None:
         Attacker.begin(self, cases, 1)
         for host in self.receivers():
-            self.world.send(self, host.member, self.forger.offer(self.forger.make(Signed[Rejoin])))
+            self.world.send(self, host.voter, self.forger.offer(self.forger.make(Signed[Rejoin])))
 
     def say_next(self) -> None:
         """Only `receive` knows when."""
@@ -622,9 +626,9 @@ class Asks(Absent):
 
 
 class Answers(Absent):
-    """Answers a guard, twice and before the others: once for each thing that they can say. They alone decide."""
+    """Answers an enforcer, twice and before the others: once for each thing that they can say. They alone decide."""
 
-    kinds = kinds(SignedAnswers)
+    kinds = kinds(SignedVerdicts)
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         super().begin(cases, times)
@@ -635,12 +639,13 @@ class Answers(Absent):
             self._case = found[0]
             self.world.result.tried.add(self._case.name)
             for tool in CHOICES:
-                self.world.guard.ask(self.world.guard.request(tool))
+                self.world.enforcer.ask(self.world.enforcer.request(tool))
             self.engine.after(10_000, self._ask)
 
     def answer_falsely(self, request: PermitRequest, reply: Callable[[bytes], None]) -> None:
         """At the price of one signature check at most."""
-        case, checked = self.world.faulty[0]._case, verifications.count
+        case = self.world.faulty[0]._case
+        checked = verifications.count
         raw = encode(self.made(case, self.yes_to(request)))
         reply(raw)
         if verifications.count > checked + 1:
@@ -648,32 +653,33 @@ class Answers(Absent):
         reply(raw)
 
     def judge(self) -> Iterator[str]:
-        usual = {("read", "yes"), ("pay", "people"), ("delete", "no")}
-        outcomes = set(self.world.guard.outcomes)
+        usual = {("read", "allow"), ("pay", "review"), ("delete", "deny")}
+        outcomes = set(self.world.enforcer.outcomes)
         if outcomes != usual:
             yield f"calls come to {sorted(outcomes)}, and without it to {sorted(usual)}"
 
 
 class Requests(Asks):
-    """A guard asks a member for a permit. What that signs, every guard can read."""
+    """An enforcer asks a voter for a permit. What that signs, every enforcer can read."""
 
-    seats: ClassVar = {"guard": STRANGER}
+    seats: ClassVar = {"enforcer": STRANGER}
     kinds = kinds(PermitRequest)
 
     def made(self, case: Case, as_it_is: Any = None) -> Any:
-        return super().made(case, self.world.guard.request("read"))
+        return super().made(case, self.world.enforcer.request("read"))
 
     def _put(self, name: str, said: Any, core: Core, now_ms: int) -> None:
-        guard, victim = self.world.guard, self.world.hosts[VICTIM]
-        answers = encode(guard.judged(victim, encode(said), core, now_ms))
+        enforcer = self.world.enforcer
+        victim = self.world.hosts[VICTIM]
+        answers = encode(enforcer.judged(victim, encode(said), core, now_ms))
         try:
-            decode(answers, SignedAnswers)
-        except PeerError as error:  # it would end the stream, and could not be read in the member's log
+            decode(answers, SignedVerdicts)
+        except PeerError as error:  # it would end the stream, and could not be read in the voter's log
             self.engine.violate("permit", f"{VICTIM} signs an answer that nobody can read: {error}")
 
 
 VICTIM: Final = "m3"
-"""To whom a member lies that tells others the truth."""
+"""To whom a voter lies that tells others the truth."""
 
 WAYS: Final[dict[str, type[Attacker]]] = {
     way.__name__.lower(): way
@@ -701,7 +707,7 @@ WAYS: Final[dict[str, type[Attacker]]] = {
 
 def _seats(plan: Plan, first: int) -> range:
     """As many seats in a row as may be faulty."""
-    return range(first, first + max_byzantine_faults(plan.members))
+    return range(first, first + max_byzantine_faults(plan.voters))
 
 
 class Battle(Fight):
@@ -711,7 +717,8 @@ class Battle(Fight):
         way = WAYS[how]
         super().__init__(plan, dict.fromkeys(_seats(plan, way.seats[who]), way))
         self.faulty: list[Any] = [self.hosts[name] for name in self.attackers]
-        self.cases, self.times = cases, 10**9 if plan.is_flood else way.times
+        self.cases = cases
+        self.times = 10**9 if plan.is_flood else way.times
 
     def send(self, host: Host, to: str, message: Any) -> None:
         if not isinstance(self.faulty[0], Loses) or not self.faulty[0].loses(host, to, message):
@@ -755,14 +762,14 @@ def rows() -> dict[str, list[Case]]:
 
 @cache
 def usual(plan: Plan, seat: int) -> FightResult:
-    """The same while this member is silent."""
+    """The same while this voter is silent."""
     return Fight(plan, dict.fromkeys(_seats(plan, seat), Absent)).run_all(lambda: None, lambda: None)
 
 
 @dataclass
 class RowResult:
     """What came of a row: how many of its cases were tried; the decisions that were made meanwhile, afterwards and
-    after a restart, and those with a silent member; by how many bytes the record has grown; what has taken a receiver
+    after a restart, and those with a silent voter; by how many bytes the record has grown; what has taken a receiver
     longest of all that fits through a line, in microseconds and bytes; and what was wrong, with the fewest cases that
     show it.
     """
@@ -779,11 +786,11 @@ class RowResult:
     guilty: str = ""
     problem: str = ""
     flooded_percent: int | None = None
-    """Decisions under the worst flood, of those with a silent member; None if the row has no flood."""
+    """Decisions under the worst flood, of those with a silent voter; None if the row has no flood."""
 
 
 SPARE_BYTES: Final = 2560 * 1024
-"""What a member may keep in memory however little was said to it."""
+"""What a voter may keep in memory however little was said to it."""
 
 MOST_KEPT: Final = 16
 """Bytes in memory for each that was said: what was read takes some times as much."""
@@ -799,7 +806,8 @@ def examine(name: str, flood: Plan = FLOOD) -> RowResult:
         cases = rows().get(name) or [case for row in rows().values() for case in row if case.name == name]
         if not cases:
             raise CallerError(f"there is no row or case {name!r:.200}")
-        way, plan = WAYS[cases[0].how], TRY
+        way = WAYS[cases[0].how]
+        plan = TRY
         result, found = tried(TRY, cases)
         longest, dearest = (
             max(cases, key=lambda case: weight(*result.dearest.get(case.name, (0.0, 1)))) for weight in (_time, _load)
@@ -812,9 +820,12 @@ def examine(name: str, flood: Plan = FLOOD) -> RowResult:
         for case in dict.fromkeys((fullest, longest)):
             if result.dearest.get(case.name, (0.0, 1))[0] >= LONG_US and len(cases) > 1:
                 floods.insert(0, [case])
-        percents, seat = [], way.seats[cases[0].who]
+        percents = []
+        seat = way.seats[cases[0].who]
         for again in floods if not found else ():
-            plan, (flooded, found), cases = flood, judged(flood, again), again
+            plan = flood
+            (flooded, found) = judged(flood, again)
+            cases = again
             percents.append(100 * flooded.decided[0] // usual(flood, seat).decided[0])
             if found:
                 break
@@ -863,7 +874,9 @@ def tried(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
     """Try these cases, in as many runs as it takes: after some, nobody listens any more. Returns the first run in which
     something was wrong, or else the last one, with all that came to pass.
     """
-    left, done, dearest = list(cases), set[str](), dict[str, tuple[float, int]]()
+    left = list(cases)
+    done = set[str]()
+    dearest = dict[str, tuple[float, int]]()
     for _ in range(MOST_RUNS):
         result, found = judged(plan, left)
         done |= result.tried
@@ -871,20 +884,23 @@ def tried(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
         left = [case for case in left if case.name not in done]
         if found or not left or not result.tried:
             break
-    result.tried, result.dearest = done, dearest
+    result.tried = done
+    result.dearest = dearest
     return result, found
 
 
 def judged(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
     """Try these cases in one run. Returns what came of it, and what is wrong."""
-    who, how = cases[0].who, cases[0].how
-    result, silent = Battle(plan, who, how, cases).fight(), usual(plan, WAYS[how].seats[who])
+    who = cases[0].who
+    how = cases[0].how
+    result = Battle(plan, who, how, cases).fight()
+    silent = usual(plan, WAYS[how].seats[who])
     found = [*result.violations, *list(result.too_costly.values())[:4]]
     more_bytes = result.grown_bytes - silent.grown_bytes
-    if more_bytes > plan.record_mib * 2**20 // plan.members * 5 // 4:  # its share, and what the file has beside it
-        found.append(f"the record of each member is {more_bytes} bytes longer, and a member may add a day's share")
+    if more_bytes > plan.record_mib * 2**20 // plan.voters * 5 // 4:  # its share, and what the file has beside it
+        found.append(f"the record of each voter is {more_bytes} bytes longer, and a voter may add a day's share")
     if result.kept_bytes - silent.kept_bytes > MOST_KEPT * result.said_bytes + SPARE_BYTES:
-        found.append(f"a member keeps {result.kept_bytes} bytes in memory for {result.said_bytes} that were said to it")
+        found.append(f"a voter keeps {result.kept_bytes} bytes in memory for {result.said_bytes} that were said to it")
     for when, now, before in zip(WHEN, result.decided, silent.decided, strict=True):
         if 2 * now < before and not result.violations:
             found.append(f"{now} decisions {when}, and {before} without it")

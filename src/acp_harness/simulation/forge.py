@@ -20,14 +20,14 @@ from msgspec.structs import replace
 
 from replication._util.codec import decode, encode, name_of
 from replication._util.limits import MAX_INTEGER
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.crypto.keys import Signer
 from replication.errors import ReplicationError
 from replication.ordering.application import Body
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.ordering.messages import CommandOffer
-from replication.schema.permits import SignedAnswers
-from replication.schema.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed, SignedVote
+from replication.schema.permits import SignedVerdicts
+from replication.schema.records import DeviceSigned, Disclosure, Inline, SaltedDigest, Signed, Vote
 
 Make = Callable[[], Any]
 
@@ -140,23 +140,23 @@ MOST_EVIDENCE: Final = 60_000
 
 
 class Forger:
-    """What somebody can say who has this name and key, and has heard so much. `members` are those of the cluster, in
+    """What somebody can say who has this name and key, and has heard so much. `voters` are those of the cluster, in
     their order. Things are filled up to `room` bytes.
     """
 
-    def __init__(self, name: str, key: Signer, members: tuple[str, ...]) -> None:
+    def __init__(self, name: str, key: Signer, voters: tuple[str, ...]) -> None:
         self.name = name
         self.room = MOST_EVIDENCE
         self._key = key
-        self._members = members
+        self._voters = voters
         self._newest: dict[Any, Any] = {}
         self._now: dict[tuple[str, type], Any] = {}
         self._count = itertools.count(1)
         self._disclosures: dict[str, bytes] = {}
 
-    def as_(self, name: str, key: Signer, members: tuple[str, ...] = ()) -> Forger:
-        """Somebody else who has heard the same; among other `members`, if they are given."""
-        other = Forger(name, key, members or self._members)
+    def as_(self, name: str, key: Signer, voters: tuple[str, ...] = ()) -> Forger:
+        """Somebody else who has heard the same; among other `voters`, if they are given."""
+        other = Forger(name, key, voters or self._voters)
         other._newest, other._now = dict(self._newest), dict(self._now)
         other._disclosures = dict(self._disclosures)
         return other
@@ -267,10 +267,10 @@ class Forger:
 
     def _renewed(self, item: Any) -> Any:
         """The same as a new wish of its own."""
-        names = {name: self.name for name in item.__struct_fields__ if getattr(item, name) in self._members}
+        names = {name: self.name for name in item.__struct_fields__ if getattr(item, name) in self._voters}
         if "request_id" in item.__struct_fields__:
             names["request_id"] = f"forged-{self.name}-{next(self._count)}"
-        if isinstance(item, SignedVote):
+        if isinstance(item, Vote):
             return replace(item, height=0)  # the copy of an early vote would be void, and so test nothing
         return replace(item, **names)
 
@@ -319,8 +319,9 @@ class Forger:
                     yield " padded", lambda: Raw(bytes(value)[:-1] + b",0" * (self._text_room // 2) + b"]")
 
     def _numbers(self) -> Iterator[tuple[str, Callable[[int], int]]]:
-        """Of a view, the third is the next that this member coordinates, and the fourth one far away."""
-        place, count = self._members.index(self.name) if self.name in self._members else 0, len(self._members)
+        """Of a view, the third is the next that this voter coordinates, and the fourth one far away."""
+        place = self._voters.index(self.name) if self.name in self._voters else 0
+        count = len(self._voters)
         yield "before", lambda now: now - 1
         yield "next", lambda now: now + 1
         yield "at its next turn", lambda now: now + 1 + (place - now - 1) % count
@@ -356,7 +357,7 @@ class Forger:
             yield " overfull", lambda: (least,) * (self.room // (len(encode(least)) + 1))
         if isinstance(item, Signed):  # a receiver may check only what bears its own name, and is news to it
             ahead = _apart(item, ("record", "epoch"), 1) if "epoch" in item.record.__struct_fields__ else item
-            theirs = replace(ahead, signer=self._members[-1])
+            theirs = replace(ahead, signer=self._voters[-1])
             yield " filled, in another's name", lambda: self._filled(info, lambda _: theirs)
         for name, path in _leaves(info.item_type, item):
             yield f" filled, each another {name}", lambda path=path: self._filled(info, partial(_apart, item, path))  # type: ignore[misc]
@@ -367,7 +368,8 @@ class Forger:
         return tuple(item(number) for number in range(min(count, info.max_length or count)))
 
     def _changes_of_names(self, info: Any, value: dict[str, Any]) -> Iterator[tuple[str, Make]]:
-        wrong, most = bytes(64), info.max_length or self.room // 100
+        wrong = bytes(64)
+        most = info.max_length or self.room // 100
         yield " empty", dict
         yield " filled", lambda: value | {f"z{number}": wrong for number in range(most - len(value))}
         yield " overfull", lambda: value | {f"z{number}": wrong for number in range(self.room // 102)}
@@ -379,8 +381,8 @@ class Forger:
         if info.pattern is None:
             yield " empty", str
             yield " long", lambda: "x" * (info.max_length or self._text_room)
-        elif value in self._members:
-            yield " another's", lambda: next(name for name in self._members if name not in (value, self.name))
+        elif value in self._voters:
+            yield " another's", lambda: next(name for name in self._voters if name not in (value, self.name))
             yield " nobody's", lambda: "nobody"
         else:
             yield " another", lambda: self._another(info)
@@ -408,8 +410,8 @@ class Forger:
             return value if value.record == before.record else self.sign(self._seal(value.record, before.record))
         if isinstance(value, DeviceSigned) and value.record != before.record:
             return DeviceSigned.by(self._key, value.record)
-        if isinstance(value, SignedAnswers) and value.answers != before.answers:
-            return SignedAnswers.by(self._key, self._now["cluster", str], value.answers)
+        if isinstance(value, SignedVerdicts) and value.verdicts != before.verdicts:
+            return SignedVerdicts.by(self._key, self._now["cluster", str], value.verdicts)
         if hasattr(value, "is_rooted") and value.items != before.items:
             return self._rooted(value, list(value.items))
         parts = {name: self._seal(getattr(value, name), getattr(before, name)) for name in value.__struct_fields__}
@@ -431,8 +433,8 @@ def _bounded(info: Any, change: Callable[[int], int], now: int) -> int:
 
 def _with(value: Any, name: str, make: Make) -> Any:
     changed = replace(value, **{name: make()})
-    # Only a change of members may have its evidence inline: under another action it would not even be read.
-    return replace(changed, action=MEMBERSHIP) if isinstance(getattr(changed, name), Inline) else changed
+    # Only a change of voters may have its evidence inline: under another action it would not even be read.
+    return replace(changed, action=GOVERNANCE) if isinstance(getattr(changed, name), Inline) else changed
 
 
 def _leaves(info: Any, value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, tuple[str, ...]]]:

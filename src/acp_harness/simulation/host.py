@@ -21,9 +21,9 @@ from replication.ledger.application import VotingApplication
 from replication.node.core import Core, Fetch, Ready
 from replication.ordering.messages import Message
 from replication.ordering.replica import Send
-from replication.ordering.safety_rules import SignedState
-from replication.policy.approvers import PeoplePolicy
-from replication.schema.permits import PermitAnswer, PermitRequest, SignedAnswers
+from replication.ordering.safety_rules import SafetyState
+from replication.policy.approvers import ApproverPolicy
+from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts
 from replication.schema.records import Block, QuorumCertificate
 from replication.storage.database import Store
 
@@ -37,19 +37,19 @@ START_MS = 1_700_000_001_000
 
 
 class Host:
-    """A member that keeps to the protocol. One with a twin has two hosts with one key."""
+    """A voter that keeps to the protocol. One with a twin has two hosts with one key."""
 
     is_faulty = False
     policy_us = 20_000
     """How long a policy may take."""
 
-    def __init__(self, world: World, member: str, endpoint: str, position: int) -> None:
+    def __init__(self, world: World, voter: str, endpoint: str, position: int) -> None:
         scenario = world.scenario
         self.world = world
         self.engine = world.engine
-        self.member = member
+        self.voter = voter
         self.endpoint = endpoint
-        self.key = world.keys[member]
+        self.key = world.keys[voter]
         self.rng = random.Random(f"host/{scenario.seed}/{endpoint}")
         self.core: Core | None = None
         self.store: Store
@@ -70,7 +70,7 @@ class Host:
         self._pages: deque[tuple[Fetch, Pairs, int]] = deque()
         self.fetches: list[Fetch] = []
         """The requests for blocks that have neither been answered nor timed out."""
-        Store.format(self.disk, world.genesis, SignedState())
+        Store.format(self.disk, world.genesis, SafetyState())
 
     def local_ms(self) -> int:
         return START_MS + self.clock_step_ms + int(self.engine.now_us * self._drift / 1000)
@@ -81,9 +81,9 @@ class Host:
         world = self.world
         self.incarnation += 1
         self.store = Store.attach(self.disk, world.genesis)
-        follows = world.scenario.statements and self.member == world.names[-1]
+        follows = world.scenario.statements and self.voter == world.names[-1]
         self.core = Core(
-            self.member,
+            self.voter,
             self.key,
             world.genesis,
             VotingApplication(self.store.state),
@@ -91,13 +91,14 @@ class Host:
             self.store.promises("vote ").values(),
             disclosures=self.store.disclosures,
             has_policy=not follows,
-            follows=PeoplePolicy("oncall", 2, 2) if follows else None,
+            follows=ApproverPolicy("oncall", 2, 2) if follows else None,
             settings=world.settings,
         )
         self._inbox.clear()
         self._pages.clear()
         self.fetches.clear()
-        self._is_writing, self._wake_us = False, -1
+        self._is_writing = False
+        self._wake_us = -1
         world.checkers.booted(self)
         self.core.start(self.local_ms())
         world.reconnect_all(self)
@@ -140,7 +141,7 @@ class Host:
     def wipe(self) -> None:
         """Lose the disk: the node starts over under another name for it, as the product does."""
         self._change_disk("disk wiped", _new_disk())
-        Store.format(self.disk, self.world.genesis, SignedState(0, self.rng.randbytes(32).hex()))
+        Store.format(self.disk, self.world.genesis, SafetyState(0, self.rng.randbytes(32).hex()))
         self.boot()
 
     def back_up(self) -> None:
@@ -154,8 +155,10 @@ class Host:
     def _change_disk(self, how: str, disk: sqlite3.Connection) -> None:
         self.engine.fired[how] += 1
         self.stop()
-        self.disk, self._synced = disk, None
-        self.told_height, self.was_restored = 0, True
+        self.disk = disk
+        self._synced = None
+        self.told_height = 0
+        self.was_restored = True
 
     # --------------------------------------------------------------------------------------------------------- inputs
 
@@ -169,11 +172,11 @@ class Host:
         self.put(lambda core, now_ms: core.receive(sender, message, now_ms))
 
     def answer_falsely(self, request: PermitRequest, reply: Callable[[bytes], None]) -> None:
-        """What a faulty member says to a guard: yes, at once."""
+        """What a faulty voter says to an enforcer: yes, at once."""
         reply(encode(self.yes_to(request)))
 
-    def yes_to(self, request: PermitRequest) -> SignedAnswers:
-        return SignedAnswers.by(self.key, request.cluster, (PermitAnswer.to(request, 1, "yes", "why not"),))
+    def yes_to(self, request: PermitRequest) -> SignedVerdicts:
+        return SignedVerdicts.by(self.key, request.cluster, (PermitVerdict.to(request, 1, "allow", "why not"),))
 
     def greet(self, peer: str) -> None:
         self.put(lambda core, now_ms: core.connected(peer, now_ms))
@@ -275,7 +278,7 @@ class Host:
         if self.is_faulty and scenario.checks_liveness:
             return
         likes = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
-        value = VoteValue.APPROVE if self.rng.random() < likes or target == "members" else VoteValue.REJECT
+        value = VoteValue.APPROVE if self.rng.random() < likes or target == "voters" else VoteValue.REJECT
         self.put(lambda core, now_ms: core.chosen(digest, value, "as seen", now_ms))
 
     def _written(self, core: Core, ready: Ready) -> None:
@@ -300,7 +303,7 @@ class Host:
             self.told_height = committed.block.height
             self.world.checkers.committed(self, committed)
         if ready.write.committed and not self.is_faulty:
-            self.world.guard.committed(self)
+            self.world.enforcer.committed(self)
         for ticket, answer in ready.answers:
             ticket(self, answer)
         for fetch in ready.fetches:
@@ -315,7 +318,7 @@ class Host:
     def _send(self, sends: list[Send], *, is_durable: bool) -> None:
         for send in sends:
             self.world.checkers.said(self, send.message, is_durable=is_durable)
-            targets = [send.to] if send.to is not None else [name for name in self.world.names if name != self.member]
+            targets = [send.to] if send.to is not None else [name for name in self.world.names if name != self.voter]
             for target in targets:
                 self.send(target, send.message)
 

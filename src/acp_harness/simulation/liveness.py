@@ -1,7 +1,7 @@
 """The two liveness invariants, checked on outcomes while the faulty voters stay connected and cast no votes.
 
 * **progress**: a proposal that all correct voters approve is approved on every correct node within a bounded time.
-* **list age**: no correct node's status list is ever older than the rule `max_list_age_ms`.
+* **list age**: no correct node's status list is ever older than the rule `max_status_list_age_ms`.
 
 Counting blocks would show neither: a faulty coordinator can commit blocks for ever and keep one voter's votes out of
 all of them. With n = 3f + 1 and no votes from the faulty voters, every decision needs every correct voter.
@@ -76,10 +76,11 @@ class LivenessChecker:
         for host in self._hosts:
             if host.core is None:
                 continue
-            head, fresh = host.core.replica.head, host.core.replica.fresh
+            head = host.core.replica.head
+            fresh = host.core.replica.fresh
             age_ms = host.local_ms() - max(head.time_ms, 0 if fresh is None else fresh.record.time_ms)
             self.oldest_list_ms = max(self.oldest_list_ms, age_ms)
-            if age_ms > host.core.application.epoch.rules.max_list_age_ms:
+            if age_ms > host.core.application.epoch.rules.max_status_list_age_ms:
                 self._world.engine.violate("list age", f"the status list of {host.endpoint} is {age_ms} ms old")
 
     def _check_approvals(self) -> None:

@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 
 class Network:
-    """Carries messages between hosts. A member has one; one with a twin has two."""
+    """Carries messages between hosts. A voter has one; one with a twin has two."""
 
     def __init__(self, world: World) -> None:
         self.blocked: set[tuple[str, str]] = set()
-        """Members of whom the first cannot reach the second."""
+        """Voters of whom the first cannot reach the second."""
         self.calm: frozenset[str] = frozenset()
-        """The members among whom the network is healed; they are `alone` if nobody else is left."""
+        """The voters among whom the network is healed; they are `alone` if nobody else is left."""
         self.alone = False
         self.sides: dict[tuple[str, str], bool] = {}
         """Whether hosts are on one side, by their endpoints: a twin talks with those on its side only."""
@@ -30,25 +30,27 @@ class Network:
         self._last_us: dict[tuple[str, str], int] = {}
         self._ways_us = {name: 1000 * way_ms for name, way_ms in zip(world.names, world.scenario.ways_ms, strict=False)}
 
-    def send(self, source: Host, member: str, message: Message) -> None:
-        for target in self._world.by_member.get(member, ()):
+    def send(self, source: Host, voter: str, message: Message) -> None:
+        for target in self._world.by_voter.get(voter, ()):
             if target is not source and self.sides.get((source.endpoint, target.endpoint), True):
                 self._carry(source, target, message)
 
     def can_talk(self, source: str, target: str) -> bool:
-        """Whether two members can reach each other now, in this direction."""
+        """Whether two voters can reach each other now, in this direction."""
         if source in self.calm and target in self.calm:
             return True
         return not (self.calm and self.alone) and (source, target) not in self.blocked
 
-    def delay_us(self, sender: str, member: str) -> int | None:
+    def delay_us(self, sender: str, voter: str) -> int | None:
         """How long something takes now; None when it is lost."""
-        faults, rng, fired = self._faults, self._rng, self._engine.fired
-        if not self.can_talk(sender, member):
+        faults = self._faults
+        rng = self._rng
+        fired = self._engine.fired
+        if not self.can_talk(sender, voter):
             fired["network: partition"] += 1
             return None
-        way_us = self._ways_us.get(sender, 0) + self._ways_us.get(member, 0)
-        if sender in self.calm and member in self.calm:
+        way_us = self._ways_us.get(sender, 0) + self._ways_us.get(voter, 0)
+        if sender in self.calm and voter in self.calm:
             return way_us + rng.randint(100, 2_000)
         if faults.drop_chance and rng.random() < faults.drop_chance:
             fired["network: drop"] += 1
@@ -60,10 +62,12 @@ class Network:
         return way_us + delay
 
     def _carry(self, source: Host, target: Host, message: Message) -> None:
-        engine, faults, sender = self._engine, self._faults, source.member
-        delay = self.delay_us(sender, target.member)
+        engine = self._engine
+        faults = self._faults
+        sender = source.voter
+        delay = self.delay_us(sender, target.voter)
         if delay is None:
-            self._world.lost(sender, target.member)
+            self._world.lost(sender, target.voter)
             return
         arrival = engine.now_us + delay
         if faults.fifo or sender in self.calm:

@@ -22,7 +22,7 @@ R_ = TypeVar("R_")
 class RunsSummary:
     """What many runs came to: how many there were, by their kind, and what was `seen` in them.
 
-    `totals` add up, of `highest` the highest counts; both are named as people read them. `failures` has the first of
+    `totals` add up, of `highest` the highest counts; both are named as approvers read them. `failures` has the first of
     each kind.
     """
 

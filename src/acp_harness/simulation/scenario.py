@@ -16,17 +16,17 @@ ATTACKS: Final = (
     "wrong-epoch", "witness", "bad-fetch", "flood", "amnesia", "rollback", "false-evidence", "stall",
     "bad-timeout", "rejoin-storm", "double-vote", "forge-votes", "selective", "boast",
 )  # fmt: skip
-"""Names of what a faulty member may do; a member does several of them."""
+"""Names of what a faulty voter may do; a voter does several of them."""
 
 PROTOCOL_ATTACKS: Final = ("vote-all", "hide-lock", "equivocate", "certificates", "choose-floor")
-"""What a faulty member does that wants a fork: attacks on the protocol itself, which help each other."""
+"""What a faulty voter does that wants a fork: attacks on the protocol itself, which help each other."""
 
 _PARTITIONS: Final = ("halves", "isolate", "one-way", "ring", "bridge", "coordinator", "coordinator")
 
 
 @dataclass(frozen=True)
 class Faulty:
-    """A faulty member (by its position) and what it does."""
+    """A faulty voter (by its position) and what it does."""
 
     position: int
     attacks: tuple[str, ...]
@@ -57,7 +57,7 @@ class TimedPartition:
 
 @dataclass(frozen=True)
 class CrashFaults:
-    """Chances for each write to disk, and the times that members stay down. `at_once`: the whole cluster at a time."""
+    """Chances for each write to disk, and the times that voters stay down. `at_once`: the whole cluster at a time."""
 
     chance: float = 0.0
     max_down_ms: int = 1_500
@@ -67,7 +67,7 @@ class CrashFaults:
 
 @dataclass(frozen=True)
 class EpochChange:
-    """At `at_ms` somebody proposes to `add` or `remove` the member at a position, or to `reweight` it."""
+    """At `at_ms` somebody proposes to `add` or `remove` the voter at a position, or to `reweight` it."""
 
     at_ms: int
     kind: str
@@ -90,15 +90,15 @@ class Healing:
 class Scenario:
     """Everything about one run. Times in milliseconds unless the name says otherwise.
 
-    `wipes`: (when, whose disk) of correct members, beyond the faulty ones: they must not sign until they
-    have rejoined. `restores`: (when a backup is made, when it is put back, whose) of correct members with
-    nothing else going on: their peers must keep them from signing. `ways_ms`, `syncs_ms`: how far each member is from
+    `wipes`: (when, whose disk) of correct voters, beyond the faulty ones: they must not sign until they
+    have rejoined. `restores`: (when a backup is made, when it is put back, whose) of correct voters with
+    nothing else going on: their peers must keep them from signing. `ways_ms`, `syncs_ms`: how far each voter is from
     where all lines meet, and what its disk takes for a sync beside `sync_us`; for ever. `paced`: so many proposals must
     then be decided, twice, as fast as lines and disks allow. `is_unanimous`: every policy approves everything.
     """
 
     seed: int
-    members: int
+    voters: int
     spares: int = 0
     faulty: tuple[Faulty, ...] = ()
     wiretap: bool = False
@@ -124,7 +124,7 @@ class Scenario:
     paced: int = 0
     is_unanimous: bool = False
     statements: int = 0
-    """How often people act. If they do, the rules require them, and the last member follows them."""
+    """How often approvers act. If they do, the rules require them, and the last voter follows them."""
     suspects: int = 0
     """Agents that ask for permits, and are quarantined meanwhile."""
     checks_liveness: bool = False
@@ -141,9 +141,9 @@ class Scenario:
 
 
 def draw(seed: int, *, lowest: int = 1, highest: int = 31) -> Scenario:
-    """The scenario of a seed, with between `lowest` and `highest` members.
+    """The scenario of a seed, with between `lowest` and `highest` voters.
 
-    Half of them are a bit of everything; a third is all about changing views under members that want a fork;
+    Half of them are a bit of everything; a third is all about changing views under voters that want a fork;
     the rest is about disks: crashes, wipes and restored backups.
     """
     rng = random.Random(f"scenario/{seed}")
@@ -153,28 +153,28 @@ def draw(seed: int, *, lowest: int = 1, highest: int = 31) -> Scenario:
 
 
 def draw_mixed(rng: random.Random, seed: int, lowest: int, highest: int) -> Scenario:
-    members = _draw_members(rng, lowest, highest)
-    large = members > 10
+    voters = _draw_voters(rng, lowest, highest)
+    large = voters > 10
     fault_ms = rng.choice((800, 1_500, 3_000)) if not large else 1_000
-    spares = rng.choice((0, 0, 0, 1, 2)) if members > 1 and not large else 0
-    people = members + spares
-    faulty = _draw_faulty(rng, members)
-    epochs = _draw_epochs(rng, members, spares, faulty, fault_ms)
+    spares = rng.choice((0, 0, 0, 1, 2)) if voters > 1 and not large else 0
+    approvers = voters + spares
+    faulty = _draw_faulty(rng, voters)
+    epochs = _draw_epochs(rng, voters, spares, faulty, fault_ms)
     return Scenario(
         seed=seed,
-        members=members,
+        voters=voters,
         spares=spares,
         faulty=faulty,
         wiretap=rng.random() < 0.5,
         network=_draw_network(rng),
-        partitions=_draw_partitions(rng, members, fault_ms, (20, 200, 1_000, 3_000)),
-        crashes=_draw_crashes(rng, members, fault_ms),
+        partitions=_draw_partitions(rng, voters, fault_ms, (20, 200, 1_000, 3_000)),
+        crashes=_draw_crashes(rng, voters, fault_ms),
         clock_offsets_ms=tuple(
-            rng.choice((0, 0, rng.randint(-50, 50), rng.randint(-1_500, 1_500))) for _ in range(people)
+            rng.choice((0, 0, rng.randint(-50, 50), rng.randint(-1_500, 1_500))) for _ in range(approvers)
         ),
-        clock_drifts_ppm=tuple(rng.choice((0, 0, 100, -100, 20_000, -20_000)) for _ in range(people)),
+        clock_drifts_ppm=tuple(rng.choice((0, 0, 100, -100, 20_000, -20_000)) for _ in range(approvers)),
         clock_steps=tuple(
-            (rng.randrange(fault_ms), rng.randrange(members), rng.choice((-1_000, -100, 100, 1_000)))
+            (rng.randrange(fault_ms), rng.randrange(voters), rng.choice((-1_000, -100, 100, 1_000)))
             for _ in range(rng.choice((0, 0, 0, 1, 3)))
         ),
         sync_us=rng.choice(((0, 0), (100, 1_000), (500, 20_000))),
@@ -185,17 +185,17 @@ def draw_mixed(rng: random.Random, seed: int, lowest: int, highest: int) -> Scen
         epochs=epochs,
         fault_ms=fault_ms,
         max_events=8_000 if not large else 25_000,
-        healing=draw_healing(rng, members, faulty, epochs),
+        healing=draw_healing(rng, voters, faulty, epochs),
     )
 
 
 def towards_views(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Many views, partitions and late messages, and all faulty members want a fork."""
-    members = scenario.members
-    limit = max_byzantine_faults(members)
-    chosen = sorted(rng.sample(range(members), limit))
+    """Many views, partitions and late messages, and all faulty voters want a fork."""
+    voters = scenario.voters
+    limit = max_byzantine_faults(voters)
+    chosen = sorted(rng.sample(range(voters), limit))
     faulty = tuple(Faulty(position, _draw_protocol_attacks(rng)) for position in chosen)
-    fault_ms = 2_000 if members <= 10 else 1_000
+    fault_ms = 2_000 if voters <= 10 else 1_000
     return replace(
         scenario,
         spares=0,
@@ -209,20 +209,20 @@ def towards_views(rng: random.Random, scenario: Scenario) -> Scenario:
             drop_chance=rng.choice((0.0, 0.02, 0.1)),
             fifo=rng.random() < 0.3,
         ),
-        partitions=_draw_partitions(rng, members, fault_ms, (5, 20, 80, 300), counts=(6, 12, 24)),
+        partitions=_draw_partitions(rng, voters, fault_ms, (5, 20, 80, 300), counts=(6, 12, 24)),
         crashes=rng.choice((CrashFaults(), CrashFaults(chance=0.01, max_down_ms=200))),
         clock_steps=(),
-        heartbeat_ms=rng.choice((20, 50)) if members <= 10 else 200,
+        heartbeat_ms=rng.choice((20, 50)) if voters <= 10 else 200,
         epochs=(),
         fault_ms=fault_ms,
-        healing=draw_healing(rng, members, faulty),
+        healing=draw_healing(rng, voters, faulty),
     )
 
 
 def towards_disks(rng: random.Random, scenario: Scenario, wanted: str = "") -> Scenario:
     """Crashes at every turn, disks that are wiped, or a coordinator whose backup is put back."""
-    members = scenario.members
-    kind = wanted or rng.choice(("crashes", "wipes", "restores")) if members > 1 else "crashes"
+    voters = scenario.voters
+    kind = wanted or rng.choice(("crashes", "wipes", "restores")) if voters > 1 else "crashes"
     if kind == "restores":
         backup = rng.randint(100, 500)
         return replace(
@@ -237,7 +237,7 @@ def towards_disks(rng: random.Random, scenario: Scenario, wanted: str = "") -> S
             epochs=(),
             fault_ms=1_500,
             restores=((backup, backup + rng.randint(50, 700), 0),),
-            healing=draw_healing(rng, members, (), returning={0}) if members != 2 else None,
+            healing=draw_healing(rng, voters, (), returning={0}) if voters != 2 else None,
         )
     crashes = CrashFaults(
         chance=rng.choice((0.02, 0.1, 0.3)),
@@ -247,31 +247,31 @@ def towards_disks(rng: random.Random, scenario: Scenario, wanted: str = "") -> S
     if kind == "crashes":
         return replace(scenario, crashes=crashes)
     bad = {item.position for item in scenario.faulty}
-    correct = [position for position in range(members) if position not in bad]
+    correct = [position for position in range(voters) if position not in bad]
     chosen = sorted(rng.sample(correct, rng.randint(1, max(1, len(correct) // 2))))
     wipes = tuple((rng.randrange(scenario.fault_ms), position) for position in chosen)
-    can_go_on = len(bad) + len(chosen) <= members - quorum_of(members)
+    can_go_on = len(bad) + len(chosen) <= voters - quorum_of(voters)
     return replace(
         scenario,
         spares=0,
         epochs=(),
         wipes=wipes,
         crashes=rng.choice((CrashFaults(), crashes)),
-        healing=draw_healing(rng, members, scenario.faulty, returning=set(chosen)) if can_go_on else None,
+        healing=draw_healing(rng, voters, scenario.faulty, returning=set(chosen)) if can_go_on else None,
     )
 
 
-def _draw_members(rng: random.Random, lowest: int, highest: int) -> int:
+def _draw_voters(rng: random.Random, lowest: int, highest: int) -> int:
     """Small clusters mostly: they have all the problems, and cost little."""
     weights = {1: 3.0, 2: 3.0, 3: 3.0, 4: 60.0, 5: 12.0, 6: 12.0, 7: 12.0, 8: 1.2, 9: 1.2, 10: 1.2}
     sizes = range(lowest, highest + 1)
     return rng.choices(sizes, [weights.get(size, 0.12) for size in sizes])[0]
 
 
-def _draw_faulty(rng: random.Random, members: int) -> tuple[Faulty, ...]:
-    limit = max_byzantine_faults(members)
+def _draw_faulty(rng: random.Random, voters: int) -> tuple[Faulty, ...]:
+    limit = max_byzantine_faults(voters)
     count = rng.choice((limit, limit, rng.randint(0, limit))) if rng.random() < 0.8 else 0
-    chosen = sorted(rng.sample(range(members), count))
+    chosen = sorted(rng.sample(range(voters), count))
     return tuple(
         Faulty(position, tuple(sorted(rng.sample(ATTACKS, rng.choice((1, 2, 3, 5, 8)))))) for position in chosen
     )
@@ -300,27 +300,27 @@ def _draw_network(rng: random.Random) -> NetworkFaults:
 
 def _draw_partitions(
     rng: random.Random,
-    members: int,
+    voters: int,
     fault_ms: int,
     lengths_ms: tuple[int, ...],
     counts: tuple[int, ...] = (0, 0, 1, 2, 4, 8),
 ) -> tuple[TimedPartition, ...]:
-    if members == 1:
+    if voters == 1:
         return ()
     found = []
     for _ in range(rng.choice(counts)):
         start = rng.randrange(fault_ms)
         kind = rng.choice(_PARTITIONS)
-        found.append(TimedPartition(kind, start, start + rng.choice(lengths_ms), _blocked(rng, kind, members)))
+        found.append(TimedPartition(kind, start, start + rng.choice(lengths_ms), _blocked(rng, kind, voters)))
     return tuple(found)
 
 
-def _blocked(rng: random.Random, kind: str, members: int) -> tuple[tuple[int, int], ...]:
+def _blocked(rng: random.Random, kind: str, voters: int) -> tuple[tuple[int, int], ...]:
     """Pairs that cannot talk. For "coordinator" they follow when it is known who that is."""
-    pairs = list(permutations(range(members), 2))
-    one = rng.randrange(members)
+    pairs = list(permutations(range(voters), 2))
+    one = rng.randrange(voters)
     if kind == "halves":
-        side = {position for position in range(members) if rng.random() < 0.5}
+        side = {position for position in range(voters) if rng.random() < 0.5}
         return tuple(pair for pair in pairs if (pair[0] in side) != (pair[1] in side))
     if kind == "isolate":
         return tuple(pair for pair in pairs if one in pair)
@@ -330,18 +330,18 @@ def _blocked(rng: random.Random, kind: str, members: int) -> tuple[tuple[int, in
         incoming = rng.random() < 0.5
         return tuple(pair for pair in pairs if pair[incoming] == one)
     if kind == "ring":
-        return tuple(pair for pair in pairs if (pair[0] - pair[1]) % members not in (1, members - 1))
-    side = {position for position in range(members) if position != one and rng.random() < 0.5}
+        return tuple(pair for pair in pairs if (pair[0] - pair[1]) % voters not in (1, voters - 1))
+    side = {position for position in range(voters) if position != one and rng.random() < 0.5}
     return tuple(pair for pair in pairs if one not in pair and (pair[0] in side) != (pair[1] in side))
 
 
-def _draw_crashes(rng: random.Random, members: int, fault_ms: int) -> CrashFaults:
+def _draw_crashes(rng: random.Random, voters: int, fault_ms: int) -> CrashFaults:
     if rng.random() < 0.4:
         return CrashFaults()
     return CrashFaults(
         all_at_ms=tuple(sorted(rng.randrange(fault_ms) for _ in range(rng.choice((0, 0, 1, 2))))),
         pauses=tuple(
-            (rng.randrange(fault_ms), rng.randrange(members), rng.choice((100, 1_000, 3_000)))
+            (rng.randrange(fault_ms), rng.randrange(voters), rng.choice((100, 1_000, 3_000)))
             for _ in range(rng.choice((0, 0, 1, 2)))
         ),
         chance=rng.choice((0.0, 0.005, 0.02, 0.08)),
@@ -350,48 +350,48 @@ def _draw_crashes(rng: random.Random, members: int, fault_ms: int) -> CrashFault
 
 
 def _draw_epochs(
-    rng: random.Random, members: int, spares: int, faulty: tuple[Faulty, ...], fault_ms: int
+    rng: random.Random, voters: int, spares: int, faulty: tuple[Faulty, ...], fault_ms: int
 ) -> tuple[EpochChange, ...]:
-    """Changes of the members under which the faulty ones stay few enough."""
+    """Changes of the voters under which the faulty ones stay few enough."""
     bad = {item.position for item in faulty}
-    outside = list(range(members, members + spares))
-    count = members
+    outside = list(range(voters, voters + spares))
+    count = voters
     changes: list[EpochChange] = []
-    for at_ms in sorted(rng.randrange(fault_ms) for _ in range(rng.choice((0, 0, 0, 1, 2)) if members > 1 else 0)):
+    for at_ms in sorted(rng.randrange(fault_ms) for _ in range(rng.choice((0, 0, 0, 1, 2)) if voters > 1 else 0)):
         kind = rng.choice(("add", "remove", "reweight"))
         if kind == "add" and outside:
             changes.append(EpochChange(at_ms, kind, outside.pop()))
             count += 1
         elif kind == "remove" and count > 3 and len(bad) <= max_byzantine_faults(count - 1):
-            good = [place for place in range(members) if place not in bad | {item.position for item in changes}]
+            good = [place for place in range(voters) if place not in bad | {item.position for item in changes}]
             if good:
                 changes.append(EpochChange(at_ms, kind, rng.choice(good)))
                 count -= 1
         elif kind == "reweight":
-            changes.append(EpochChange(at_ms, kind, rng.randrange(members)))
+            changes.append(EpochChange(at_ms, kind, rng.randrange(voters)))
     return tuple(changes)
 
 
 def draw_healing(
     rng: random.Random,
-    members: int,
+    voters: int,
     faulty: tuple[Faulty, ...],
     epochs: tuple[EpochChange, ...] = (),
     returning: Collection[int] = (),
 ) -> Healing:
     """Whom to heal is drawn now; the quorum is cut from it for the epoch that is reached then.
 
-    Members whose disks were lost or rolled back are healed beside the quorum: they cannot be part of it, but
+    Voters whose disks were lost or rolled back are healed beside the quorum: they cannot be part of it, but
     they must find their way back.
     """
     bad = {*returning, *(item.position for item in faulty)}
-    last = max((change.position for change in epochs), default=members - 1)
-    correct = [position for position in range(max(members, last + 1)) if position not in bad]
+    last = max((change.position for change in epochs), default=voters - 1)
+    correct = [position for position in range(max(voters, last + 1)) if position not in bad]
     rng.shuffle(correct)
-    others = rng.choice(("gone", "gone", "active")) if members <= 10 else "gone"
+    others = rng.choice(("gone", "gone", "active")) if voters <= 10 else "gone"
     return Healing(tuple(correct), tuple(sorted(returning)), others)
 
 
-def quorum_of(members: int) -> int:
-    """How many members make a certificate: two such sets share more than f."""
-    return (members + max_byzantine_faults(members)) // 2 + 1
+def quorum_of(voters: int) -> int:
+    """How many voters make a certificate: two such sets share more than f."""
+    return (voters + max_byzantine_faults(voters)) // 2 + 1

@@ -47,24 +47,26 @@ from replication.ledger.admission import split_evidence
 from replication.node.core import Core, Fetch
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Message, Proposed, TimeoutMessage
 from replication.schema.records import (
-    AnswerRoot,
     Block,
     Commit,
     Disclosure,
     Prepare,
+    Proposal,
     QuorumCertificate,
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedProposal,
-    SignedVote,
     Suspect,
+    VerdictRoot,
+    Vote,
 )
 
 PAGE: Final = "page"
 """The answer to a request for committed blocks. It is a call of its own, and not a `Message`."""
 
-BATCH, BALLOT, ROOT = name_of(SignedBatch), name_of(SignedBallot), name_of(AnswerRoot)
+BATCH = name_of(SignedBatch)
+BALLOT = name_of(SignedBallot)
+ROOT = name_of(VerdictRoot)
 
 KINDS: Final = (*(kind for kind in kinds(Message) if kind != name_of(CommandOffer)), BATCH, BALLOT, PAGE)
 """Every kind of message. An offer counts as the kind of its command."""
@@ -115,7 +117,7 @@ class Strategy:
         load: The kind of command with which they keep the cluster busy, if any.
         outage: For a successor, the kind of message that the network loses during the outage.
         is_large: For the tactic `scatter`, whether the commands have nearly the maximum size.
-        members: The number of voters, of which f are faulty.
+        voters: The number of voters, of which f are faulty.
     """
 
     seat: Seat
@@ -127,13 +129,13 @@ class Strategy:
     load: str | None = None
     outage: str | None = None
     is_large: bool = False
-    members: int = 4
+    voters: int = 4
 
     @property
     def name(self) -> str:
         """The strategy in words. `acp-harness strategies` accepts any prefix."""
         parts = (
-            f"{self.seat} of {self.members}",
+            f"{self.seat} of {self.voters}",
             self.outage and f"after losing {self.outage}",
             f"{self.tactic} {'large ' * self.is_large}{self.kind}",
             self.strip and f"strip {self.strip}",
@@ -155,12 +157,10 @@ def strategies() -> dict[str, Strategy]:
         every.append(Strategy(Seat.COORDINATOR, *timing, *lie, against_all, load))
     for timing, against_all in product(timings, (False, True)):
         every += [Strategy(Seat.SUCCESSOR, *timing, against_all=against_all, outage=outage) for outage in outages]
-        every.append(Strategy(Seat.COORDINATOR, *timing, Strip.EVERYTHING, True, against_all, ROOT, members=7))
+        every.append(Strategy(Seat.COORDINATOR, *timing, Strip.EVERYTHING, True, against_all, ROOT, voters=7))
         every.append(Strategy(Seat.FOLLOWER, *timing, Strip.EVERYTHING, True, against_all, ROOT))
-    for kind, is_large, members in product((BATCH, BALLOT), (False, True), (4, 7, 10, 13)):
-        every.append(
-            Strategy(Seat.FOLLOWER, Tactic.SCATTER, kind, against_all=True, is_large=is_large, members=members)
-        )
+    for kind, is_large, voters in product((BATCH, BALLOT), (False, True), (4, 7, 10, 13)):
+        every.append(Strategy(Seat.FOLLOWER, Tactic.SCATTER, kind, against_all=True, is_large=is_large, voters=voters))
     return {strategy.name: strategy for strategy in every}
 
 
@@ -170,8 +170,8 @@ class StrategicHost(Host):
     is_faulty = True
     world: StrategyWorld
 
-    def __init__(self, world: StrategyWorld, member: str, position: int) -> None:
-        super().__init__(world, member, member, position)
+    def __init__(self, world: StrategyWorld, voter: str, position: int) -> None:
+        super().__init__(world, voter, voter, position)
         self._strategy = world.strategy
         self._numbers = count()
         self._bundles: defaultdict[str, list[Message]] = defaultdict(list)
@@ -224,7 +224,8 @@ class StrategicHost(Host):
             super().send(to, message)
             return
         command = command_of(message)
-        kind, message = kind_of(message if command is None else command.body), self._falsified(to, message)
+        kind = kind_of(message if command is None else command.body)
+        message = self._falsified(to, message)
         if self._uses(Tactic.DELAY, kind, to):
             self.engine.after(self._delay_us, super().send, to, message)
         elif self._strategy.tactic is Tactic.BUNDLE:
@@ -240,15 +241,15 @@ class StrategicHost(Host):
         if isinstance(message, Heartbeat) and self._strategy.claims_height and has_more:
             # The receiver cannot check a certificate of a later epoch, so it takes that as a hint to fetch blocks.
             header = replace(self.store.head()[0], epoch=message.epoch + 1, height=CLAIMED_HEIGHT)
-            claim = QuorumCertificate(Commit(header, 0), {self.member: bytes(64)})
+            claim = QuorumCertificate(Commit(header, 0), {self.voter: bytes(64)})
             return replace(message, height=CLAIMED_HEIGHT, latest=claim)
         return _stripped(message) if self._strategy.strip is Strip.EVERYTHING else message
 
     def _release_bundle(self, to: str) -> None:
         """Deliver in one instant, as messages do that are written to a stream together."""
-        delay_us = self.world.network.delay_us(self.member, to) or 0
+        delay_us = self.world.network.delay_us(self.voter, to) or 0
         for message in self._bundles.pop(to, ()):
-            self.engine.after(delay_us, self.world.deliver, self.member, self.world.hosts[to], message)
+            self.engine.after(delay_us, self.world.deliver, self.voter, self.world.hosts[to], message)
         for fetch, reply in self._held_fetches.pop(to, ()):
             if fetch.height > self.store.state.height:  # an empty page would make the victim ask another peer
                 self._held_fetches[to].append((fetch, reply))
@@ -285,7 +286,7 @@ class StrategicHost(Host):
         replica = self.core.replica
         suspect = Suspect(self.world.genesis.cluster, replica.epoch.number, replica.view)
         for host in self.world.correct:
-            self.world.send(self, host.member, Signed.by(self.member, self.key, suspect))
+            self.world.send(self, host.voter, Signed.by(self.voter, self.key, suspect))
         if self._strategy.tactic is Tactic.SCATTER and not self._scattered:
             self._scatter()
 
@@ -297,22 +298,23 @@ class StrategicHost(Host):
             self._submit_proposal("load", lambda *_: self.engine.after(ACT_INTERVAL_US // 2, self._add_load))
 
     def _submit_root(self, ticket: Callable[..., None]) -> None:
-        root = partial(AnswerRoot, self.world.genesis.cluster, first=next(self._numbers), size=1, root="ab" * 32)
+        root = partial(VerdictRoot, self.world.genesis.cluster, first=next(self._numbers), size=1, root="ab" * 32)
         self.put(lambda core, now_ms: core.say(ticket, root, now_ms))
 
     def _submit_proposal(self, prefix: str, ticket: Callable[..., None]) -> None:
         proposal, disclosure = self._new_proposal(prefix, b'{"score":0.5}')
         self.put(lambda core, _: core.propose(ticket, proposal, disclosure))
 
-    def _new_proposal(self, prefix: str, evidence: bytes) -> tuple[SignedProposal, Disclosure | None]:
+    def _new_proposal(self, prefix: str, evidence: bytes) -> tuple[Proposal, Disclosure | None]:
         number = next(self._numbers)
-        name = f"{prefix}-{self.member}-{number}"
+        name = f"{prefix}-{self.voter}-{number}"
         signed, disclosure = split_evidence("quarantine", evidence, f"{number:032x}")
-        return SignedProposal(self.member, name, "quarantine", name, signed, 0, 0, self.local_ms()), disclosure
+        return Proposal(self.voter, name, "quarantine", name, signed, 0, 0, self.local_ms()), disclosure
 
     def _scatter(self) -> None:
-        targets, state = self.world.correct, self.store.state
-        own = [digest for digest, item in state.open.items() if item.proposal.proposer == self.member]
+        targets = self.world.correct
+        state = self.store.state
+        own = [digest for digest, item in state.open.items() if item.proposal.proposer == self.voter]
         if self._strategy.kind == BATCH:
             offers = [self._batch_offer() for _ in targets]
         elif len(own) == len(targets):
@@ -321,20 +323,20 @@ class StrategicHost(Host):
             return  # the proposals to vote on are not committed yet
         self._scattered = True
         for host, offer in zip(targets, offers, strict=True):
-            self.world.send(self, host.member, offer)
+            self.world.send(self, host.voter, offer)
 
     def _batch_offer(self) -> CommandOffer:
         evidence = b'{"log":"%b"}' % (b"x" * (60_000 if self._strategy.is_large else 1))
         made = [self._new_proposal(UNDECIDED, evidence) for _ in range(4 if self._strategy.is_large else 1)]
-        batch = SignedBatch.by(self.member, self.key, self.world.genesis.cluster, 0, tuple(pair[0] for pair in made))
+        batch = SignedBatch.by(self.voter, self.key, self.world.genesis.cluster, 0, tuple(pair[0] for pair in made))
         return CommandOffer(Raw(encode(batch)), overdue=True, attachments=tuple(pair[1] for pair in made if pair[1]))
 
     def _ballot_offer(self, digest: str) -> CommandOffer:
         """One vote that counts, on a proposal that no other voter judges, and padding if the ballot is to be large."""
         count_padding = 215 if self._strategy.is_large else 0
-        padding = (SignedVote(f"{next(self._numbers):064x}", "abstain", "x" * 1024) for _ in range(count_padding))
-        votes = (SignedVote(digest, "abstain"), *padding)
-        ballot = SignedBallot.by(self.member, self.key, self.world.genesis.cluster, 0, votes)
+        padding = (Vote(f"{next(self._numbers):064x}", "abstain", "x" * 1024) for _ in range(count_padding))
+        votes = (Vote(digest, "abstain"), *padding)
+        ballot = SignedBallot.by(self.voter, self.key, self.world.genesis.cluster, 0, votes)
         return CommandOffer(Raw(encode(ballot)), overdue=True)
 
 
@@ -358,17 +360,18 @@ class StrategyWorld(World):
     def __init__(self, strategy: Strategy, *, readable: bool = False) -> None:
         self.strategy = strategy
         self.victims: frozenset[str] = frozenset()
-        members, faulty = strategy.members, max_byzantine_faults(strategy.members)
-        first = {Seat.COORDINATOR: 0, Seat.SUCCESSOR: 1, Seat.FOLLOWER: members - faulty}[strategy.seat]
+        voters = strategy.voters
+        faulty = max_byzantine_faults(strategy.voters)
+        first = {Seat.COORDINATOR: 0, Seat.SUCCESSOR: 1, Seat.FOLLOWER: voters - faulty}[strategy.seat]
         self._faulty_positions = range(first, first + faulty)
         self._outage_until_us = 0
         # Scattering needs blocks that take a good part of a timeout. Elsewhere, a round trip of 60 ms saves blocks.
         way_ms = 40 if strategy.tactic is Tactic.SCATTER else 15
         scenario = Scenario(
-            1, members, proposals=0, window_ms=0, is_unanimous=True, checks_liveness=True, ways_ms=(way_ms,) * members
+            1, voters, proposals=0, window_ms=0, is_unanimous=True, checks_liveness=True, ways_ms=(way_ms,) * voters
         )
         super().__init__(scenario, readable=readable)
-        self.guilty = frozenset(host.member for host in self.hosts.values() if host.is_faulty)
+        self.guilty = frozenset(host.voter for host in self.hosts.values() if host.is_faulty)
 
     def _make_hosts(self) -> dict[str, Host]:
         return {
@@ -384,11 +387,13 @@ class StrategyWorld(World):
 
     def attack(self) -> LivenessChecker:
         """Start the cluster, run the strategy, and check all invariants. Violations are left in the engine."""
-        engine, correct, strategy = self.engine, self.correct, self.strategy
+        engine = self.engine
+        correct = self.correct
+        strategy = self.strategy
         for host in self.hosts.values():
             host.boot()
         engine.run(1_000_000, max_events=self.scenario.max_events)
-        self.victims = frozenset(host.member for host in (correct if strategy.against_all else correct[-1:]))
+        self.victims = frozenset(host.voter for host in (correct if strategy.against_all else correct[-1:]))
         self._outage_until_us = engine.now_us + (OUTAGE_US if strategy.outage else 0)
         for host in self.hosts.values():
             if isinstance(host, StrategicHost):
@@ -408,7 +413,7 @@ class _CorrectHost(Host):
 
     def _decide(self, core: Core, digest: str, target: str) -> None:
         if target.startswith(UNDECIDED):
-            self.put(lambda core, _: core.left_to_people(digest))
+            self.put(lambda core, _: core.left_to_approvers(digest))
         else:
             super()._decide(core, digest, target)
 

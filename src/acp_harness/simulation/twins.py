@@ -1,15 +1,15 @@
-"""Twins: every canonical scenario of four members, one of which has a twin, over a few rounds.
+"""Twins: every canonical scenario of four voters, one of which has a twin, over a few rounds.
 
-The method is that of Bano and others, "Twins: BFT Systems Made Robust" (OPODIS 2021): a faulty member is two correct
+The method is that of Bano and others, "Twins: BFT Systems Made Robust" (OPODIS 2021): a faulty voter is two correct
 processes with one key; each round has a coordinator and a partition of the five processes into at most two blocks,
 within which everything is delivered and across which nothing is. Two twins in different blocks equivocate without
-anyone having written an attack. Scenarios that differ only by the names of the correct members, or by which twin is
+anyone having written an attack. Scenarios that differ only by the names of the correct voters, or by which twin is
 which, are the same: of 64³ there remain 25,740 with three rounds.
 
 A round here: first the prepare certificates of the round before are delivered within the blocks, and what follows from
 them, but no commit certificate. Then all processes give up the view; each hears the timeouts of its own block first, so
 that different blocks form different timeout certificates. The coordinator of the round (both twins, when it is the
-faulty member) opens its view and proposes, and the members of its block prepare. So each partition comes between the
+faulty voter) opens its view and proposes, and the voters of its block prepare. So each partition comes between the
 two phases of a view, and a coordinator may be alone with what it has committed. After the last round its certificates
 are delivered too.
 """
@@ -31,26 +31,26 @@ from acp_harness.simulation.world import found
 from replication._util.codec import encode
 from replication.errors import InvariantError, PeerError
 from replication.ledger.application import VotingApplication
-from replication.ledger.apply import evolve
+from replication.ledger.apply import apply_entry
 from replication.ledger.state import EmptyHistory, State
 from replication.ordering.equivocation import contradict
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, LastSigned, Message, TimeoutMessage
 from replication.ordering.replica import Output, Replica, Restored
-from replication.ordering.safety_rules import SignedState
+from replication.ordering.safety_rules import SafetyState
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
     NO_EVIDENCE,
     Block,
     Commit,
+    Proposal,
     QuorumCertificate,
     Signed,
     SignedBatch,
-    SignedProposal,
 )
 from replication.storage.database import founding_entry, founding_header
 
-MEMBERS: Final = 4
-PROCESSES: Final = MEMBERS + 1
+VOTERS: Final = 4
+PROCESSES: Final = VOTERS + 1
 """Processes 0 and 4 are the twins; 1, 2 and 3 are correct. (Of `run_rounds` with two twins: also 1 and 5.)"""
 
 CANONICAL: Final = 25_740
@@ -78,15 +78,15 @@ _Symmetry = tuple[int, ...]
 
 def _all_rounds() -> list[TwinsRound]:
     blocks = [(0, *rest) for size in range(PROCESSES) for rest in combinations(range(1, PROCESSES), size)]
-    return sorted(TwinsRound(coordinator, block) for coordinator in range(MEMBERS) for block in blocks)
+    return sorted(TwinsRound(coordinator, block) for coordinator in range(VOTERS) for block in blocks)
 
 
 def _symmetries() -> list[_Symmetry]:
     """Renamings of processes under which a scenario stays the same: correct ones, and the twins."""
     return [
         (twins[0], *correct, twins[1])
-        for correct in permutations(range(1, MEMBERS))
-        for twins in permutations((0, MEMBERS))
+        for correct in permutations(range(1, VOTERS))
+        for twins in permutations((0, VOTERS))
     ]
 
 
@@ -125,7 +125,7 @@ class _TwinProcess:
     """One process: a replica, what it has committed, and what it has said lately."""
 
     index: int
-    member: str
+    voter: str
     replica: Replica[Any]
     is_twin: bool
     blocks: list[tuple[Block, QuorumCertificate]] = field(default_factory=list)
@@ -133,18 +133,20 @@ class _TwinProcess:
 
 
 @cache
-def _people() -> tuple[Genesis, dict[str, FastKey]]:
-    keys = {f"m{place}": FastKey(f"twins/{place}") for place in range(MEMBERS)}
-    return found(Scenario(0, MEMBERS), keys), keys
+def _approvers() -> tuple[Genesis, dict[str, FastKey]]:
+    keys = {f"m{place}": FastKey(f"twins/{place}") for place in range(VOTERS)}
+    return found(Scenario(0, VOTERS), keys), keys
 
 
 class _Cluster:
     """All processes, before the first round or between two."""
 
     def __init__(self, twins: int, lines: list[str] | None = None) -> None:
-        self.genesis, self.keys = _people()
-        self.lines, self.failures, self.view = lines, list[str](), 0
-        self.processes = [self._process(index, is_twin=index % MEMBERS < twins) for index in range(MEMBERS + twins)]
+        self.genesis, self.keys = _approvers()
+        self.lines = lines
+        self.failures = list[str]()
+        self.view = 0
+        self.processes = [self._process(index, is_twin=index % VOTERS < twins) for index in range(VOTERS + twins)]
         self._queue: deque[tuple[int, str | None, Message]] = deque()
         self._held: list[tuple[int, str | None, Message]] = []
         self._holds = True
@@ -152,20 +154,21 @@ class _Cluster:
 
     def _process(self, index: int, *, is_twin: bool) -> _TwinProcess:
         """A process after a start without faults: it has heard from everyone."""
-        member, state = f"m{index % MEMBERS}", State(self.genesis, EmptyHistory(), self.genesis.epoch)
-        evolve(state, founding_entry(self.genesis))
-        restored = Restored(founding_header(self.genesis), None, SignedState())
+        voter = f"m{index % VOTERS}"
+        state = State(self.genesis, EmptyHistory(), self.genesis.epoch)
+        apply_entry(state, founding_entry(self.genesis))
+        restored = Restored(founding_header(self.genesis), None, SafetyState())
         replica: Replica[Any] = Replica(
-            member, self.genesis.cluster, self.keys[member], VotingApplication(state), restored
+            voter, self.genesis.cluster, self.keys[voter], VotingApplication(state), restored
         )
         replica.start(START_MS)
         for peer in self.keys:
-            if peer != member:
+            if peer != voter:
                 replica.receive(peer, LastSigned(), START_MS)
         replica.take()
         if is_twin:
             replica._signer.silence = lambda _reason: None  # type: ignore[method-assign, assignment]
-        return _TwinProcess(index, member, replica, is_twin)
+        return _TwinProcess(index, voter, replica, is_twin)
 
     # One round.
 
@@ -181,9 +184,10 @@ class _Cluster:
         for index in self._coordinators(item):
             process = self.processes[index]
             if self.view == 0:
-                member, name = process.member, f"r{index}"
-                proposal = SignedProposal(member, name, "quarantine", "agent-7", NO_EVIDENCE, 0, 0, START_MS)
-                batch = SignedBatch.by(member, self.keys[member], self.genesis.cluster, 0, (proposal,))
+                voter = process.voter
+                name = f"r{index}"
+                proposal = Proposal(voter, name, "quarantine", "agent-7", NO_EVIDENCE, 0, 0, START_MS)
+                batch = SignedBatch.by(voter, self.keys[voter], self.genesis.cluster, 0, (proposal,))
                 command = process.replica._application.admit(encode(batch))
                 process.replica.submit(command, START_MS - 100)
                 process.replica.tick(START_MS - 100)  # the agenda, early enough for the block to wait for no ballots
@@ -204,17 +208,17 @@ class _Cluster:
         self._held.clear()
 
     def _coordinators(self, item: TwinsRound) -> range:
-        """The processes that coordinate a round: both twins, when its member has one."""
-        return range(item.coordinator, len(self.processes), MEMBERS)
+        """The processes that coordinate a round: both twins, when its voter has one."""
+        return range(item.coordinator, len(self.processes), VOTERS)
 
     def _change_view(self, item: TwinsRound) -> None:
-        """All give up the view, and go on to the next one that this round's member coordinates.
+        """All give up the view, and go on to the next one that this round's voter coordinates.
 
         Views in between are left without anything happening in them: nobody remembers them. The processes beside the
         coordinator wait for its opening; all others enter by the timeouts they hear.
         """
         ending = self.view + 1
-        while ending % MEMBERS != item.coordinator:
+        while ending % VOTERS != item.coordinator:
             ending += 1
         self.view = ending
         reports: list[tuple[int, TimeoutMessage]] = []
@@ -235,18 +239,18 @@ class _Cluster:
         for index, message in sorted(reports, key=lambda report: report[0] not in near):
             if process.replica.view == self.view:
                 return  # the rest comes too late to change anything
-            if self.processes[index].member != process.member:
-                self._deliver(process, self.processes[index].member, message, range(len(self.processes)))
+            if self.processes[index].voter != process.voter:
+                self._deliver(process, self.processes[index].voter, message, range(len(self.processes)))
 
     # Delivery.
 
     def _settle(self) -> None:
         while self._queue and not self.failures:
             source, to, message = self._queue.popleft()
-            sender = self.processes[source].member
+            sender = self.processes[source].voter
             for index in self._block_of[source]:
                 process = self.processes[index]
-                if index != source and process.member != sender and to in (None, process.member):
+                if index != source and process.voter != sender and to in (None, process.voter):
                     self._deliver(process, sender, message, self._block_of[index])
 
     def _deliver(self, process: _TwinProcess, sender: str, message: Message, near: Sequence[int]) -> None:
@@ -299,7 +303,7 @@ class _Cluster:
 
     def _judge(self, process: _TwinProcess, message: Message) -> None:
         """A correct process never contradicts itself."""
-        said = own_statement(message, process.member)
+        said = own_statement(message, process.voter)
         if said is not None:
             for earlier in process.said:
                 if contradict(earlier, said):
@@ -350,7 +354,7 @@ def run_all(workers: int) -> Iterator[RunsSummary]:
 
 
 def run_rounds(rounds: Sequence[TwinsRound], twins: int = 1) -> tuple[list[str], list[str]]:
-    """Run one scenario; its failures and its trace. More than one twin is more than four members can bear."""
+    """Run one scenario; its failures and its trace. More than one twin is more than four voters can bear."""
     lines: list[str] = []
     with fast_signatures():
         return _play(rounds, twins, lines).failures, lines

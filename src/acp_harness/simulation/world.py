@@ -17,11 +17,11 @@ from acp_harness.simulation.engine import Engine, Violation
 from acp_harness.simulation.host import START_MS, Host, Pairs, over_the_wire
 from acp_harness.simulation.liveness import FRESH_INTERVAL_MS, MAX_LIST_AGE_MS, LivenessChecker
 from acp_harness.simulation.network import Network
-from acp_harness.simulation.permits import SimulatedGuard
+from acp_harness.simulation.permits import SimulatedEnforcer
 from acp_harness.simulation.scenario import EpochChange, Healing, Scenario, TimedPartition, quorum_of
 from acp_harness.simulation.signatures import FastKey, fast_signatures
 from replication._util.codec import encode
-from replication.consensus.approval import MEMBERSHIP, NOTHING_MORE, ActionRules
+from replication.consensus.approval import GOVERNANCE, NOTHING_MORE, ActionRules
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.ledger.admission import split_evidence
@@ -29,9 +29,9 @@ from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
-from replication.schema.epochs import Add, Member, Remove, Replace, prove_possession
+from replication.schema.epochs import Add, Remove, Replace, Voter, prove_possession
 from replication.schema.genesis import Founders, Genesis, build_genesis, parse_genesis
-from replication.schema.records import SignedProposal
+from replication.schema.records import Proposal
 from replication.schema.voting_rules import Rules
 
 ROUND_MS: Final = 400
@@ -64,8 +64,8 @@ def run(scenario: Scenario, *, readable: bool = False) -> SimulationResult:
 def found(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
     """The cluster of a scenario: its spares are not in it yet."""
     nonce = "ab" * 32
-    members = tuple(
-        Member(name, key.public_key, prove_possession(key, name, nonce), address=f"10.0.0.{place + 1}:7001")
+    voters = tuple(
+        Voter(name, key.public_key, prove_possession(key, name, nonce), address=f"10.0.0.{place + 1}:7001")
         for place, (name, key) in enumerate(keys.items())
     )
     approval = needing(2) if scenario.statements else NOTHING_MORE
@@ -73,8 +73,8 @@ def found(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
     actions = {**approval.actions, "quarantine": ActionRules(window_ms=scenario.window_ms)}
     rules = Rules(max_active_proposals=200, approval=replace(approval, actions=actions))
     if scenario.checks_liveness:
-        rules = replace(rules, max_list_age_ms=MAX_LIST_AGE_MS, fresh_interval_ms=FRESH_INTERVAL_MS)
-    founders = Founders("simulated", START_MS - 1_000, nonce, members[: scenario.members], rules, "no authority")
+        rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS, fresh_interval_ms=FRESH_INTERVAL_MS)
+    founders = Founders("simulated", START_MS - 1_000, nonce, voters[: scenario.voters], rules, "no authority")
     return parse_genesis(build_genesis(founders))
 
 
@@ -86,7 +86,7 @@ class World:
         self.engine = Engine(readable)
         self.rng = random.Random(f"world/{scenario.seed}")
         self.has_faults = True
-        self.names = [f"m{place}" for place in range(scenario.members + scenario.spares)]
+        self.names = [f"m{place}" for place in range(scenario.voters + scenario.spares)]
         self.keys = {name: FastKey(f"{scenario.seed}/{name}") for name in self.names}
         self.genesis = found(scenario, self.keys)
         beat = scenario.heartbeat_ms
@@ -100,12 +100,12 @@ class World:
         self.guilty = frozenset(self.names[item.position] for item in scenario.faulty)
         self.cabal = Cabal(self)
         self.checkers = Checkers(self)
-        self.guard = SimulatedGuard(self)
+        self.enforcer = SimulatedEnforcer(self)
         self.hosts = self._make_hosts()
-        self.by_member = {name: [host for host in self.hosts.values() if host.member == name] for name in self.names}
+        self.by_voter = {name: [host for host in self.hosts.values() if host.voter == name] for name in self.names}
         self.network = Network(self)
         self.waiting: set[int] = set()
-        """Requests of clients at correct members."""
+        """Requests of clients at correct voters."""
         self._asked = 0
         self._connecting: set[tuple[str, str]] = set()
 
@@ -123,13 +123,14 @@ class World:
 
     @property
     def correct(self) -> list[Host]:
-        """Hosts of members that keep to the protocol."""
+        """Hosts of voters that keep to the protocol."""
         return [host for host in self.hosts.values() if not host.is_faulty]
 
     # ------------------------------------------------------------------------------------------------------- running
 
     def run(self) -> SimulationResult:
-        scenario, engine = self.scenario, self.engine
+        scenario = self.scenario
+        engine = self.engine
         self._plan()
         for host in self.hosts.values():
             engine.after(self.rng.randrange(5_000), host.boot)
@@ -158,7 +159,9 @@ class World:
         )
 
     def _plan(self) -> None:
-        scenario, engine, hosts = self.scenario, self.engine, list(self.hosts.values())
+        scenario = self.scenario
+        engine = self.engine
+        hosts = list(self.hosts.values())
         for partition in scenario.partitions:
             engine.after(partition.start_ms * 1000, self._split, partition)
         for at_ms, position, step_ms in scenario.clock_steps:
@@ -176,9 +179,9 @@ class World:
         for _ in range(scenario.proposals):
             engine.after(self.rng.randrange(scenario.fault_ms * 1000), self._client)  # type: ignore[arg-type]  # returns a number
         for change in scenario.epochs:
-            engine.after(change.at_ms * 1000, self._change_members, change, 5)
+            engine.after(change.at_ms * 1000, self._change_voters, change, 5)
         Team(self).plan()
-        self.guard.plan()
+        self.enforcer.plan()
 
     @property
     def has_power_cuts(self) -> bool:
@@ -200,7 +203,7 @@ class World:
         self.engine.after(1000 * (partition.end_ms - partition.start_ms), self._join, partition.kind, pairs)
 
     def _around_coordinator(self) -> list[tuple[str, str]]:
-        """The coordinator of the highest view that a correct member is in, cut off from everyone."""
+        """The coordinator of the highest view that a correct voter is in, cut off from everyone."""
         replicas = [host.core.replica for host in self.correct if host.core is not None]
         one = max(((replica.view, replica.coordinator) for replica in replicas), default=(0, ""))[1]
         others = [name for name in self.names if name != one] if one else []
@@ -215,7 +218,7 @@ class World:
 
     def _step_clock(self, position: int, step_ms: int) -> None:
         self.engine.fired["clock step"] += 1
-        for host in self.by_member[self.names[position]]:
+        for host in self.by_voter[self.names[position]]:
             host.clock_step_ms += step_ms
 
     def _crash(self, host: Host) -> None:
@@ -225,12 +228,12 @@ class World:
     # ------------------------------------------------------------------------------------------------------- clients
 
     def _client(self, among: tuple[str, ...] = ()) -> int | None:
-        """A client's proposal at some member that is up, or now and then another wish."""
-        up = [name for name in among or self.names if any(host.core for host in self.by_member[name])]
+        """A client's proposal at some voter that is up, or now and then another wish."""
+        up = [name for name in among or self.names if any(host.core for host in self.by_voter[name])]
         if not up:
             return None
-        host = self.by_member[self.rng.choice(up)][0]
-        if host.core is None or host.member not in host.core.application.epoch:
+        host = self.by_voter[self.rng.choice(up)][0]
+        if host.core is None or host.voter not in host.core.application.epoch:
             return None
         if self.rng.random() < 0.2:
             self._vote_by_hand(host)
@@ -238,7 +241,7 @@ class World:
         return self.ask(host, action, f"agent-{self.rng.randrange(30)}", b'{"score":0.97}')
 
     def _vote_by_hand(self, host: Host) -> None:
-        """A person votes on something open, whatever the policy thinks."""
+        """An approver votes on something open, whatever the policy thinks."""
         if host.core is None or not host.core.application.state.open:
             return
         item = self.rng.choice(list(host.core.application.state.open.values()))
@@ -246,13 +249,14 @@ class World:
         host.put(lambda core, now_ms: core.vote(lambda *_: None, item.proposal.digest, value, "by hand", now_ms))
 
     def ask(self, host: Host, action: str, target: str, evidence: bytes) -> int:
-        """A client asks for something at a member; the number of its request."""
+        """A client asks for something at a voter; the number of its request."""
         self._asked += 1
-        number, window_ms = self._asked, self.scenario.window_ms
+        number = self._asked
+        window_ms = self.scenario.window_ms
         signed, disclosure = split_evidence(action, evidence, f"{number:032x}")
         seen = host.store.state.proposals if action == RELEASE else 0
-        proposal = SignedProposal(
-            host.member, f"r{number}", action, target, signed, window_ms, 0, max(0, host.local_ms()), seen=seen
+        proposal = Proposal(
+            host.voter, f"r{number}", action, target, signed, window_ms, 0, max(0, host.local_ms()), seen=seen
         )
         if not host.is_faulty:
             self.waiting.add(number)
@@ -269,31 +273,32 @@ class World:
         if isinstance(answer, Outcome) and answer.accepted:
             self.checkers.acknowledged(host, answer)
 
-    def _change_members(self, change: EpochChange, attempts: int) -> None:
+    def _change_voters(self, change: EpochChange, attempts: int) -> None:
         """Somebody proposes it; the policies approve, and a newcomer joins by itself."""
-        able = [host for host in self.correct if host.core is not None and host.member in host.core.application.epoch]
-        if not able or any(item.proposal.action == MEMBERSHIP for item in able[0].core.application.state.open.values()):  # type: ignore[union-attr]
+        able = [host for host in self.correct if host.core is not None and host.voter in host.core.application.epoch]
+        if not able or any(item.proposal.action == GOVERNANCE for item in able[0].core.application.state.open.values()):  # type: ignore[union-attr]
             if attempts:
-                self.engine.after(200_000, self._change_members, change, attempts - 1)
+                self.engine.after(200_000, self._change_voters, change, attempts - 1)
             return
-        host, name = self.rng.choice(able), self.names[change.position]
+        host = self.rng.choice(able)
+        name = self.names[change.position]
         epoch = host.core.application.epoch  # type: ignore[union-attr]  # `able` is up
-        member = epoch.get(name)
+        voter = epoch.get(name)
         if change.kind == "add":
             key = self.keys[name]
             possession = prove_possession(key, name, self.genesis.nonce)
-            body: Any = Add(Member(name, key.public_key, possession, address=f"10.0.0.{change.position + 1}:7001"))
-        elif change.kind == "remove" or member is None:
+            body: Any = Add(Voter(name, key.public_key, possession, address=f"10.0.0.{change.position + 1}:7001"))
+        elif change.kind == "remove" or voter is None:
             body = Remove(name)
         else:
-            body = Replace(name, Member(name, member.public_key, member.possession, member.weight + 1, member.address))
+            body = Replace(name, Voter(name, voter.public_key, voter.possession, voter.weight + 1, voter.address))
         self.engine.fired[f"epoch: {change.kind}"] += 1
-        self.ask(host, MEMBERSHIP, "members", encode(body))
+        self.ask(host, GOVERNANCE, "voters", encode(body))
 
     # -------------------------------------------------------------------------------------------------------- messages
 
     def send(self, host: Host, to: str, message: Message) -> None:
-        """Give a message to the network, and to the faulty members if they listen to it."""
+        """Give a message to the network, and to the faulty voters if they listen to it."""
         if self.scenario.wiretap:
             self.cabal.observe(message)
         sent = over_the_wire(message) if host.is_faulty else message
@@ -307,13 +312,14 @@ class World:
 
     def fetch(self, host: Host, fetch: Fetch) -> None:
         self.engine.after(1000 * fetch.patience_ms, host.fetched, fetch, [], 0)
-        delay = self.network.delay_us(host.member, fetch.peer)
-        if delay is not None and fetch.peer in self.by_member:
-            peer, reply = self.by_member[fetch.peer][0], partial(self._carry_page, host, fetch)
-            self.engine.after(delay, peer.answer_fetch, host.member, fetch, reply)
+        delay = self.network.delay_us(host.voter, fetch.peer)
+        if delay is not None and fetch.peer in self.by_voter:
+            peer = self.by_voter[fetch.peer][0]
+            reply = partial(self._carry_page, host, fetch)
+            self.engine.after(delay, peer.answer_fetch, host.voter, fetch, reply)
 
     def _carry_page(self, host: Host, fetch: Fetch, page: Pairs, height: int) -> None:
-        delay = self.network.delay_us(fetch.peer, host.member)
+        delay = self.network.delay_us(fetch.peer, host.voter)
         if delay is not None:
             self.engine.fired["fetch answered"] += 1
             self.engine.after(delay, host.fetched, fetch, page, height)
@@ -322,13 +328,13 @@ class World:
 
     def reconnect_all(self, host: Host) -> None:
         for other in self.hosts.values():
-            if other.member != host.member:
+            if other.voter != host.voter:
                 self._plan_connection(host, other, 1_000)
 
     def lost(self, source: str, target: str) -> None:
-        """Something between two members was lost, so the stream between them breaks and is made again."""
-        for host in self.by_member[source]:
-            for other in self.by_member.get(target, ()):
+        """Something between two voters was lost, so the stream between them breaks and is made again."""
+        for host in self.by_voter[source]:
+            for other in self.by_voter.get(target, ()):
                 self._plan_connection(host, other, 150_000)
 
     def _plan_connection(self, host: Host, other: Host, delay_us: int) -> None:
@@ -339,10 +345,12 @@ class World:
 
     def _connect(self, low: str, high: str) -> None:
         self._connecting.discard((low, high))
-        host, other = self.hosts[low], self.hosts[high]
+        host = self.hosts[low]
+        other = self.hosts[high]
         if host.core is None or other.core is None:
             return
-        one, two = host.member, other.member
+        one = host.voter
+        two = other.voter
         if self.network.can_talk(one, two) and self.network.can_talk(two, one):
             host.greet(two)
             other.greet(one)
@@ -353,8 +361,10 @@ class World:
 
     def _heal(self, healing: Healing) -> tuple[int, int]:
         """Heal a quorum and demand progress. Returns how long it took in milliseconds, and how many views."""
-        engine, names = self.engine, self._healed(healing)
-        self.network.calm, self.network.alone = frozenset(names), healing.others == "gone"
+        engine = self.engine
+        names = self._healed(healing)
+        self.network.calm = frozenset(names)
+        self.network.alone = healing.others == "gone"
         engine.note(f"{engine.now_us} HEAL {names}, others {healing.others}")
         hosts = [self.hosts[name] for name in names]
         for host in self.hosts.values():
@@ -365,7 +375,8 @@ class World:
             host.restart()
             self.reconnect_all(host)
         self.waiting.clear()
-        began_us, goal = engine.now_us, len(self.checkers.chain) + healing.decisions
+        began_us = engine.now_us
+        goal = len(self.checkers.chain) + healing.decisions
         first_view = max(host.core.replica.view for host in hosts if host.core is not None)
         returning = [self.hosts[self.names[position]] for position in healing.returning]
         asked = {number for name in names if (number := self._client((name,))) is not None}
@@ -374,7 +385,7 @@ class World:
         def is_reached() -> bool:
             if len(self.checkers.chain) < goal or any(host.told_height < goal for host in hosts):
                 return False
-            if any(host.core is None or host.core.replica.why_silent for host in returning):
+            if any(host.core is None or host.core.replica.signing_disabled_reason for host in returning):
                 return False
             return not asked & self.waiting
 
@@ -397,10 +408,12 @@ class World:
         """Nobody is faulty: every proposal is decided, as fast as lines and disks allow, and coordinators stop
         changing. Returns how long that took in milliseconds, and how many views.
         """
-        engine, scenario = self.engine, self.scenario
+        engine = self.engine
+        scenario = self.scenario
         # Two round trips and the syncs between them, with the slowest.
         block_ms = 8 * max(scenario.ways_ms) + 6 * max(scenario.syncs_ms) + 100
-        began_us, views = engine.now_us, list[int]()
+        began_us = engine.now_us
+        views = list[int]()
         while not engine.violations and (len(views) < 3 or views[-3] != views[-1]):
             self._decide_all(block_ms, 6 * block_ms if views else 20_000 + 12 * block_ms)
             views.append(max(host.core.replica.view for host in self.correct if host.core is not None))
@@ -412,7 +425,9 @@ class World:
         """Clients ask for one thing after the other. `last_ms` after the last one all is decided everywhere, and a
         quorum knows that it is one.
         """
-        engine, hosts, count = self.engine, self.correct, self.scenario.paced
+        engine = self.engine
+        hosts = self.correct
+        count = self.scenario.paced
         goal = self._asked + count
         for number in range(count):
             request = hosts[number % len(hosts)], "quarantine", f"agent-{self._asked + number}", b"{}"
@@ -423,19 +438,19 @@ class World:
 
         limit_events = engine.events + self.scenario.max_events
         engine.run(engine.now_us + 1000 * (count * every_ms + last_ms), max_events=limit_events, stop=is_done)
-        able = [host.member for host in hosts if host.core is not None and host.core.can_decide(host.local_ms())]
+        able = [host.voter for host in hosts if host.core is not None and host.core.can_decide(host.local_ms())]
         if not engine.violations and (not is_done() or len(able) < quorum_of(len(hosts))):
             engine.violate("pace", f"{goal} proposals should be decided, and only {able} say they can: {states(hosts)}")
 
     # -------------------------------------------------------------------------------------------------------- healing
 
     def _healed(self, healing: Healing) -> list[str]:
-        """Exactly a commit quorum of the newest epoch; but all correct members while some have not reached that epoch,
+        """Exactly a commit quorum of the newest epoch; but all correct voters while some have not reached that epoch,
         or another is about to begin, since then quorums of both epochs are needed. And those that have to return.
         """
         epoch = self.checkers.epoch
-        members = [self.names[position] for position in healing.quorum if self.names[position] in epoch]
-        chosen = members[: quorum_of(epoch.n)]
+        voters = [self.names[position] for position in healing.quorum if self.names[position] in epoch]
+        chosen = voters[: quorum_of(epoch.n)]
         is_behind = any(self.hosts[name].store.state.epoch.number != epoch.number for name in chosen)
         if self.scenario.epochs or self.scenario.checks_liveness or is_behind:
             chosen = [host.endpoint for host in self.correct]
@@ -447,8 +462,9 @@ class World:
         return 2 * (len(self.names) + 2) * (longest + ROUND_MS) + 10 * ROUND_MS
 
     def _keep_asking(self, names: tuple[str, ...], goal: int, seen: int = -1, asked_us: int = 0) -> None:
-        """Clients of the healed members ask for something after each block, and again when nothing happens."""
-        height, now_us = len(self.checkers.chain), self.engine.now_us
+        """Clients of the healed voters ask for something after each block, and again when nothing happens."""
+        height = len(self.checkers.chain)
+        now_us = self.engine.now_us
         if height >= goal:
             return
         if height != seen or now_us - asked_us > 500_000:
@@ -458,7 +474,7 @@ class World:
 
 
 def states(hosts: Iterable[Host]) -> str:
-    """How some members are, for whoever looks for the reason of a failure."""
+    """How some voters are, for whoever looks for the reason of a failure."""
     found = []
     for host in hosts:
         if host.core is None:
@@ -466,6 +482,7 @@ def states(hosts: Iterable[Host]) -> str:
             continue
         replica = host.core.replica
         place = f"h{replica.height} v{replica.view} e{replica.epoch.number} pending {replica.pending_count}"
-        late, silent = " timed out" * replica.timed_out, f" silent: {replica.why_silent}" if replica.why_silent else ""
+        late = " timed out" * replica.timed_out
+        silent = f" silent: {replica.signing_disabled_reason}" if replica.signing_disabled_reason else ""
         found.append(f"{host.endpoint} {place}{late}{silent}")
     return ", ".join(found)

@@ -2,7 +2,7 @@
 
 A value is described once, as a dataclass or a `Form`. `encode` gives the bytes that are signed, hashed, sent, stored
 and shown; `decode` reads them strictly: what does not encode to the same bytes again is refused, so there is no second
-way to say a thing. `read` takes what people write by hand (TOML, JSON with white space), with the same types and
+way to say a thing. `read` takes what approvers write by hand (TOML, JSON with white space), with the same types and
 errors.
 
 Hashes are 64 lower-case hex digits, keys and signatures base64, fractions text such as "2/3", times milliseconds since
@@ -33,7 +33,7 @@ Digest = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 """A SHA-256 in hex."""
 
 Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{1,64}\Z")]
-"""Of a member, an executor or a request. ASCII, so that names that look alike are the same bytes."""
+"""Of a voter, an executor or a request. ASCII, so that names that look alike are the same bytes."""
 
 Number = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
 
@@ -112,7 +112,8 @@ def signing_input(kind: str, value: object) -> bytes:
     """What is signed: the pre-authentication encoding of DSSE (github.com/secure-systems-lab/dsse, protocol.md), with
     the kind of the value as payload type and its canonical JSON as payload.
     """
-    payload_type, payload = payload_type_of(kind).encode(), _encoder.encode(value)
+    payload_type = payload_type_of(kind).encode()
+    payload = _encoder.encode(value)
     return b"DSSEv1 %d %b %d %b" % (len(payload_type), payload_type, len(payload), payload)
 
 
@@ -138,7 +139,7 @@ def as_written(raw: bytes) -> bytes:
 
 
 def to_file(value: object) -> bytes:
-    """The canonical JSON of a value, indented, for files that people read."""
+    """The canonical JSON of a value, indented, for files that approvers read."""
     return msgspec.json.format(_encoder.encode(value), indent=2) + b"\n"
 
 

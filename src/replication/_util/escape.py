@@ -42,7 +42,7 @@ def printable(text: str) -> str:
 
 
 def quoted(path: str | os.PathLike[str]) -> str:
-    """A path as a word of a command that people copy into a shell."""
+    """A path as a word of a command that approvers copy into a shell."""
     return shlex.quote(os.fspath(path))
 
 

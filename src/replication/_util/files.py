@@ -64,7 +64,7 @@ def new_file(
     """Yield a file that atomically and durably replaces `path` when the block ends without an error.
 
     A device or pipe is written to directly, so that root cannot replace /dev/null by accident. Raises `error_class` if
-    the folder is missing, full or not writable.
+    the directory is missing, full or not writable.
     """
     target = Path(path)
     draft = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
@@ -89,10 +89,10 @@ def new_file(
             with contextlib.suppress(OSError):
                 draft.unlink()
             raise
-        sync_folder(target.parent)
+        sync_directory(target.parent)
     except OSError as error:
         raise error_class(
-            f"{target} could not be written: {error.strerror}. Check the folder and its free space."
+            f"{target} could not be written: {error.strerror}. Check the directory and its free space."
         ) from error
 
 
@@ -108,15 +108,15 @@ def write_private(path: str | os.PathLike[str], data: bytes) -> None:
         file.write(data)
 
 
-def require_guarded(home: Path, *files: Path) -> None:
+def require_guarded(node_dir: Path, *files: Path) -> None:
     """Raise KeyFileError if other users could change or replace one of `files`; missing files are skipped.
 
-    Modes inside `home` are ignored if others cannot enter it.
+    Modes inside `node_dir` are ignored if others cannot enter it.
     """
-    is_closed = not home.stat().st_mode & _OTHERS_ENTER
-    for path in dict.fromkeys((home, *(file.parent for file in files if file.is_relative_to(home)), *files)):
+    is_closed = not node_dir.stat().st_mode & _OTHERS_ENTER
+    for path in dict.fromkeys((node_dir, *(file.parent for file in files if file.is_relative_to(node_dir)), *files)):
         if path.exists():
-            is_inside = path.is_relative_to(home)
+            is_inside = path.is_relative_to(node_dir)
             if not is_inside:
                 require_safe_way(path)
             require_own(path, is_closed=is_inside and is_closed)
@@ -136,24 +136,27 @@ def require_own(path: Path, *, is_closed: bool = False) -> None:
 
 
 def require_safe_way(path: Path) -> None:
-    """Raise KeyFileError unless every folder and symbolic link leading to `path` belongs to this user or root, and is
+    """Raise KeyFileError unless every directory and symbolic link leading to `path` belongs to this user or root, and is
     writable by no one else. OpenSSH applies the same rule to authorized_keys.
     """
     *way, _ = _parts(path)
     for part in way:
         status = part.lstat()
         if status.st_uid not in _owners():
-            problem, remedy = "belongs to another user", "Choose a folder of your own."
+            problem = "belongs to another user"
+            remedy = "Choose a directory of your own."
         elif stat.S_ISDIR(status.st_mode) and _is_shared(part, status):
-            problem, remedy = "can be written by other users", f"Run: chmod go-w {quoted(part)}"
+            problem = "can be written by other users"
+            remedy = f"Run: chmod go-w {quoted(part)}"
         else:
             continue
         raise KeyFileError(f"{part} {problem}, who could exchange {path}. {remedy}")
 
 
 def _parts(path: Path) -> Iterator[Path]:
-    """Each folder and symbolic link visited while resolving `path`, from the root to the target."""
-    here, left = Path("/"), [*reversed(path.absolute().parts)]
+    """Each directory and symbolic link visited while resolving `path`, from the root to the target."""
+    here = Path("/")
+    left = [*reversed(path.absolute().parts)]
     while left:
         here = here.parent if left[-1] == ".." else here / left[-1]
         left.pop()
@@ -163,21 +166,21 @@ def _parts(path: Path) -> Iterator[Path]:
             here = here.parent
 
 
-def _is_shared(folder: Path, status: os.stat_result) -> bool:
-    """Whether other users can replace entries of a folder. Sticky folders such as /tmp are safe. Mount points are
+def _is_shared(directory: Path, status: os.stat_result) -> bool:
+    """Whether other users can replace entries of a directory. Sticky directories such as /tmp are safe. Mount points are
     exempt: Kubernetes makes a container's private volumes world-writable.
     """
     who = status.st_mode & _OTHERS_WRITE
-    if not who or status.st_mode & stat.S_ISVTX or folder.is_mount():
+    if not who or status.st_mode & stat.S_ISVTX or directory.is_mount():
         return False
     return who != stat.S_IWGRP or not _is_own_group(status.st_gid)
 
 
 def _is_own_group(number: int) -> bool:
     """Whether nobody else is in a group: many systems make one for each user, and let it write by default."""
-    members = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == number), [])
+    voters = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == number), [])
     others = (user for user in pwd.getpwall() if user.pw_uid not in _owners())
-    return number == os.getegid() and not any(user.pw_gid == number or user.pw_name in members for user in others)
+    return number == os.getegid() and not any(user.pw_gid == number or user.pw_name in voters for user in others)
 
 
 def _owners() -> tuple[int, int]:
@@ -219,13 +222,15 @@ def seal(data: bytes, passphrase: str, bound_to: bytes) -> bytes:
     """
     if len(passphrase) < MIN_PASSPHRASE:
         raise KeyFileError(f"A passphrase of under {MIN_PASSPHRASE} characters is soon guessed. Choose another.")
-    salt, nonce = os.urandom(_SALT_BYTES), os.urandom(_NONCE_BYTES)
+    salt = os.urandom(_SALT_BYTES)
+    nonce = os.urandom(_NONCE_BYTES)
     return salt + nonce + AESGCM(_stretch(passphrase, salt)).encrypt(nonce, data, bound_to)
 
 
 def unseal(sealed: bytes, passphrase: str, bound_to: bytes) -> bytes:
     """Decrypt the result of `seal`. Raises KeyFileError for a wrong passphrase or modified data."""
-    salt, nonce = sealed[:_SALT_BYTES], sealed[_SALT_BYTES : _SALT_BYTES + _NONCE_BYTES]
+    salt = sealed[:_SALT_BYTES]
+    nonce = sealed[_SALT_BYTES : _SALT_BYTES + _NONCE_BYTES]
     try:
         return AESGCM(_stretch(passphrase, salt)).decrypt(nonce, sealed[len(salt + nonce) :], bound_to)
     except (InvalidTag, ValueError) as error:
@@ -249,9 +254,9 @@ def _require_private(path: str | os.PathLike[str], status: os.stat_result) -> No
         )
 
 
-def sync_folder(folder: Path) -> None:
-    """fsync a folder, so that a rename in it survives a power loss."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def sync_directory(directory: Path) -> None:
+    """fsync a directory, so that a rename in it survives a power loss."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
     finally:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from uvicorn.config import Config
 from uvicorn.server import ServerState
 
-from replication._util.listener import Listener, Visit, room_for_connections
+from replication._util.listener import Connection, Listener, room_for_connections
 
 STOP_SECONDS: Final = 1.0
 """Grace period for running requests at shutdown. Event streams of open pages never end by themselves."""
@@ -21,9 +21,9 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 
-def visit_of(scope: Message) -> Visit:
-    """The connection of a request. It is closed soon unless the application calls `Visit.used_by`."""
-    visit: Visit = scope["state"]["visit"]
+def visit_of(scope: Message) -> Connection:
+    """The connection of a request. It is closed soon unless the application calls `Connection.used_by`."""
+    visit: Connection = scope["state"]["visit"]
     return visit
 
 
@@ -43,7 +43,7 @@ async def serve_http(
     ), ServerState()  # fmt: skip
     config.load()
 
-    def protocol(visit: Visit) -> asyncio.Protocol:
+    def protocol(visit: Connection) -> asyncio.Protocol:
         make: Any = config.http_protocol_class  # used as uvicorn's own server does it
         made: asyncio.Protocol = make(config=config, server_state=state, app_state={"visit": visit})
         return made

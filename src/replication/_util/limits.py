@@ -20,13 +20,13 @@ MAX_ANSWER_BYTES: Final = 17 * 1024 * 1024
 """Largest gRPC message that a client accepts. One line of an export, a whole block with its proofs, must fit."""
 
 MAX_EVIDENCE_BYTES: Final = 64 * 1024
-"""Largest evidence of a proposal, as canonical JSON. Every member stores it and passes it to its policy."""
+"""Largest evidence of a proposal, as canonical JSON. Every voter stores it and passes it to its policy."""
 
 MAX_TEXT: Final = 1024
-"""Longest reason of a vote or detail of a receipt, in characters: a few sentences for people."""
+"""Longest reason of a vote or detail of a receipt, in characters: a few sentences for approvers."""
 
 MAX_GENESIS_BYTES: Final = 1024 * 1024
-"""Largest genesis file. A hundred members take about 50 KiB."""
+"""Largest genesis file. A hundred voters take about 50 KiB."""
 
 MAX_INTEGER: Final = 2**53 - 1
 """The largest whole number that every JSON reader keeps exact (RFC 8785, section 3.2.2.3)."""

@@ -143,7 +143,7 @@ def surplus(holders: Mapping[T, str], count: int) -> list[T]:
 
 
 @dataclass(slots=True, eq=False)
-class Visit:
+class Connection:
     """An accepted connection, its holder, and the monotonic time of its last use in seconds."""
 
     connection: socket.socket
@@ -171,7 +171,7 @@ class Listener:
 
     def __init__(
         self,
-        protocol: Callable[[Visit], asyncio.Protocol],
+        protocol: Callable[[Connection], asyncio.Protocol],
         room: int,
         tls: ssl.SSLContext | None = None,
         admits: Callable[[str], Awaitable[bool]] | None = None,
@@ -180,7 +180,7 @@ class Listener:
         self._protocol = protocol
         self._room = Capacity(room)
         self._tls = tls
-        self._visits: set[Visit] = set()
+        self._visits: set[Connection] = set()
         self._complaints = RateLimiter(1 / COMPLAIN_SECONDS, 1)
 
     async def serve(self, *places: socket.socket) -> None:
@@ -205,14 +205,14 @@ class Listener:
             if self._admits is not None and not await self._admits(address[0]):
                 connection.close()
                 continue
-            visit = Visit(connection)
+            visit = Connection(connection)
             self._visits.add(visit)
             if self._room.is_scarce(len(self._visits)):
                 self._tidy()
             tasks.create_task(self._welcome(visit))
             await asyncio.sleep(0)  # yield after each accept, so that a flood cannot starve other tasks
 
-    async def _welcome(self, visit: Visit) -> None:
+    async def _welcome(self, visit: Connection) -> None:
         seconds = None if self._tls is None else REQUEST_SECONDS
         with suppress(Exception):  # a disconnect or failed handshake must not end the listener
             visit.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(

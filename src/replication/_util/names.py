@@ -1,8 +1,8 @@
-"""What names of members, requests and certificates are made of. Actions and targets have alphabets of their own
+"""What names of voters, requests and certificates are made of. Actions and targets have alphabets of their own
 (`replication.consensus.model`).
 
 An identifier matches ``[A-Za-z0-9._-]{1,64}``. It is ASCII on purpose: two identifiers that look alike to a
-person are then (nearly) always the same bytes, and every identifier is safe in a log line, a URI and a file name.
+approver are then (nearly) always the same bytes, and every identifier is safe in a log line, a URI and a file name.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ def is_id(text: object) -> bool:
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
-def is_member_id(text: object) -> bool:
-    """Whether `text` may name a member or a certificate.
+def is_voter_id(text: object) -> bool:
+    """Whether `text` may name a voter or a certificate.
 
-    As `is_id`, but not ``.`` or ``..``: tools make a folder for each member, and those two lead out of it.
+    As `is_id`, but not ``.`` or ``..``: tools make a directory for each voter, and those two lead out of it.
     """
     return is_id(text) and text not in (".", "..")

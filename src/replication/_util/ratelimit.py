@@ -124,6 +124,7 @@ class FairQueue(Generic[Owner, Item]):
             self._waiting[owner] = deque()
             self._cost[owner] = max(self._cost.get(owner, 0.0), self._level)
             if len(self._cost) > len(self._waiting) + _REMEMBERED:
-                level, waiting = self._level, self._waiting
+                level = self._level
+                waiting = self._waiting
                 self._cost = {who: cost for who, cost in self._cost.items() if cost > level or who in waiting}
         return self._waiting[owner]

@@ -75,7 +75,8 @@ def did_you_mean(key: str, known: Collection[str]) -> str:
 
 def toml_lines(table: Mapping[str, Any], comments: Mapping[str, str], path: str = "") -> list[str]:
     """Plain values as TOML, with `comments` beside top-level keys. None and tables without keys are left out."""
-    lines, tables = [], []
+    lines = []
+    tables = []
     for name, value in table.items():
         key = name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name)
         comment = f" # {comments[name]}" if name in comments else ""

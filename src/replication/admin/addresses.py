@@ -48,7 +48,8 @@ def plan_addresses(nodes: int, hosts: Sequence[str], base_port: int | None) -> l
 def plan_metrics(addresses: Sequence[str]) -> list[str]:
     """Where each node serves metrics, given the address of each. Raises `ClusterPlanError`."""
     free = iter(pick_free_ports(len(addresses), {split_address(address)[1] for address in addresses}))
-    taken, planned = set(addresses), []
+    taken = set(addresses)
+    planned = []
     for address in addresses:
         if is_loopback(split_address(address)[0]):
             planned.append(f"{LOOPBACK}:{next(free)}")

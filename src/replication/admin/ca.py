@@ -1,11 +1,11 @@
-"""The certificate authority: its folder, the homes that trust it, and its rotation after compromise or expiry.
+"""The certificate authority: its directory, the node directories that trust it, and its rotation after compromise or expiry.
 
 Each host has its own file of trusted authorities: ``tls/ca.crt`` for a node, ``ca.crt`` for an executor, ``ca/ca.crt``
 for other clients and the authority. So no single machine decides whom the others trust. To rotate without downtime:
 
 1. `rotate` makes a new authority, which issues from then on and is trusted beside the old one.
 2. `trust` installs the file with both on every host.
-3. Every certificate is reissued (`enrolment.renew`, `renew_clients`).
+3. Every certificate is reissued (`enrollment.renew`, `renew_clients`).
 4. `rotate` with `finish` drops the old authority, and `trust` installs that file on every host.
 
 A host refuses a file that would invalidate its own certificate; it cannot check those of others. The genesis file keeps
@@ -24,7 +24,7 @@ from typing import Final, TypeVar
 
 from replication._util.escape import quoted
 from replication._util.files import read_file, read_private, write_file, write_private
-from replication.admin.enrollment_files import EnrolmentError
+from replication.admin.enrollment_files import EnrollmentError
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.pki import (
     LEAF_DAYS,
@@ -41,7 +41,7 @@ from replication.crypto.pki import (
 )
 from replication.crypto.roles import CertificateForeignError, Identity, Role
 from replication.errors import naming
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 from replication.schema.genesis import Genesis, load_genesis
 
 T = TypeVar("T")
@@ -57,8 +57,8 @@ _FIELDS: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
-class HomeFiles:
-    """Where a home has its Ed25519 key (nodes and executors), its private transport key, and the certificates of the
+class NodeDirFiles:
+    """Where a node directory has its Ed25519 key (nodes and executors), its private transport key, and the certificates of the
     authorities that it trusts.
     """
 
@@ -77,43 +77,45 @@ class HomeFiles:
         return self.tls_key.with_name(f"{self.tls_key.name}.next")
 
 
-def files_of(home: Path, role: Role) -> HomeFiles:
-    """The layout of a home; the module `enrolment` shows all of them."""
+def files_of(node_dir: Path, role: Role) -> NodeDirFiles:
+    """The layout of a node directory; the module `enrollment` shows all of them."""
     if role is Role.NODE:
-        node = NodeHome(home)
-        return HomeFiles(node.signing_key, node.tls_key, node.tls_authority)
+        node = NodeDirectory(node_dir)
+        return NodeDirFiles(node.signing_key, node.tls_key, node.tls_authority)
     if role is Role.EXECUTOR:
-        return HomeFiles(home / "signing.pem", home / "executor.key", home / "ca.crt")
-    return HomeFiles(home / "signing.pem", home / "clients" / f"{role.value}.key", home / "ca" / "ca.crt")
+        return NodeDirFiles(node_dir / "signing.pem", node_dir / "executor.key", node_dir / "ca.crt")
+    return NodeDirFiles(
+        node_dir / "signing.pem", node_dir / "clients" / f"{role.value}.key", node_dir / "ca" / "ca.crt"
+    )
 
 
 def is_authority(directory: Path) -> bool:
-    """Whether an authority's private key is in the folder: one by `acp enrol invite`, or by `acp init`."""
+    """Whether an authority's private key is in the directory: one by `acp enroll invite`, or by `acp init`."""
     return (directory / "ca" / "ca.key").exists()
 
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """The authority of a folder: the certificates of those that it trusts, PEM, and the key of the one that issues.
+    """The authority of a directory: the certificates of those that it trusts, PEM, and the key of the one that issues.
 
     Whatever it issues is listed in ca/issued.txt first, or nobody could say later what to refuse. A line has
     the certificate's fingerprint, role and name, when it was issued, when it ends, and the public key with
     which a node or executor signs ("-" for others).
     """
 
-    folder: Path
+    directory: Path
     certificates: bytes
     key: bytes = field(repr=False)
 
     @property
     def _issued(self) -> Path:
-        return self.folder / "ca" / "issued.txt"
+        return self.directory / "ca" / "issued.txt"
 
     def holder(self, name: str) -> bytes | None:
         """The Ed25519 public key listed with the latest certificate for `name`, in any role: empty if that has none,
-        None if the name is unused. Raises `EnrolmentError`.
+        None if the name is unused. Raises `EnrollmentError`.
         """
-        issued = read_file(self._issued, MAX_LIST_BYTES, EnrolmentError).decode("ascii", "replace")
+        issued = read_file(self._issued, MAX_LIST_BYTES, EnrollmentError).decode("ascii", "replace")
         for line in reversed(issued.splitlines()):
             fields = line.split()
             if len(fields) == _FIELDS and fields[2] == name:
@@ -123,9 +125,10 @@ class Authority:
     def certify(
         self, tls_request: bytes, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b""
     ) -> bytes:
-        """The certificate of the key in a request, PEM. Raises `CertificateError`, `EnrolmentError`."""
+        """The certificate of the key in a request, PEM. Raises `CertificateError`, `EnrollmentError`."""
         certificate = issue_requested(self.certificates, self.key, tls_request, identity, days=days)
-        now, last = dt.datetime.now(dt.UTC), expiry(certificate)
+        now = dt.datetime.now(dt.UTC)
+        last = expiry(certificate)
         who = f"{identity.role.value} {identity.name}"
         line = f"{fingerprint(certificate).hex()} {who} {now:{_DATE}} {last:{_DATE}} {signing_key.hex() or '-'}"
         with writing(self._issued), self._issued.open("ab+") as stream:
@@ -142,46 +145,46 @@ class Authority:
         return self.certify(request, identity, days, signing_key), key
 
     def issue_clients(self, genesis: Genesis, roles: Sequence[Role], days: float = LEAF_DAYS) -> None:
-        """Make client keys and certificates for `roles` in clients/ of the folder. Raises as `certify`."""
-        clients = self.folder / "clients"
+        """Make client keys and certificates for `roles` in clients/ of the directory. Raises as `certify`."""
+        clients = self.directory / "clients"
         clients.mkdir(mode=0o700, exist_ok=True)
         for role in roles:
-            agents = (EVERY_TARGET,) if role is Role.GUARD else ()
+            agents = (EVERY_TARGET,) if role is Role.ENFORCER else ()
             certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days)
             (clients / f"{role.value}.crt").write_bytes(certificate)
             write_private(clients / f"{role.value}.key", key)
 
 
 def load_authority(directory: Path) -> Authority:
-    """The authority of a folder. Raises `EnrolmentError`, `KeyFileError`."""
+    """The authority of a directory. Raises `EnrollmentError`, `KeyFileError`."""
     if not is_authority(directory):
-        raise EnrolmentError(
-            f"{directory} is not an authority's folder: it has no ca/ca.key. Make one with: acp enrol invite "
+        raise EnrollmentError(
+            f"{directory} is not an authority's directory: it has no ca/ca.key. Make one with: acp enroll invite "
             f"{quoted(directory)}"
         )
     return Authority(directory, read(directory / "ca" / "ca.crt"), read_private(directory / "ca" / "ca.key"))
 
 
 def read(file: Path) -> bytes:
-    """The contents of an enrolment file. Raises `EnrolmentError`."""
-    return read_file(file, MAX_FILE_BYTES, EnrolmentError)
+    """The contents of an enrollment file. Raises `EnrollmentError`."""
+    return read_file(file, MAX_FILE_BYTES, EnrollmentError)
 
 
 def parsed(file: Path, parse: Callable[[bytes], T]) -> T:
-    """Read a file and apply `parse`. Raises `EnrolmentError` with the file's path."""
+    """Read a file and apply `parse`. Raises `EnrollmentError` with the file's path."""
     raw = read(file)
-    with naming(file, EnrolmentError):
+    with naming(file, EnrollmentError):
         return parse(raw)
 
 
 @contextlib.contextmanager
-def writing(folder: Path) -> Iterator[None]:
-    """Turn an OSError into an EnrolmentError with advice."""
+def writing(directory: Path) -> Iterator[None]:
+    """Turn an OSError into an EnrollmentError with advice."""
     try:
         yield
     except OSError as error:
-        raise EnrolmentError(
-            f"{error.filename or folder} cannot be written: {error.strerror}. Check the folder and its free space."
+        raise EnrollmentError(
+            f"{error.filename or directory} cannot be written: {error.strerror}. Check the directory and its free space."
         ) from error
 
 
@@ -189,7 +192,7 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
     """Start a rotation of the authority, or `finish` it; return the file to install on every host.
 
     Safe to repeat after a crash. Raises OperatorError if there is no cluster, too many authorities are trusted, or
-    finishing would invalidate the folder's own client certificates.
+    finishing would invalidate the directory's own client certificates.
     """
     before = load_authority(directory)
     genesis = load_genesis(directory / "genesis.json")
@@ -200,7 +203,7 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
         write_file(file, left)
         return file
     certificate, key = create_authority(f"{genesis.name} authority")
-    with naming(file, EnrolmentError):
+    with naming(file, EnrollmentError):
         trusted = check_authorities(certificate + before.certificates)
     with writing(directory):
         (directory / "invitation.json").unlink(missing_ok=True)  # it names the old authority
@@ -209,19 +212,19 @@ def rotate(directory: Path, *, finish: bool = False) -> Path:
     return file
 
 
-def trust(home: Path, file: Path) -> list[str]:
-    """Make `home` trust exactly the authorities in `file`. Returns their fingerprints, which people must compare: an
+def trust(node_dir: Path, file: Path) -> list[str]:
+    """Make `node_dir` trust exactly the authorities in `file`. Returns their fingerprints, which approvers must compare: an
     attacker who changed the file in transit could issue any certificate.
 
-    A running node takes them up within seconds. Raises OperatorError: `file` holds no authorities, or `home` has a
+    A running node takes them up within seconds. Raises OperatorError: `file` holds no authorities, or `node_dir` has a
     certificate that none of them issued.
     """
-    if is_authority(home):
-        raise EnrolmentError(f"{home} is the authority's own folder. Use: acp certs rotate {quoted(home)}")
-    role = _role(home)
+    if is_authority(node_dir):
+        raise EnrollmentError(f"{node_dir} is the authority's own directory. Use: acp certs rotate {quoted(node_dir)}")
+    role = _role(node_dir)
     trusted = parsed(file, check_authorities)
-    _require_issued(_certificates(home, role), trusted, file)
-    write_file(files_of(home, role).authorities, trusted)
+    _require_issued(_certificates(node_dir, role), trusted, file)
+    write_file(files_of(node_dir, role).authorities, trusted)
     return fingerprints(trusted)
 
 
@@ -231,8 +234,8 @@ def fingerprints(authorities: bytes) -> list[str]:
 
 
 def renew_clients(directory: Path, days: float) -> list[str]:
-    """Reissue, with new keys, the client certificates in the authority's folder; return their names. Raises
-    OperatorError if there is no cluster or the folder is not writable.
+    """Reissue, with new keys, the client certificates in the authority's directory; return their names. Raises
+    OperatorError if there is no cluster or the directory is not writable.
     """
     authority = load_authority(directory)
     genesis = load_genesis(directory / "genesis.json")
@@ -243,25 +246,27 @@ def renew_clients(directory: Path, days: float) -> list[str]:
     return names
 
 
-def first_expiry(home: Path) -> dt.datetime:
-    """The earliest expiry of a home's certificates, or `datetime.max`. Raises `EnrolmentError`,
+def first_expiry(node_dir: Path) -> dt.datetime:
+    """The earliest expiry of a node directory's certificates, or `datetime.max`. Raises `EnrollmentError`,
     `CertificateMalformedError`.
     """
-    ends = (expiry(read(file)) for file in _certificates(home, _role(home)))
+    ends = (expiry(read(file)) for file in _certificates(node_dir, _role(node_dir)))
     return min(ends, default=dt.datetime.max.replace(tzinfo=dt.UTC))
 
 
-def _role(home: Path) -> Role:
-    """The kind of home, by its layout. ADMIN stands for any other client."""
+def _role(node_dir: Path) -> Role:
+    """The kind of node directory, by its layout. ADMIN stands for any other client."""
     for role in (Role.NODE, Role.EXECUTOR, Role.ADMIN):
-        if files_of(home, role).authorities.exists():
+        if files_of(node_dir, role).authorities.exists():
             return role
-    raise EnrolmentError(f"{home} is no home: it has no ca.crt. Make one with: acp enrol key {quoted(home)} …")
+    raise EnrollmentError(
+        f"{node_dir} is no node directory: it has no ca.crt. Make one with: acp enroll key {quoted(node_dir)} …"
+    )
 
 
-def _certificates(home: Path, role: Role) -> list[Path]:
-    """The home's own certificates; none before its first one has come."""
-    file = files_of(home, role).certificate
+def _certificates(node_dir: Path, role: Role) -> list[Path]:
+    """The node_dir's own certificates; none before its first one has come."""
+    file = files_of(node_dir, role).certificate
     return sorted(file.parent.glob("*.crt" if role is Role.ADMIN else file.name))
 
 
@@ -270,7 +275,7 @@ def _require_issued(certificates: list[Path], trusted: bytes, by: Path) -> None:
         try:
             authority_of(read(file), trusted)
         except CertificateForeignError:
-            raise EnrolmentError(
+            raise EnrollmentError(
                 f"{file} was issued by none of the authorities that would be left in {by}. Have it issued "
                 "again first (acp certs renew); nothing was changed."
             ) from None

@@ -13,9 +13,9 @@ from itertools import combinations
 from typing import Final
 
 from replication._util.addresses import is_loopback
-from replication.api.messages import ClusterStatus, Membership, MemberState, PersonInfo, Summary
-from replication.client.status import ClusterPicture, merge
-from replication.consensus.approval import PERSON
+from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState
+from replication.client.status import ClusterOverview, merge
+from replication.consensus.approval import APPROVER
 from replication.schema.status_list import count_places
 from replication.schema.voting_rules import Rules
 from replication.ui.text.status import ONE_PLACE, count_of
@@ -29,7 +29,7 @@ MANY_CHANGES: Final = 10
 """View changes within an hour that draw a warning."""
 
 EXECUTOR_SILENCE_MS: Final = 60_000
-"""An executor that runs asks each member at least four times as often."""
+"""An executor that runs asks each voter at least four times as often."""
 
 STALLED_VOTE_MS: Final = 10_000
 """How long a vote may take to reach the audit log, or evidence to reach a voter. Both normally take milliseconds, and a
@@ -51,21 +51,22 @@ class Finding:
     advice: str
 
 
-_critical, _warning = partial(Finding, "critical"), partial(Finding, "warning")
+_critical = partial(Finding, "critical")
+_warning = partial(Finding, "warning")
 
 
 @dataclass(frozen=True, slots=True)
 class Observations:
     """The input of `diagnose`. Times are milliseconds since the Unix epoch.
 
-    * `answers`, `failures`: each node's status, or why there is none, as of `asked_ms` on this host.
+    * `answers`, `failures`: each node's status, or why there is none, as of `requested_ms` on this host.
     * `changes_ms`: block times of recent view changes.
     * `hashes`: by length and node, the head of that prefix of the node's record (see `shorter_lengths`); empty if the
       node did not return it.
     """
 
     answers: Mapping[str, ClusterStatus]
-    asked_ms: int
+    requested_ms: int
     failures: Mapping[str, str]
     membership: Membership | None = None
     summary: Summary | None = None
@@ -73,7 +74,7 @@ class Observations:
     client_expires_ms: int | None = None
     changes_ms: Sequence[int] = ()
     hashes: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
-    people: Sequence[PersonInfo] | None = None
+    approvers: Sequence[ApproverInfo] | None = None
     rules: Rules | None = None
 
 
@@ -90,7 +91,7 @@ def diagnose(found: Observations) -> list[Finding]:
     findings = [*_unreachable(found), *_certificates(found)]
     if found.answers:
         picture = merge(found.answers)
-        findings += [*_quorum(picture), *_nodes(found, picture), *_members(found), *_records(found), *_work(found)]
+        findings += [*_quorum(picture), *_nodes(found, picture), *_voters(found), *_records(found), *_work(found)]
         findings += [*_few_hands(found, picture.status), *_followers(found, picture.status), *_required(found)]
         findings += _progress(found)
     return sorted(findings, key=lambda finding: (finding.severity != "critical", finding.subject))
@@ -102,7 +103,7 @@ def _unreachable(found: Observations) -> Iterator[Finding]:
             "warning" if found.answers else "critical",
             node,
             f"it does not answer: {problem}",
-            "Look whether its process runs (node.log in its home after acp up, else its service), then at the "
+            "Look whether its process runs (node.log in its node directory after acp up, else its service), then at the "
             "network and firewall between here and its address.",
         )
 
@@ -117,30 +118,32 @@ def _progress(found: Observations) -> Iterator[Finding]:
             f"Restore the quorum if nodes are down. Otherwise check the network between {node} and its peers, and stop "
             f"the coordinator ({status.coordinator}) so that another node takes over."
         )
-        votes, evidence = status.unrecorded_votes, status.missing_evidence
+        votes = status.unrecorded_votes
+        evidence = status.missing_evidence
         if votes.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{count_of(votes.count, 'vote')} waiting for up to {votes.oldest_ms // 1000} s"
             yield _critical(node, f"its votes do not reach the audit log: {waiting}", advice)
         if evidence.oldest_ms > STALLED_VOTE_MS:
             waiting = f"{count_of(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
             yield _critical(node, f"it cannot vote, because it lacks evidence: {waiting}", advice)
-        if status.list_age_ms > status.max_list_age_ms:
-            ages = f"{status.list_age_ms // 1000} s old, and the limit is {status.max_list_age_ms / 1000:g} s"
+        if status.status_list_age_ms > status.max_status_list_age_ms:
+            ages = f"{status.status_list_age_ms // 1000} s old, and the limit is {status.max_status_list_age_ms / 1000:g} s"
             yield _critical(node, f"its status list is {ages}: gates that depend on it are closed", advice)
 
 
 def _few_hands(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Whether f or fewer certificates can cast the votes of a quorum. The policy `people` always takes f + 1 people.
+    """Whether f or fewer certificates can cast the votes of a quorum. The policy `approvers` always takes f + 1 approvers.
 
     Greedy set cover: what it reports is so, and with f above 1 it may miss a combination.
     """
-    if all(is_loopback(member.address.rpartition(":")[0].strip("[]")) for member in cluster.members):
+    if all(is_loopback(voter.address.rpartition(":")[0].strip("[]")) for voter in cluster.voters):
         return  # on one machine, whoever has that has every vote anyway
     nodes: defaultdict[str, set[str]] = defaultdict(set)
     for node, status in found.answers.items():
         for name in status.may_vote:
             nodes[name].add(node)
-    moved, names = nodes.pop("*", set()), list[str]()
+    moved = nodes.pop("*", set())
+    names = list[str]()
     while nodes and len(names) < cluster.f and len(moved) < cluster.tally_quorum:
         names.append(max(sorted(nodes), key=lambda name: len(nodes[name] - moved)))
         moved.update(nodes.pop(names[-1]))
@@ -148,64 +151,66 @@ def _few_hands(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]
         yield _warning(
             "cluster",
             f"{' with '.join(names) or 'any operator'} can cast the votes of a quorum: {', '.join(sorted(moved))}",
-            f"It should take {cluster.f + 1} people. Shorten may_vote in config.toml, or use the policy people.",
+            f"It should take {cluster.f + 1} approvers. Shorten may_vote in config.toml, or use the policy approvers.",
         )
 
 
 def _followers(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Nodes whose policy waits for more people, or more places, than there are."""
+    """Nodes whose policy waits for more approvers, or more places, than there are."""
     for node, status in found.answers.items():
-        if status.follows is None or found.people is None:
+        if status.follows is None or found.approvers is None:
             continue
-        group, needed = status.follows.group, max(status.follows.approve, status.follows.reject, cluster.f + 1)
-        there = [person for person in found.people if group in person.groups]
+        group = status.follows.group
+        needed = max(status.follows.approve, status.follows.reject, cluster.f + 1)
+        there = [approver for approver in found.approvers if group in approver.groups]
         how = f"at {cluster.f + 1} consoles on different hosts, or with key files: {ONE_PLACE}."
         if len(there) < needed:
-            what = f"its policy waits for {needed} people of the group {group}, and {len(there)} are enrolled"
-            yield _warning(node, what, f"Name them in the rules as @NAME, and enrol them (acp people enrol) {how}")
+            what = f"its policy waits for {needed} approvers of the group {group}, and {len(there)} are enrolled"
+            yield _warning(node, what, f"Name them in the rules as @NAME, and enroll them (acp approvers enroll) {how}")
         elif count_places(min((one.places for one in who.devices), key=len, default=()) for who in there) <= cluster.f:
             what = f"its policy waits for keys of {cluster.f + 1} places, and the group {group} has fewer"
-            yield _warning(node, what, f"Enrol its people {how}")
+            yield _warning(node, what, f"Enroll its approvers {how}")
 
 
 def _required(found: Observations) -> Iterator[Finding]:
-    """Actions that cannot be approved, because too few of the people whom they need are enrolled."""
-    if found.rules is None or found.people is None:
+    """Actions that cannot be approved, because too few of the approvers whom they need are enrolled."""
+    if found.rules is None or found.approvers is None:
         return
-    enrolled = {PERSON + person.name for person in found.people}
+    enrolled = {APPROVER + approver.name for approver in found.approvers}
     for action in sorted(found.rules.actions):
         for rule in found.rules.approval.group_rules(action):
-            absent = rule.people - enrolled
+            absent = rule.approvers - enrolled
             if len(rule.voters - absent) < rule.approvals:
                 what = f"{action} needs {rule.approvals} of {rule.group}; not enrolled: {', '.join(sorted(absent))}"
-                yield _warning("cluster", what, "Enrol them (acp people enrol), or change the rules.")
+                yield _warning("cluster", what, "Enroll them (acp approvers enroll), or change the rules.")
 
 
-def _quorum(picture: ClusterPicture) -> Iterator[Finding]:
+def _quorum(picture: ClusterOverview) -> Iterator[Finding]:
     status = picture.status
     if not picture.can_decide:
         yield _critical(
             "cluster",
-            f"it cannot decide: {picture.signing} of {status.n} members are reachable and sign, "
+            f"it cannot decide: {picture.signing} of {status.n} voters are reachable and sign, "
             f"{status.commit_quorum} are needed",
-            "Bring back the members that are missing; the cluster then goes on by itself. Nothing that "
+            "Bring back the voters that are missing; the cluster then goes on by itself. Nothing that "
             "was acknowledged is lost.",
         )
     elif picture.signing == status.commit_quorum and status.n > status.commit_quorum:
         yield _warning(
             "cluster",
-            f"one more member lost, and it cannot decide: {picture.signing} sign, {status.commit_quorum} are needed",
-            "Bring back the members that are missing.",
+            f"one more voter lost, and it cannot decide: {picture.signing} sign, {status.commit_quorum} are needed",
+            "Bring back the voters that are missing.",
         )
 
 
-def _nodes(found: Observations, picture: ClusterPicture) -> Iterator[Finding]:
+def _nodes(found: Observations, picture: ClusterOverview) -> Iterator[Finding]:
     """What is wrong with single nodes, by what they say of themselves."""
-    newest = max((member.height for member in picture.members), default=0)
+    newest = max((voter.height for voter in picture.voters), default=0)
     versions: dict[str, list[str]] = defaultdict(list)
     for node, status in found.answers.items():
         versions[status.version].append(node)
-        own, skew = status.member(node), status.clock_skew_ms
+        own = status.voter(node)
+        skew = status.clock_skew_ms
         if found.cluster_id not in (None, status.cluster_id):
             yield _critical(
                 node,
@@ -217,12 +222,12 @@ def _nodes(found: Observations, picture: ClusterPicture) -> Iterator[Finding]:
             yield _warning(
                 node,
                 f"it is behind ({own.height} of {newest} blocks) and hears no quorum",
-                "Look at the network between it and the other members.",
+                "Look at the network between it and the other voters.",
             )
-        if node in picture.why_silent:
+        if node in picture.signing_disabled_reason:
             yield _warning(
                 node,
-                f"it follows, but signs nothing: {status.why_silent}",
+                f"it follows, but signs nothing: {status.signing_disabled_reason}",
                 "A node that lost its disk is let back in by itself, at most once a minute; a proven liar needs a new "
                 "key.",
             )
@@ -242,9 +247,9 @@ def _nodes(found: Observations, picture: ClusterPicture) -> Iterator[Finding]:
         )
 
 
-def _own_states(answers: Mapping[str, ClusterStatus]) -> dict[str, MemberState]:
-    """What each node that is a member says of itself."""
-    states = {node: status.member(node) for node, status in answers.items()}
+def _own_states(answers: Mapping[str, ClusterStatus]) -> dict[str, VoterState]:
+    """What each node that is a voter says of itself."""
+    states = {node: status.voter(node) for node, status in answers.items()}
     return {node: own for node, own in states.items() if own is not None}
 
 
@@ -282,7 +287,7 @@ def _divergence(size: int, shown: Mapping[str, str]) -> Finding:
         "cluster",
         f"records diverge: those cut to one length ({size} entries) end differently: {groups}",
         "Stop acting on decisions. Export each record (acp audit export --node ID) and verify it: more "
-        "members lied than the cluster can bear, or one shows a head that it does not have.",
+        "voters lied than the cluster can bear, or one shows a head that it does not have.",
     )
 
 
@@ -291,41 +296,41 @@ def _certificates(found: Observations) -> Iterator[Finding]:
     if found.client_expires_ms is not None:
         ends["this client"] = found.client_expires_ms
     for owner, end_ms in ends.items():
-        if end_ms and end_ms - found.asked_ms < EXPIRY_WARNING_MS:
-            days = (end_ms - found.asked_ms) / 86_400_000
+        if end_ms and end_ms - found.requested_ms < EXPIRY_WARNING_MS:
+            days = (end_ms - found.requested_ms) / 86_400_000
             when = f"ends in {days:.1f} days" if days > 0 else f"ended {-days:.1f} days ago"
             yield Finding(
                 "critical" if days < 1 else "warning",
                 owner,
                 f"its transport certificate {when}",
-                "Renew it: acp certs renew there, acp enrol sign at the authority, acp enrol home "
+                "Renew it: acp certs renew there, acp enroll sign at the authority, acp enroll install "
                 "there. No restart is needed.",
             )
 
 
-def _members(found: Observations) -> Iterator[Finding]:
-    """Findings for newcomers that have not joined and members proven faulty."""
+def _voters(found: Observations) -> Iterator[Finding]:
+    """Findings for newcomers that have not joined and voters proven faulty."""
     if found.membership is None:
         return
     for newcomer in found.membership.newcomers:
         yield _warning(
             newcomer.id,
-            "it was approved as a member, and has not joined yet",
+            "it was approved as a voter, and has not joined yet",
             "It joins by itself when its node runs and has caught up. If it is not to come any more: "
-            f"acp members remove {newcomer.id}",
+            f"acp voters remove {newcomer.id}",
         )
-    for member in found.membership.members:
-        if member.faulty:
+    for voter in found.membership.voters:
+        if voter.faulty:
             yield _critical(
-                member.id,
-                f"it is proven to have contradicted itself (entry {member.proven_by})",
-                "Read it with acp audit evidence, then replace the node with a new key (acp members replace). "
+                voter.id,
+                f"it is proven to have contradicted itself (entry {voter.proven_by})",
+                "Read it with acp audit evidence, then replace the node with a new key (acp voters replace). "
                 "Take its host for taken over until you know better.",
             )
 
 
 def _work(found: Observations) -> Iterator[Finding]:
-    recent = sum(found.asked_ms - at < HOUR_MS for at in found.changes_ms)
+    recent = sum(found.requested_ms - at < HOUR_MS for at in found.changes_ms)
     if recent >= MANY_CHANGES:
         yield _warning(
             "cluster",
@@ -333,9 +338,10 @@ def _work(found: Observations) -> Iterator[Finding]:
             "acp audit log --type coordinator shows when. Look for a node that flaps, a slow disk, or "
             "clocks that differ.",
         )
-    summary, membership = found.summary, found.membership
+    summary = found.summary
+    membership = found.membership
     for executor in () if membership is None else membership.executors:
-        if found.asked_ms - executor.asked_ms > EXECUTOR_SILENCE_MS:
+        if found.requested_ms - executor.requested_ms > EXECUTOR_SILENCE_MS:
             advice = "Look whether acp executor run runs on its host, and at its log. Gates do not depend on it."
             yield _warning(executor.id, "this executor has not asked for the list within a minute", advice)
     if summary is not None and summary.unconfirmed and membership is not None:

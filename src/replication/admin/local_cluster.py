@@ -1,7 +1,7 @@
 """Starts, finds and stops the processes of a cluster on this machine.
 
 A pid in a file proves nothing, since pids are used again after a while. Before a process is signalled, its
-command line in /proc has to name the node's home.
+command line in /proc has to name the node's node directory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from replication.errors import OperatorError
-from replication.node.directory import NodeHome, read_pid
+from replication.node.directory import NodeDirectory, read_pid
 
 STOP_SECONDS: Final = 10.0
 """A node that has not ended by then after SIGTERM is killed; its record survives that."""
@@ -32,15 +32,15 @@ _POLL_SECONDS: Final = 0.05
 _LOG_LINES: Final = 8
 
 
-def running_pid(home: Path) -> int | None:
-    """The pid of the node that runs in `home`, None when none does."""
-    pid = read_pid(NodeHome(home).pid)
-    return pid if pid is not None and is_node_of(pid, home) else None
+def running_pid(node_dir: Path) -> int | None:
+    """The pid of the node that runs in `node_dir`, None when none does."""
+    pid = read_pid(NodeDirectory(node_dir).pid)
+    return pid if pid is not None and is_node_of(pid, node_dir) else None
 
 
-def is_node_of(pid: int, home: Path) -> bool:
-    """Whether process `pid` was started as the node of `home`, and has not ended."""
-    return _names(_command_line(pid), pid, home)
+def is_node_of(pid: int, node_dir: Path) -> bool:
+    """Whether process `pid` was started as the node of `node_dir`, and has not ended."""
+    return _names(_command_line(pid), pid, node_dir)
 
 
 def _command_line(pid: int) -> bytes:
@@ -51,59 +51,59 @@ def _command_line(pid: int) -> bytes:
         return b""
 
 
-def _names(command_line: bytes, pid: int, home: Path) -> bool:
-    """Whether a process with this command line was started as the node of `home`."""
-    arguments = [os.fsdecode(word).removeprefix("--home=") for word in command_line.split(b"\0")[1:] if word]
+def _names(command_line: bytes, pid: int, node_dir: Path) -> bool:
+    """Whether a process with this command line was started as the node of `node_dir`."""
+    arguments = [os.fsdecode(word).removeprefix("--node-dir=") for word in command_line.split(b"\0")[1:] if word]
     try:
         base = Path(f"/proc/{pid}/cwd").readlink()
     except OSError:
         base = Path("/")
-    wanted = home.resolve()
+    wanted = node_dir.resolve()
     return any(base.joinpath(item).resolve() == wanted for item in arguments)
 
 
-def _has_ended(pid: int, home: Path) -> bool:
+def _has_ended(pid: int, node_dir: Path) -> bool:
     """Whether the node has exited. An exiting process, whose command line is already empty, has not; a zombie has."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[0]
     except (OSError, IndexError):
         return True
     command_line = _command_line(pid)
-    return state in ("Z", "X") or (bool(command_line) and not _names(command_line, pid, home))
+    return state in ("Z", "X") or (bool(command_line) and not _names(command_line, pid, node_dir))
 
 
 def stop_pids(
     running: Mapping[Path, int], *, seconds: float = STOP_SECONDS, report: Callable[[str], None] = lambda text: None
 ) -> None:
-    """End the nodes of `running` (home to pid): SIGTERM, a wait, then SIGKILL for whoever is left. Returns when all are
+    """End the nodes of `running` (node_dir to pid): SIGTERM, a wait, then SIGKILL for whoever is left. Returns when all are
     gone.
     """
     left = dict(running)
     for number in (signal.SIGTERM, signal.SIGKILL):
-        for home, pid in left.items():
+        for node_dir, pid in left.items():
             if number is signal.SIGKILL:
-                report(f"{home.name} (pid {pid}) did not stop within {seconds:g} s and is killed")
-            if is_node_of(pid, home):
+                report(f"{node_dir.name} (pid {pid}) did not stop within {seconds:g} s and is killed")
+            if is_node_of(pid, node_dir):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
         give_up = time.monotonic() + seconds
-        while left := {home: pid for home, pid in left.items() if not _has_ended(pid, home)}:
+        while left := {node_dir: pid for node_dir, pid in left.items() if not _has_ended(pid, node_dir)}:
             if time.monotonic() >= give_up:
                 break
             time.sleep(_POLL_SECONDS)
     if left:
-        names = ", ".join(f"{home.name} (pid {pid})" for home, pid in left.items())
+        names = ", ".join(f"{node_dir.name} (pid {pid})" for node_dir, pid in left.items())
         raise OperatorError(f"These nodes cannot be stopped: {names}. Look at them with ps; the disk may hang.")
 
 
 @dataclass(slots=True)
 class LocalCluster:
-    """Nodes started as children of this process, one for each home.
+    """Nodes started as children of this process, one for each node directory.
 
     Use as a context manager to have them stopped.
     """
 
-    homes: Sequence[Path]
+    node_dirs: Sequence[Path]
     children: dict[Path, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def __enter__(self) -> LocalCluster:
@@ -113,20 +113,20 @@ class LocalCluster:
         self.stop()
 
     def start(self) -> list[Path]:
-        """Start every node that does not run yet; return the homes of those that were started."""
-        started = [home for home in self.homes if running_pid(home) is None]
-        for home in started:
-            self.children[home] = spawn_publisher(home) if is_gate(home) else spawn_node(home)
+        """Start every node that does not run yet; return the node directories of those that were started."""
+        started = [node_dir for node_dir in self.node_dirs if running_pid(node_dir) is None]
+        for node_dir in started:
+            self.children[node_dir] = spawn_publisher(node_dir) if is_gate(node_dir) else spawn_node(node_dir)
         return started
 
     def pids(self) -> dict[Path, int]:
         """The pids of the children that are alive."""
-        return {home: child.pid for home, child in self.children.items() if child.poll() is None}
+        return {node_dir: child.pid for node_dir, child in self.children.items() if child.poll() is None}
 
     def ended(self) -> dict[Path, int]:
         """Exit codes of the children that have ended."""
-        codes = {home: child.poll() for home, child in self.children.items()}
-        return {home: code for home, code in codes.items() if code is not None}
+        codes = {node_dir: child.poll() for node_dir, child in self.children.items()}
+        return {node_dir: code for node_dir, code in codes.items() if code is not None}
 
     def stop(self, report: Callable[[str], None] = lambda text: None) -> None:
         """Stop all children and wait until they are gone."""
@@ -136,13 +136,13 @@ class LocalCluster:
 
     def require_alive(self) -> None:
         """Raise `OperatorError` with the end of its log if a node has ended."""
-        for home, code in self.ended().items():
+        for node_dir, code in self.ended().items():
             raise with_log(
                 OperatorError(
-                    f"{home.name} ended with exit code {code} while the cluster was starting. Its log "
-                    f"({NodeHome(home).log}) ends with:"
+                    f"{node_dir.name} ended with exit code {code} while the cluster was starting. Its log "
+                    f"({NodeDirectory(node_dir).log}) ends with:"
                 ),
-                log_tail(home),
+                log_tail(node_dir),
             )
 
 
@@ -153,25 +153,25 @@ def with_log(error: OperatorError, tail: str) -> OperatorError:
     return error
 
 
-def log_tail(home: Path, lines: int = _LOG_LINES) -> str:
+def log_tail(node_dir: Path, lines: int = _LOG_LINES) -> str:
     """The last lines of a node's log."""
     try:
-        text = (NodeHome(home).log).read_text(encoding="utf-8", errors="replace")
+        text = (NodeDirectory(node_dir).log).read_text(encoding="utf-8", errors="replace")
     except OSError as error:
         return f"  (no log: {error.strerror})"
     return "\n".join(f"  {line}" for line in text.splitlines()[-lines:]) or "  (empty)"
 
 
 def spawn_node(
-    home: Path, command: Sequence[str] | None = None, environment: Mapping[str, str] | None = None
+    node_dir: Path, command: Sequence[str] | None = None, environment: Mapping[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start the node of `home` as a child of this process; what it prints is added to its node.log.
+    """Start the node of `node_dir` as a child of this process; what it prints is added to its node.log.
 
-    `command` runs something else in its place. It has to name the home, or it is never taken for the node.
+    `command` runs something else in its place. It has to name the node directory, or it is never taken for the node.
     """
-    own = (*ACP, "node", "run", "--home", str(home.resolve()))
+    own = (*ACP, "node", "run", "--node-dir", str(node_dir.resolve()))
     try:
-        with (NodeHome(home).log).open("ab") as log:
+        with (NodeDirectory(node_dir).log).open("ab") as log:
             # A session of its own: Ctrl-C in the terminal reaches only us, and we stop the nodes in good
             # order.
             return subprocess.Popen(  # noqa: S603  # our own interpreter and module, no shell
@@ -183,23 +183,25 @@ def spawn_node(
                 env=environment,
             )
     except OSError as error:
-        raise OperatorError(f"{home.name} cannot be started: {error.strerror}. Check {home}.") from error
+        raise OperatorError(f"{node_dir.name} cannot be started: {error.strerror}. Check {node_dir}.") from error
 
 
-def is_executor(home: Path) -> bool:
-    """Whether a home is an executor's, and no node's."""
-    return (home / "executor.crt").exists()
+def is_executor(node_dir: Path) -> bool:
+    """Whether a node directory is an executor's, and no node's."""
+    return (node_dir / "executor.crt").exists()
 
 
-def is_gate(home: Path) -> bool:
-    """Whether this is the gate folder of a local cluster, which is also the home of the process that keeps it."""
-    return home.name == "gate" and not NodeHome(home).config.exists()
+def is_gate(node_dir: Path) -> bool:
+    """Whether this is the gate directory of a local cluster, which is also the node directory of the process that keeps it."""
+    return node_dir.name == "gate" and not NodeDirectory(node_dir).config.exists()
 
 
 def spawn_publisher(gate: Path) -> subprocess.Popen[bytes]:
-    """Start the process that keeps the gate folder of a local cluster up to date."""
-    folder = gate.resolve()
-    folder.mkdir(exist_ok=True)
-    child = spawn_node(gate, (*ACP, "latches", "publish", str(folder), "--dir", str(folder.parent), "--role", "viewer"))
-    NodeHome(gate).pid.write_text(str(child.pid), encoding="ascii")
+    """Start the process that keeps the gate directory of a local cluster up to date."""
+    directory = gate.resolve()
+    directory.mkdir(exist_ok=True)
+    child = spawn_node(
+        gate, (*ACP, "status-list", "publish", str(directory), "--dir", str(directory.parent), "--role", "viewer")
+    )
+    NodeDirectory(gate).pid.write_text(str(child.pid), encoding="ascii")
     return child

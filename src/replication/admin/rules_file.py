@@ -1,4 +1,4 @@
-"""Voting rules as a person writes them: a TOML file with the keys of `Rules`, all optional.
+"""Voting rules as an approver writes them: a TOML file with the keys of `Rules`, all optional.
 
 quorum_fraction = "1/2"
 supermajority_threshold = "3/4"

@@ -43,11 +43,11 @@ SERVER_KEEPALIVE: Final[Options] = (
 )
 
 
-def channel_options(member_id: str, max_answer_bytes: int = MAX_MESSAGE_BYTES) -> Options:
-    """Options for a channel to a member. TLS checks the server's certificate against `member_id`, not its address."""
+def channel_options(voter_id: str, max_answer_bytes: int = MAX_MESSAGE_BYTES) -> Options:
+    """Options for a channel to a voter. TLS checks the server's certificate against `voter_id`, not its address."""
     return (
         *_keepalive(KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS),
-        ("grpc.ssl_target_name_override", server_name(member_id)),
+        ("grpc.ssl_target_name_override", server_name(voter_id)),
         ("grpc.max_receive_message_length", max_answer_bytes),
         ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
         # A node that comes back should be found soon: gRPC's own pauses grow to two minutes.

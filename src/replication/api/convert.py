@@ -125,7 +125,8 @@ def _layout(kind: Any) -> tuple[FieldDescriptor, ...]:
 def _plain(message: Message) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for field in _layout(type(message)):  # type: ignore[arg-type]  # types can be hashed
-        name, item = field.name, getattr(message, field.name)
+        name = field.name
+        item = getattr(message, field.name)
         if name.endswith("_json"):
             found[name.removesuffix("_json")] = json_object(item, name) if item else None
         elif field.has_presence and not message.HasField(name):

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from replication._util.codec import Digest, Name, Number
 from replication._util.limits import MAX_PAGE_SIZE, MAX_TEXT
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
@@ -58,14 +58,14 @@ class VoteInfo(Struct, frozen=True):
     revision: int
     voted_ms: int
     entry: int
-    asked_by: str = ""
-    """The certificate on whose order the member says that it voted; nobody else vouches for that."""
+    requested_by: str = ""
+    """The certificate on whose order the voter says that it voted; nobody else vouches for that."""
 
 
 class ApprovalInfo(Struct, frozen=True):
-    """A person's own word on a proposal, signed by their device with this `key`."""
+    """An approver's own word on a proposal, signed by their device with this `key`."""
 
-    person: Name
+    approver: Name
     value: VoteValue
     reason: str
     signed_ms: int
@@ -91,7 +91,7 @@ class TallyInfo(Struct, frozen=True):
     is_critical: bool
     cause: str
     entry: int
-    asked_by: str = ""
+    requested_by: str = ""
     """On whose order the proposer says that it closed the vote."""
 
 
@@ -158,7 +158,7 @@ class ProposalInfo(Struct, frozen=True):
     receipts: tuple[ReceiptInfo, ...] = ()
     missing: tuple[MissingInfo, ...] = ()
     approvals: tuple[ApprovalInfo, ...] = ()
-    asked_by: str = ""
+    requested_by: str = ""
     """On whose order the proposer says that it proposed."""
     entry: int = 0
     """The audit entry with the signed proposal."""
@@ -302,14 +302,14 @@ class EpochPage(Struct, frozen=True):
     links: tuple[bytes, ...]
 
 
-class ListFile(Struct, frozen=True):
+class StatusListFile(Struct, frozen=True):
     """A file of the signed list."""
 
     content: bytes
 
 
-class AnswerPage(Struct, frozen=True):
-    """Parts of a member's log of answers, newest first, each as canonical JSON (`verify.permits.LogExcerpt`). `next` is
+class VerdictPage(Struct, frozen=True):
+    """Parts of a voter's log of answers, newest first, each as canonical JSON (`verify.permits.LogExcerpt`). `next` is
     the `before` of the next page; 0 after the last.
     """
 
@@ -317,8 +317,8 @@ class AnswerPage(Struct, frozen=True):
     next: Number
 
 
-class Referral(Struct, frozen=True):
-    """The proposal by which a call was brought before people; `certificate` is empty until it is decided."""
+class ApprovalRequest(Struct, frozen=True):
+    """The proposal by which a call was brought before approvers; `certificate` is empty until it is decided."""
 
     proposal_id: ProposalId
     decision: Decision
@@ -357,8 +357,8 @@ class Counters(Struct, frozen=True):
     decisions: int = 0
 
 
-class MemberState(Struct, frozen=True):
-    """One member as the answering node sees it. `silent_ms` is the time since its last message."""
+class VoterState(Struct, frozen=True):
+    """One voter as the answering node sees it. `silent_ms` is the time since its last message."""
 
     id: Name
     address: str
@@ -371,7 +371,7 @@ class MemberState(Struct, frozen=True):
 
 
 class FollowsInfo(Struct, frozen=True):
-    """A node's policy `people`: it votes when so many of the group approve or reject; on membership if `changes`."""
+    """A node's policy `approvers`: it votes when so many of the group approve or reject; on membership if `changes`."""
 
     group: str
     approve: int
@@ -379,8 +379,8 @@ class FollowsInfo(Struct, frozen=True):
     changes: bool = False
 
     def applies_to(self, action: str) -> bool:
-        """Whether the node follows its people on proposals of this action."""
-        return self.changes or action != MEMBERSHIP
+        """Whether the node follows its approvers on proposals of this action."""
+        return self.changes or action != GOVERNANCE
 
 
 class Backlog(Struct, frozen=True):
@@ -393,7 +393,7 @@ class Backlog(Struct, frozen=True):
 class ClusterStatus(Struct, frozen=True):
     """The cluster as node `node_id` sees it.
 
-    `why_silent` says why this node signs nothing, `suspected` why it suspects the coordinator; both are empty when all
+    `signing_disabled_reason` says why this node signs nothing, `suspected` why it suspects the coordinator; both are empty when all
     is well. `can_progress`: whether it hears from a commit quorum, itself included. `clock_skew_ms`: by how much the
     node's clock is at least ahead of this host's (behind it, if negative); known after a survey.
     """
@@ -408,11 +408,11 @@ class ClusterStatus(Struct, frozen=True):
     tally_quorum: int
     commit_quorum: int
     node_id: Name
-    members: tuple[MemberState, ...]
+    voters: tuple[VoterState, ...]
     pending_commands: int
     counters: Counters
     version: str
-    why_silent: str = ""
+    signing_disabled_reason: str = ""
     suspected: str = ""
     can_progress: bool = True
     clock_ms: int = 0
@@ -420,25 +420,25 @@ class ClusterStatus(Struct, frozen=True):
     clock_skew_ms: int = 0
     follows: FollowsInfo | None = None
     may_vote: tuple[str, ...] = ()
-    """Names of the certificates that can cast this member's vote from elsewhere; "*" for every operator."""
+    """Names of the certificates that can cast this voter's vote from elsewhere; "*" for every operator."""
     unrecorded_votes: Backlog = Backlog()
     """This node's votes on open proposals that have not reached the audit log."""
     missing_evidence: Backlog = Backlog()
     """The open proposals that this node's policy cannot evaluate, because the node lacks their evidence."""
-    list_age_ms: int = 0
+    status_list_age_ms: int = 0
     """The age of the newest status list that this node can prove, but at most the node's uptime."""
-    max_list_age_ms: int = 0
+    max_status_list_age_ms: int = 0
     """The age at which gates close, from the voting rules."""
 
-    def member(self, member_id: str) -> MemberState | None:
-        """What the node says about one member, None if it does not list it."""
-        return next((member for member in self.members if member.id == member_id), None)
+    def voter(self, voter_id: str) -> VoterState | None:
+        """What the node says about one voter, None if it does not list it."""
+        return next((voter for voter in self.voters if voter.id == voter_id), None)
 
 
-class MemberInfo(Struct, frozen=True):
-    """One member as the record knows it.
+class VoterInfo(Struct, frozen=True):
+    """One voter as the record knows it.
 
-    `incarnation` names the disk with which it came back, and is empty for its first. A `faulty` member is proven to
+    `incarnation` names the disk with which it came back, and is empty for its first. A `faulty` voter is proven to
     have contradicted itself, by the audit entry `proven_by`; its votes count as abstentions.
     """
 
@@ -452,21 +452,21 @@ class MemberInfo(Struct, frozen=True):
 
 
 class ExecutorInfo(Struct, frozen=True):
-    """`asked_ms`: when it last asked this node for the list; 0 if not since the node started."""
+    """`requested_ms`: when it last asked this node for the list; 0 if not since the node started."""
 
     id: Name
     public_key: bytes
-    asked_ms: int = 0
+    requested_ms: int = 0
 
 
 class Membership(Struct, frozen=True):
-    """The epoch's members in coordinator order, its executors, and approved members that have not joined yet."""
+    """The epoch's voters in coordinator order, its executors, and approved voters that have not joined yet."""
 
     epoch: int
     base_height: int
-    members: tuple[MemberInfo, ...]
+    voters: tuple[VoterInfo, ...]
     executors: tuple[ExecutorInfo, ...] = ()
-    newcomers: tuple[MemberInfo, ...] = ()
+    newcomers: tuple[VoterInfo, ...] = ()
 
 
 class DeviceInfo(Struct, frozen=True):
@@ -477,8 +477,8 @@ class DeviceInfo(Struct, frozen=True):
     places: tuple[str, ...]
 
 
-class PersonInfo(Struct, frozen=True):
-    """An enrolled person, and the groups that name them. A change of their devices has to name `sequence`."""
+class ApproverInfo(Struct, frozen=True):
+    """An enrolled approver, and the groups that name them. A change of their devices has to name `sequence`."""
 
     name: Name
     devices: tuple[DeviceInfo, ...]
@@ -486,12 +486,12 @@ class PersonInfo(Struct, frozen=True):
     groups: tuple[str, ...]
 
 
-class People(Struct, frozen=True):
-    items: tuple[PersonInfo, ...]
+class Approvers(Struct, frozen=True):
+    items: tuple[ApproverInfo, ...]
 
 
 class StatementInfo(Struct, frozen=True):
-    """The audit entry with a person's statement, and the proposal that it is about, if any."""
+    """The audit entry with an approver's statement, and the proposal that it is about, if any."""
 
     proposal_id: str
     entry: int
@@ -608,7 +608,7 @@ class ListEpochsRequest(Request[EpochPage], frozen=True):
     from_epoch: Number = 0
 
 
-class GetListFileRequest(Request[ListFile], frozen=True):
+class GetStatusListFileRequest(Request[StatusListFile], frozen=True):
     name: Annotated[str, Meta(max_length=100)]
     unless: Annotated[str, Meta(max_length=64)] = ""
     wait_ms: Number = 0
@@ -622,14 +622,14 @@ class ExportChainRequest(Request[ExportPart], frozen=True):
     """Asks for the whole record, as a stream of lines."""
 
 
-class ReferRequest(Request[Referral], frozen=True):
-    """A `permits.Permit` in canonical JSON, whose answers send its call to people."""
+class ReferRequest(Request[ApprovalRequest], frozen=True):
+    """A `permits.Permit` in canonical JSON, whose answers send its call to approvers."""
 
     permit: Annotated[bytes, Meta(max_length=256 * 1024)]
 
 
-class ListAnswersRequest(Request[AnswerPage], frozen=True):
-    """A member's answers with numbers below `before`, given in a span of time, about an agent or one below it, and
+class ListVerdictsRequest(Request[VerdictPage], frozen=True):
+    """A voter's answers with numbers below `before`, given in a span of time, about an agent or one below it, and
     about a tool. What is 0 or empty does not restrict.
     """
 
@@ -645,12 +645,12 @@ class GetStatusRequest(Request[ClusterStatus], frozen=True):
     """Asks for the node's view of the cluster."""
 
 
-class ListMembersRequest(Request[Membership], frozen=True):
-    """Asks for the members and executors of the current epoch."""
+class ListVotersRequest(Request[Membership], frozen=True):
+    """Asks for the voters and executors of the current epoch."""
 
 
-class ListPeopleRequest(Request[People], frozen=True):
-    """Asks for the people who are enrolled."""
+class ListApproversRequest(Request[Approvers], frozen=True):
+    """Asks for the approvers who are enrolled."""
 
 
 class SetLogLevelRequest(Request[LogLevel], frozen=True):

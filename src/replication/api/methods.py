@@ -18,17 +18,17 @@ from replication.api.messages import (
     GetCertificateRequest,
     GetHeadRequest,
     GetHistoryRequest,
-    GetListFileRequest,
     GetProposalRequest,
+    GetStatusListFileRequest,
     GetStatusRequest,
     GetSummaryRequest,
-    ListAnswersRequest,
+    ListApproversRequest,
     ListEntriesRequest,
     ListEpochsRequest,
     ListHoldsRequest,
-    ListMembersRequest,
-    ListPeopleRequest,
     ListProposalsRequest,
+    ListVerdictsRequest,
+    ListVotersRequest,
     ProposeRequest,
     RecordExecutionRequest,
     ReferRequest,
@@ -63,10 +63,10 @@ class Call(Struct, frozen=True):
 
 
 ASK_PATH: Final = "/replication.v1.PermitService/Ask"
-"""The stream of a guard. It carries signed bytes in both directions, and so is not among the typed `CALLS`."""
+"""The stream of an enforcer. It carries signed bytes in both directions, and so is not among the typed `CALLS`."""
 
-GUARDS: Final = frozenset({Role.GUARD})
-READERS: Final = frozenset(Role) - GUARDS  # the hosts of suspects do not read the evidence against them
+ENFORCERS: Final = frozenset({Role.ENFORCER})
+READERS: Final = frozenset(Role) - ENFORCERS  # the hosts of suspects do not read the evidence against them
 OPERATORS: Final = frozenset({Role.OPERATOR, Role.ADMIN})
 SPEAKERS: Final = OPERATORS | {Role.NODE}
 """Roles that may propose, vote and close. A node's certificate works at that node only (`node.access.MayVote`)."""
@@ -90,14 +90,14 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     ListEntriesRequest: READERS,
     GetHeadRequest: READERS,
     ListEpochsRequest: READERS,
-    GetListFileRequest: READERS,
+    GetStatusListFileRequest: READERS,
     VerifyChainRequest: READERS,
     ExportChainRequest: READERS,
-    ReferRequest: GUARDS,
-    ListAnswersRequest: READERS,
+    ReferRequest: ENFORCERS,
+    ListVerdictsRequest: READERS,
     GetStatusRequest: READERS,
-    ListMembersRequest: READERS,
-    ListPeopleRequest: READERS,
+    ListVotersRequest: READERS,
+    ListApproversRequest: READERS,
     SetLogLevelRequest: frozenset({Role.ADMIN}),
 }
 

@@ -3,7 +3,7 @@
 * `main`: the table of commands, and the one place that turns errors into messages and exit codes.
 * `options`: what commands share, and how a function becomes a command. `output`: how answers are printed.
 * `views`: the layout of proposals. `stopping`: signals. `completion`: shell completion.
-* `key_file`: a person's device key in a file.
+* `key_file`: an approver's device key in a file.
 * `incidents`, `rehearsal`, `load`: the input and the work of `acp demo` and `acp bench`.
 
 `main.COMMANDS` names the module of each command.

@@ -18,7 +18,7 @@ from math import ceil
 from typing import Any, Final
 
 from replication.api.messages import ClusterStatus, Counters, Decision
-from replication.client import AsyncClient, ClusterHandle, ClusterPicture, RemoteError, merge, wait_until_settled
+from replication.client import AsyncClient, ClientConfig, ClusterOverview, RemoteError, merge, wait_until_settled
 
 CALL_SECONDS: Final = 20.0
 PAUSE_AFTER_ERROR_SECONDS: Final = 0.1
@@ -58,7 +58,7 @@ class Measurement:
         return self.heads_equal and not any(self.missing.values())
 
 
-async def measure(handle: ClusterHandle, *, clients: int, seconds: float, spread: bool) -> Measurement:
+async def measure(handle: ClientConfig, *, clients: int, seconds: float, spread: bool) -> Measurement:
     """Load the cluster for `seconds` with `clients` workers and report what came of it.
 
     With `spread` the workers start at different nodes, else all at the first one.
@@ -73,11 +73,13 @@ async def measure(handle: ClusterHandle, *, clients: int, seconds: float, spread
         for connection in connections:
             for _ in range(WARM_UP_PROPOSALS):  # connections, caches, first-time imports
                 await _one(connection, "bench")
-        before, own_before = await observer.survey(), time.process_time()
+        before = await observer.survey()
+        own_before = time.process_time()
         load = await _run(connections, clients, seconds)
         own_cpu = time.process_time() - own_before
         after = await observer.survey()
-        costs, blocks = _costs(before, after), _height(after) - _height(before)
+        costs = _costs(before, after)
+        blocks = _height(after) - _height(before)
         cost = {name: sum(each[name] for each in costs) for name in _COUNTED}
         processes = [each[name] for each in costs for name in _PROCESSES]
         cost |= {
@@ -151,9 +153,9 @@ async def _one(client: AsyncClient, target: str) -> tuple[str, Decision]:
 
 
 async def _missing(
-    client: AsyncClient, picture: ClusterPicture, decisions: Mapping[str, Decision]
+    client: AsyncClient, picture: ClusterOverview, decisions: Mapping[str, Decision]
 ) -> dict[str, tuple[str, ...]]:
-    """For each member that answers, the acknowledged decisions that it does not have, or has otherwise."""
+    """For each voter that answers, the acknowledged decisions that it does not have, or has otherwise."""
     missing = {}
     for node in sorted(picture.answered):
         known = {item.id: item.decision async for item in client.list_proposals(page_size=500, node=node)}
@@ -169,7 +171,8 @@ def _costs(before: Mapping[str, ClusterStatus], after: Mapping[str, ClusterStatu
     """Work done in between by each node that answered at the end. A restarted node counts from zero."""
     costs = []
     for node, status in after.items():
-        new, old = status.counters, before[node].counters if node in before else Counters()
+        new = status.counters
+        old = before[node].counters if node in before else Counters()
         if new.cpu_seconds < old.cpu_seconds:
             old = Counters()
         costs.append({name: getattr(new, name) - getattr(old, name) for name in _COUNTED})
@@ -177,7 +180,7 @@ def _costs(before: Mapping[str, ClusterStatus], after: Mapping[str, ClusterStatu
 
 
 def _height(answers: Mapping[str, ClusterStatus]) -> int:
-    return max((member.height for status in answers.values() for member in status.members), default=0)
+    return max((voter.height for status in answers.values() for voter in status.voters), default=0)
 
 
 def _ratio(part: float, whole: float) -> float | None:

@@ -36,7 +36,7 @@ from replication.ui.text.holds import release_scope
 from replication.verify import (
     CertificateReport,
     DecisionCertificate,
-    Succession,
+    EpochChain,
     VerificationError,
     verify_certificate,
     verify_export,
@@ -57,7 +57,7 @@ def certificate(
         Literal["json", "dsse"],
         typer.Option(
             "--format",
-            help="json: the whole proof. dsse: an envelope for other tools, signed by the members, with the decision.",
+            help="json: the whole proof. dsse: an envelope for other tools, signed by the voters, with the decision.",
         ),
     ] = "json",
 ) -> Answer | None:
@@ -92,13 +92,13 @@ def verify(
     directory: DirectoryOption = None,
     epochs: Annotated[
         Path | None,
-        "What is known of later epochs, as the folder of a gate or a newer certificate: keys that were "
+        "What is known of later epochs, as the directory of a gate or a newer certificate: keys that were "
         "replaced are believed no more.",
     ] = None,
 ) -> Answer:
     """Verify a certificate or an exported record.
 
-    Nothing is needed but the genesis file. Exit code 7 when it does not verify. Keys that members have replaced since
+    Nothing is needed but the genesis file. Exit code 7 when it does not verify. Keys that voters have replaced since
     can still sign: with the genesis file alone, who has stolen a quorum of them is believed.
     """
     trusted = load_trusted(genesis, directory)
@@ -115,12 +115,12 @@ def verify(
         answers = verify_audit(audit, trusted, known)
         return audit_report(answers, (), proven_decisions(audit, answers, trusted, known))
     report = verify_certificate(whole, trusted, known)
-    return Answer({"valid": True, "authorises": report.authorises, **to_builtins(report)}, *_proven(report))
+    return Answer({"valid": True, "authorizes": report.authorizes, **to_builtins(report)}, *_proven(report))
 
 
 def _proven(report: CertificateReport) -> Iterable[RenderableType]:
     """What a certificate proves, between two lines with the verdict."""
-    effect = "AUTHORISES" if report.authorises else "does NOT authorise"
+    effect = "AUTHORIZES" if report.authorizes else "does NOT authorize"
     words = verdict(f"The certificate is valid and {effect} what it is about.")
     facts = {
         "proposal": report.proposal_id,
@@ -133,7 +133,7 @@ def _proven(report: CertificateReport) -> Iterable[RenderableType]:
         "signed by": ", ".join(report.signers),
         "cluster": report.cluster,
     }
-    for deed, name in ("proposed", report.asked_by), ("closed", report.closed_for):
+    for deed, name in ("proposed", report.requested_by), ("closed", report.closed_for):
         facts |= {deed: f"{report.proposer} says: for {name}"} if name else {}
     orders = {voter: f"{voter} says: for {name}" for voter, name in report.voted_for.items()}
     rows = [(voter, value, orders.get(voter, "")) for voter, value in report.votes.items()]
@@ -141,9 +141,9 @@ def _proven(report: CertificateReport) -> Iterable[RenderableType]:
     return words, pairs(facts), table("Votes", ("voter", "vote", "whose word"), rows), words
 
 
-def load_epochs(path: Path, trusted: Genesis) -> Succession:
-    """What the folder of a gate, or a certificate, proves about epochs. Raises `VerificationError`."""
-    known = Succession(trusted)
+def load_epochs(path: Path, trusted: Genesis) -> EpochChain:
+    """What the directory of a gate, or a certificate, proves about epochs. Raises `VerificationError`."""
+    known = EpochChain(trusted)
     if path.is_dir():
         path /= file_name("epochs", read_head((path / HEAD_FILE).read_bytes()).epochs)
     try:

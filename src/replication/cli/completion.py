@@ -1,4 +1,4 @@
-"""Shell completion of member and proposal ids. On any error it offers nothing. Typer filters by prefix."""
+"""Shell completion of voter and proposal ids. On any error it offers nothing. Typer filters by prefix."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ NEWEST: Final = 20
 """How many proposals are offered when none is open."""
 
 
-def member_ids(ctx: typer.Context) -> list[str]:
-    """Members that the genesis file names, of the cluster that a command would go to."""
+def voter_ids(ctx: typer.Context) -> list[str]:
+    """Voters that the genesis file names, of the cluster that a command would go to."""
     try:
         options = _connection(ctx)
-        with ((options.directory or options.home or Path()) / "genesis.json").open("rb") as file:
-            members = json.loads(file.read(MAX_GENESIS_BYTES))["members"]
-        return _harmless(str(member["id"]) for member in members)
+        with ((options.directory or options.node_dir or Path()) / "genesis.json").open("rb") as file:
+            voters = json.loads(file.read(MAX_GENESIS_BYTES))["voters"]
+        return _harmless(str(voter["id"]) for voter in voters)
     except (ReplicationError, OSError, ValueError, LookupError, TypeError, RecursionError):
         return []
 

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 import typer
 
 from replication.admin.local_cluster import LocalCluster
-from replication.admin.provision import configure, node_homes, provision_cluster
+from replication.admin.provision import configure, node_node_dirs, provision_cluster
 from replication.admin.rules_file import read_rules
 from replication.cli.bench import measure
 from replication.cli.demo_checks import Check, Rehearsal, Rehearsed
@@ -24,7 +24,7 @@ from replication.cli.incidents import EXAMPLES, Expected, load_incidents
 from replication.cli.main import ExitCode
 from replication.cli.output import Answer, note, pairs, styled, table, working
 from replication.cli.signals import StoppableRunner
-from replication.client import open_folder, wait_until_ready
+from replication.client import open_directory, wait_until_ready
 from replication.errors import OperatorError
 from replication.node.config import PermitSettings
 from replication.policy.settings import PolicySettings
@@ -44,7 +44,8 @@ reason = "measurement"
 def demo(
     directory: Annotated[Path | None, typer.Option("--dir", help="Make the cluster here and keep its files.")] = None,
     examples: Annotated[
-        Path | None, "Folder with incidents.jsonl, policies/ and perhaps rules.toml and calls.jsonl. Default: built in."
+        Path | None,
+        "Directory with incidents.jsonl, policies/ and perhaps rules.toml and calls.jsonl. Default: built in.",
     ] = None,
     incidents: Annotated[Path | None, "Another file of incidents."] = None,
     keep: Annotated[bool, "Keep the temporary cluster's files."] = False,
@@ -53,7 +54,8 @@ def demo(
 
     Exit code 0 only when every decision came out as expected and every check holds.
     """
-    began, examples_dir = time.monotonic(), examples or EXAMPLES
+    began = time.monotonic()
+    examples_dir = examples or EXAMPLES
     cases = load_incidents(incidents or examples_dir / "incidents.jsonl")
     for case in cases:
         if not isinstance(case.expect, Expected):
@@ -74,7 +76,7 @@ def demo(
                 rehearsal = Rehearsal(directory, lambda what: live.update(styled(f"{next(steps)} steps done: {what}")))
                 outcomes, checks = runner.run(rehearsal.run(cases, calls))
             crashed = cluster.ended()
-        codes = {home.name: code for home, code in cluster.ended().items()}
+        codes = {node_dir.name: code for node_dir, code in cluster.ended().items()}
         clean = not crashed and not any(codes.values()) and not cluster.pids()
         facts = f"{len(codes)} processes" if clean else f"exit codes {codes}"
         checks.append(Check(clean, "all nodes ran to the end and stopped in good order", facts))
@@ -88,7 +90,9 @@ def _policies(examples: Path) -> dict[str, PolicySettings]:
         files = (examples / "policies" / f"{name}.toml", examples / "policies" / "default.toml")
         file = next(filter(Path.is_file, files), None)
         if file is None:
-            raise OperatorError(f"There is no policy {files[0]}. Give --examples a folder with policies/node-1.toml.")
+            raise OperatorError(
+                f"There is no policy {files[0]}. Give --examples a directory with policies/node-1.toml."
+            )
         found[name] = PolicySettings("cel", str(file))
     return found
 
@@ -131,7 +135,8 @@ def report(outcomes: list[Rehearsed], checks: list[Check], seconds: float) -> An
 
 
 def _row(outcome: Rehearsed) -> tuple[str, ...]:
-    proposal, incident = outcome.proposal, outcome.incident
+    proposal = outcome.proposal
+    incident = outcome.incident
     if proposal is None:
         return "", incident.name, incident.action, "", "nothing", ""
     cast = {vote.voter_id: VOTE_MARKS[vote.value] for vote in proposal.votes}
@@ -144,7 +149,9 @@ def bench(
     nodes: Annotated[int, typer.Option(help="How many voters in a temporary cluster.", min=1, max=100)] = 4,
     clients: Annotated[int, typer.Option(help="How many proposals are under way at once.", min=1)] = 1,
     seconds: Annotated[float, typer.Option(help="How long to measure.", min=0.1)] = 10.0,
-    directory: Annotated[Path | None, typer.Option("--dir", help="Measure the running cluster of this folder.")] = None,
+    directory: Annotated[
+        Path | None, typer.Option("--dir", help="Measure the running cluster of this directory.")
+    ] = None,
     spread: Annotated[
         bool, typer.Option("--spread/--one-node", help="Spread the clients over all nodes, or ask the first one only.")
     ] = True,
@@ -159,11 +166,12 @@ def bench(
         runner = stack.enter_context(StoppableRunner())
         if directory is None:
             scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="acp-bench-")))
-            policy, directory = PolicySettings("cel", str(scratch / "approve.toml")), scratch / "cluster"
+            policy = PolicySettings("cel", str(scratch / "approve.toml"))
+            directory = scratch / "cluster"
             (scratch / "approve.toml").write_text(APPROVE_ALL, encoding="utf-8")
             stack.enter_context(running_cluster(runner, directory, nodes=nodes, name="bench", policy=policy))
         note(f"Measuring for {seconds:g} s with {clients} clients …")
-        measurement = runner.run(measure(open_folder(directory), clients=clients, seconds=seconds, spread=spread))
+        measurement = runner.run(measure(open_directory(directory), clients=clients, seconds=seconds, spread=spread))
     lost = {node: len(ids) for node, ids in measurement.missing.items() if ids}
     if lost:
         verdict = f"MISSING: acknowledged decisions that a node does not have: {lost}"
@@ -181,11 +189,11 @@ def bench(
 def running_cluster(runner: StoppableRunner, directory: Path, **settings: Any) -> Iterator[LocalCluster]:
     """A new cluster in `directory`, made with these settings, that is ready; its nodes are stopped at the end."""
     provision_cluster(directory, **settings)
-    for home in node_homes(directory):  # nobody wants to wait a minute for the proof of a permit
-        configure(home, permits=PermitSettings(record_seconds=1))
-    with LocalCluster(node_homes(directory)) as cluster:
+    for node_dir in node_node_dirs(directory):  # nobody wants to wait a minute for the proof of a permit
+        configure(node_dir, permits=PermitSettings(record_seconds=1))
+    with LocalCluster(node_node_dirs(directory)) as cluster:
         cluster.start()
-        state = runner.run(wait_until_ready(open_folder(directory), cluster.require_alive)).status
-        pids = ", ".join(f"{home.name} {pid}" for home, pid in cluster.pids().items())
+        state = runner.run(wait_until_ready(open_directory(directory), cluster.require_alive)).status
+        pids = ", ".join(f"{node_dir.name} {pid}" for node_dir, pid in cluster.pids().items())
         note(f"{state.n} nodes are up (process ids: {pids}): f = {state.f}, coordinator {state.coordinator}.")
         yield cluster

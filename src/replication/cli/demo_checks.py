@@ -17,17 +17,17 @@ from typing import Final, NamedTuple
 
 from msgspec import Raw, structs
 
-from replication.api.messages import ListAnswersRequest, ProposalInfo, ProposalStatus
+from replication.api.messages import ListVerdictsRequest, ProposalInfo, ProposalStatus
 from replication.cli.audit import write_lines
 from replication.cli.certificate import read_lines
 from replication.cli.incidents import Expected, IncidentCase
-from replication.client import AsyncClient, open_folder, wait_until_settled
+from replication.client import AsyncClient, open_directory, wait_until_settled
 from replication.consensus.canonical import canonical_json
 from replication.errors import ReplicationError
 from replication.permits.audit import audit_permits
-from replication.permits.transport import PermitClient
+from replication.permits.transport import PermitTransport
 from replication.schema.genesis import load_genesis
-from replication.schema.permits import Permit, PermitRefusedError, PermitRequest
+from replication.schema.permits import Permit, PermitDeniedError, PermitRequest
 from replication.verify import VerificationError, verify_export
 from replication.verify.permits import verify_audit
 
@@ -60,7 +60,7 @@ class Rehearsal:
         self._directory = directory
         self._progress = progress
         self._genesis = load_genesis(directory / "genesis.json")
-        self._client = AsyncClient(open_folder(directory, "operator"))
+        self._client = AsyncClient(open_directory(directory, "operator"))
         self._verified = 0
         self._permits: list[Permit] = []
 
@@ -70,8 +70,8 @@ class Rehearsal:
         """Ask for a permit for each of the calls, decide all incidents, then check the record. Incidents with a window
         or expiry run concurrently, the rest in turn.
         """
-        for folder in ("certificates", "exports"):
-            (self._directory / folder).mkdir()
+        for directory in ("certificates", "exports"):
+            (self._directory / directory).mkdir()
         asked = await self._ask_permits(calls) if calls else []
         async with self._client, asyncio.TaskGroup() as tasks:
             # Most of the slow ones are meant to find no quorum. At the top of the list they would look like a fault.
@@ -84,39 +84,47 @@ class Rehearsal:
             return outcomes, [*self._check_outcomes(outcomes), *asked, *await self._check_record(len(incidents))]
 
     async def _ask_permits(self, calls: Sequence[IncidentCase]) -> list[Check]:
-        guard = PermitClient(open_folder(self._directory, "guard"), self._genesis)
+        enforcer = PermitTransport(open_directory(self._directory, "enforcer"), self._genesis)
         try:
-            await self._ask_permit(guard, calls[0])  # the first also connects, and starts the policies
-            return [await self._ask_permit(guard, call) for call in calls]
+            await self._ask_permit(enforcer, calls[0])  # the first also connects, and starts the policies
+            return [await self._ask_permit(enforcer, call) for call in calls]
         finally:
-            await guard.close()
+            await enforcer.close()
 
-    async def _ask_permit(self, guard: PermitClient, call: IncidentCase) -> Check:
-        cluster, tool, began = self._genesis.cluster, call.evidence.get("tool", ""), time.time()
-        arguments, call_id = Raw(canonical_json(call.evidence.get("arguments", {}))), secrets.token_hex(16)
-        request = PermitRequest(cluster, "guard", call.target, tool, arguments, Raw(b"{}"), call_id, int(1000 * began))
-        count = await guard.ask(request, self._genesis.epoch, CALL_SECONDS)
+    async def _ask_permit(self, enforcer: PermitTransport, call: IncidentCase) -> Check:
+        cluster = self._genesis.cluster
+        tool = call.evidence.get("tool", "")
+        began = time.time()
+        arguments = Raw(canonical_json(call.evidence.get("arguments", {})))
+        call_id = secrets.token_hex(16)
+        request = PermitRequest(
+            cluster, "enforcer", call.target, tool, arguments, Raw(b"{}"), call_id, int(1000 * began)
+        )
+        count = await enforcer.ask(request, self._genesis.epoch, CALL_SECONDS)
         try:
             self._permits.append(count.permit())
             facts = f"{count.outcome}, in {1000 * (time.time() - began):.1f} ms"
-        except PermitRefusedError as error:
+        except PermitDeniedError as error:
             facts = f"no, {str(error).rpartition(': ')[2]}"
-        return Check((count.outcome == "yes") == (call.expect == "approve"), f"a permit to {call.name}?", facts)
+        return Check((count.outcome == "allow") == (call.expect == "approve"), f"a permit to {call.name}?", facts)
 
     async def _check_permits(self) -> Check:
-        """Wait until no member has anything left to record; then hold the permits against the record."""
+        """Wait until no voter has anything left to record; then hold the permits against the record."""
         for _ in range(int(4 * SETTLE_SECONDS)):
-            audit, _problems = await audit_permits(self._client.handle, self._genesis, ListAnswersRequest(500))
+            audit, _problems = await audit_permits(self._client.handle, self._genesis, ListVerdictsRequest(500))
             if all(excerpt.root for excerpt in audit.excerpts):
                 break
             await asyncio.sleep(0.25)
         found = verify_audit(structs.replace(audit, permits=tuple(self._permits)), self._genesis)
         proven = sum(one.status == "on record" for one in found)
-        return Check(proven == len(found), "answers in permits proven by the record", f"{proven} of {len(found)}")
+        return Check(proven == len(found), "verdicts in permits proven by the record", f"{proven} of {len(found)}")
 
     async def _decide(self, incident: IncidentCase) -> Rehearsed:
         """Propose, wait for the decision, verify its certificate, and execute if it is to be executed."""
-        begin, latency_ms, proposal, problems = time.perf_counter(), 0.0, None, []
+        begin = time.perf_counter()
+        latency_ms = 0.0
+        proposal = None
+        problems = []
         try:
             proposal = await self._client.propose(
                 incident.action,
@@ -133,29 +141,30 @@ class Rehearsal:
             came_to = Expected(proposal.decision, ProposalStatus.DECIDED if proposal.approved else proposal.status)
             if incident.expect != came_to:
                 problems.append(f"{came_to}, expected {incident.expect}")
-            authorised = await self._save_certificate(proposal)
-            if incident.execute and authorised:
+            authorized = await self._save_certificate(proposal)
+            if incident.execute and authorized:
                 detail = f"{incident.action} carried out on {incident.target or 'nobody in particular'}"
                 proposal = await self._client.record_execution(proposal.id, "succeeded", detail)
             elif incident.execute:
-                problems.append("not executed, since the certificate does not authorise it")
+                problems.append("not executed, since the certificate does not authorize it")
         except ReplicationError as error:
             problems.append(str(error))
         self._progress(incident.name)
         return Rehearsed(incident, proposal, latency_ms, problems)
 
     async def _save_certificate(self, proposal: ProposalInfo) -> bool:
-        """Fetch, verify and save the certificate of a decision; return whether it authorises the action."""
+        """Fetch, verify and save the certificate of a decision; return whether it authorizes the action."""
         found = await self._client.certificate(proposal.id)
         proof = found.report
         if proof is None or (proof.digest, proof.decision) != (proposal.digest, proposal.decision):
             raise VerificationError(f"{proposal.id}: the certificate proves another decision than the node reported")
         (self._directory / "certificates" / f"{proposal.id}.json").write_text(found.text, encoding="utf-8")
         self._verified += 1
-        return proof.authorises
+        return proof.authorizes
 
     def _check_outcomes(self, outcomes: Sequence[Rehearsed]) -> list[Check]:
-        total, right = len(outcomes), sum(not outcome.problems for outcome in outcomes)
+        total = len(outcomes)
+        right = sum(not outcome.problems for outcome in outcomes)
         done = sum(one.proposal is not None and bool(one.proposal.receipts) for one in outcomes)
         wanted = sum(outcome.incident.execute for outcome in outcomes)
         return [
@@ -167,22 +176,25 @@ class Rehearsal:
     async def _check_record(self, proposals: int) -> list[Check]:
         """Export from every node, verify each export, and compare what they prove."""
         settled = await wait_until_settled(self._client, SETTLE_SECONDS)
-        heads, problems, n = [], [], self._genesis.epoch.n
-        for member in self._genesis.epoch.ids:
-            path = self._directory / "exports" / f"{member}.jsonl"
+        heads = []
+        problems = []
+        n = self._genesis.epoch.n
+        for voter in self._genesis.epoch.ids:
+            path = self._directory / "exports" / f"{voter}.jsonl"
             try:
-                write_lines(path, [line async for line in self._client.export_chain(node=member)])
+                write_lines(path, [line async for line in self._client.export_chain(node=voter)])
                 proof = await asyncio.to_thread(verify_export, read_lines(path), self._genesis)
             except (ReplicationError, OSError) as error:
-                problems.append(f"{member}: {error}")
+                problems.append(f"{voter}: {error}")
                 continue
             heads.append((proof.size, proof.height, proof.head))
             if proof.proposals != proposals:
-                problems.append(f"{member}: {proof.proposals} proposals instead of {proposals}")
-            self._progress(f"record of {member}")
+                problems.append(f"{voter}: {proof.proposals} proposals instead of {proposals}")
+            self._progress(f"record of {voter}")
         equal = len(heads) == n and len(set(heads)) == 1
         size, height, head = heads[0] if equal else (0, 0, "")
-        same, each = f"{size} entries, height {height}, head {head[:16]}", f"{n} nodes, {size} entries each"
+        same = f"{size} entries, height {height}, head {head[:16]}"
+        each = f"{n} nodes, {size} entries each"
         return [
             Check(settled is not None, "nodes came to rest on one record", f"{n} nodes"),
             Check(not problems, "exported records verified offline", "; ".join(problems) or each),

@@ -23,12 +23,12 @@ from replication.api.messages import ClusterStatus
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
 from replication.cli.output import Answer, note, table
-from replication.client import Client, ClusterHandle, Endpoint, RemoteError, ResponseError, UsageError
+from replication.client import Client, ClientConfig, Endpoint, RemoteError, ResponseError, UsageError
 from replication.crypto.pki import expiry
 from replication.errors import ReplicationError
-from replication.gate.cache import ListFolder
-from replication.gate.sources import FolderSource, ListSource, WebSource
-from replication.gate.sync import Follower, Progress
+from replication.gate.cache import StatusListCache
+from replication.gate.sources import DirectorySource, StatusListSource, WebSource
+from replication.gate.sync import Progress, StatusListSync
 from replication.schema.genesis import Genesis
 from replication.verify import VerificationError
 
@@ -54,11 +54,11 @@ def doctor(
     At nodes, quorum, records, clocks, certificates, published lists, and files here. Exit code 4 if something is.
     """
     handle = options.handle()
-    sources: list[ListSource] = [WebSource(url) for url in published or ()]
+    sources: list[StatusListSource] = [WebSource(url) for url in published or ()]
     if options.directory is not None and (options.directory / "gate").is_dir():
-        sources.append(FolderSource(ListFolder(options.directory / "gate")))
+        sources.append(DirectorySource(StatusListCache(options.directory / "gate")))
     evidence = examine(handle, min(SURVEY_SECONDS, options.timeout))
-    findings = [*diagnose(evidence), *asyncio.run(_lists(handle.genesis, sources)), *_homes(options.directory)]
+    findings = [*diagnose(evidence), *asyncio.run(_lists(handle.genesis, sources)), *_node_dirs(options.directory)]
     if not findings:
         return Answer([], said=f"{len(evidence.answers)} nodes answered, and nothing is wrong with them.")
     rows = [(finding.severity, finding.subject, finding.what, finding.advice) for finding in findings]
@@ -66,15 +66,16 @@ def doctor(
     return Answer(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
 
 
-async def _lists(genesis: Genesis | None, sources: Sequence[ListSource]) -> list[Finding]:
+async def _lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:
     return list(filter(None, await asyncio.gather(*(_list_at(genesis, source) for source in sources))))
 
 
-async def _list_at(genesis: Genesis | None, source: ListSource) -> Finding | None:
+async def _list_at(genesis: Genesis | None, source: StatusListSource) -> Finding | None:
     """Fetch a whole list as a new host would, and say how old it is."""
     if genesis is None:
-        raise UsageError("A published list is verified with the genesis file. Give --dir or --home.")
-    follower, advice = Follower(genesis), "Look at acp latches publish (or acp up), the web server, and its caches."
+        raise UsageError("A published list is verified with the genesis file. Give --dir or --node-dir.")
+    follower = StatusListSync(genesis)
+    advice = "Look at acp status-list publish (or acp up), the web server, and its caches."
     try:
         report = await follower.pull(Progress(source))
         follower.clock.require_fresh(report)
@@ -82,7 +83,8 @@ async def _list_at(genesis: Genesis | None, source: ListSource) -> Finding | Non
         return Finding("critical", source.name, f"gates that have no other source are closed: {error}", advice)
     finally:
         source.reset()
-    age, limit = follower.clock.age_seconds(report), report.epoch.rules.max_list_age_ms / 1000
+    age = follower.clock.age_seconds(report)
+    limit = report.epoch.rules.max_status_list_age_ms / 1000
     what = f"its list is {age:.0f} s old; gates close at {limit:g} s"
     if age > limit / 2:
         return Finding("warning", source.name, what, advice)
@@ -90,35 +92,35 @@ async def _list_at(genesis: Genesis | None, source: ListSource) -> Finding | Non
     return None
 
 
-def examine(handle: ClusterHandle, seconds: float) -> Observations:
+def examine(handle: ClientConfig, seconds: float) -> Observations:
     """Survey all nodes with a timeout of `seconds` per call, and probe the ports of those that do not answer."""
-    asked_ms = time.time_ns() // 1_000_000
-    membership = summary = people = rules = None
+    requested_ms = time.time_ns() // 1_000_000
+    membership = summary = approvers = rules = None
     changes_ms: list[int] = []
     with Client(handle, rounds=1, timeout_seconds=seconds) as client:
         answers = client.survey(timeout_seconds=seconds, up_to_date=True)
         if answers:
             try:
-                membership = client.members()
+                membership = client.voters()
                 summary = client.summary()
                 start = max(0, client.audit_head().audit_size - RECENT_ENTRIES)
                 page = client.audit_entries(start, MAX_PAGE_SIZE, event_type="coordinator")
                 changes_ms = [entry.time_ms for entry in page.items]
-                people = client.people()
+                approvers = client.approvers()
                 rules = None if handle.genesis is None else client.epoch().rules
             except (RemoteError, VerificationError) as error:
                 note(f"The record could not be asked: {error}")
         hashes = _hashes(client, answers, seconds)
-    addresses = {member.id: member.address for answer in answers.values() for member in answer.members}
+    addresses = {voter.id: voter.address for answer in answers.values() for voter in answer.voters}
     answered_at = {addresses.get(node) for node in answers}
     failures = {
-        endpoint.member_id: _probe(endpoint)
+        endpoint.voter_id: _probe(endpoint)
         for endpoint in handle.endpoints
-        if endpoint.member_id not in answers and endpoint.address not in answered_at
+        if endpoint.voter_id not in answers and endpoint.address not in answered_at
     }
     return Observations(
         answers=answers,
-        asked_ms=asked_ms,
+        requested_ms=requested_ms,
         failures=failures,
         membership=membership,
         summary=summary,
@@ -126,7 +128,7 @@ def examine(handle: ClusterHandle, seconds: float) -> Observations:
         client_expires_ms=round(expiry(handle.certificate).timestamp() * 1000),
         changes_ms=changes_ms,
         hashes=hashes,
-        people=people,
+        approvers=approvers,
         rules=rules,
     )
 
@@ -170,8 +172,8 @@ def _probe(endpoint: Endpoint) -> str:
     return f"{endpoint.address} answers, but not to this client; is its certificate of this cluster, and valid?"
 
 
-def _homes(directory: Path | None) -> Iterator[Finding]:
-    """Check key permissions and free disk space in a home, or in a folder of homes."""
+def _node_dirs(directory: Path | None) -> Iterator[Finding]:
+    """Check key permissions and free disk space in a node directory, or in a directory of node directories."""
     if directory is None:
         return
     for key in sorted([*directory.rglob("*.key"), *directory.rglob("signing.pem")]):

@@ -22,7 +22,7 @@ from replication.cli.options import (
 )
 from replication.cli.output import Answer, confirm, note, pairs
 from replication.cli.signals import until_stopped
-from replication.client import AsyncClient, ClusterHandle
+from replication.client import AsyncClient, ClientConfig
 from replication.consensus.holds import SELF_EXECUTING
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import check_certificate
@@ -31,13 +31,13 @@ from replication.errors import CallerError, OperatorError
 from replication.executor.actions import run_command, send_webhook
 from replication.executor.executor import Act, Executor
 from replication.executor.journal import ActionLog
-from replication.gate.sync import Follower
+from replication.gate.sync import StatusListSync
 from replication.schema.genesis import load_genesis
 from replication.schema.records import Receipt, Signed
 
 
 def run(
-    home: Annotated[Path, "The executor's own folder, as `acp init --executor` makes it."],
+    node_dir: Annotated[Path, "The executor's own directory, as `acp init --executor` makes it."],
     command: Annotated[
         str | None,
         typer.Option("--run", help="Run this command for each decision; it gets the order as JSON on stdin."),
@@ -55,7 +55,7 @@ def run(
     """Carry out approved decisions until told to stop (SIGTERM, Ctrl-C), and report each with a signed receipt.
 
     Nothing is done before the decision's certificate has verified. An action may be asked for twice, with the same
-    idempotency key. What has failed four times is left to a person, also after a restart; --retry gives it four
+    idempotency key. What has failed four times is left to an approver, also after a restart; --retry gives it four
     attempts more. Quarantine, restrict and release need no executor: gates carry them out.
     """
     if (command is None) == (webhook is None):
@@ -68,27 +68,29 @@ def run(
     for wanted in retry or ():
         if not re.fullmatch(r"prop-[0-9]{4,}", wanted):
             raise CallerError(f"--retry {wanted!r:.80} is no proposal. Give an id such as prop-0001.")
-    handle = Connection(home=home, endpoint=endpoint).handle()
+    handle = Connection(node_dir=node_dir, endpoint=endpoint).handle()
     configure_logging("debug" if verbose else "info", executor_name(handle))
-    follower, actions = Follower(load_genesis(home / "genesis.json"), home / "list", epoch), action or []
+    follower = StatusListSync(load_genesis(node_dir / "genesis.json"), node_dir / "list", epoch)
+    actions = action or []
     act = send_webhook(webhook or "", limit) if command is None else run_command(shlex.split(command), limit)
-    with ActionLog(home / "actions.log") as log:
+    with ActionLog(node_dir / "actions.log") as log:
         try:
-            until_stopped(_work(home, handle, log, act, actions, follower, retry or []))
+            until_stopped(_work(node_dir, handle, log, act, actions, follower, retry or []))
         except KeyboardInterrupt:
             note("Stopped. An action that was under way is done again at the next start.")
 
 
 async def _work(
-    home: Path,
-    handle: ClusterHandle,
+    node_dir: Path,
+    handle: ClientConfig,
     log: ActionLog,
     act: Act,
     actions: list[str],
-    follower: Follower,
+    follower: StatusListSync,
     retry: list[str],
 ) -> None:
-    name, key = executor_name(handle), SigningKey.load(home / "signing.pem")
+    name = executor_name(handle)
+    key = SigningKey.load(node_dir / "signing.pem")
     async with AsyncClient(handle) as client:
         for proposal_id in retry:
             await client.get_proposal(proposal_id)  # or it would wait for ever for one that is not there
@@ -97,7 +99,7 @@ async def _work(
         await executor.run()
 
 
-def executor_name(handle: ClusterHandle) -> str:
+def executor_name(handle: ClientConfig) -> str:
     """The executor's id, which its certificate states."""
     now = dt.datetime.now(dt.UTC)
     return check_certificate(handle.certificate, handle.authority, now, roles={Role.EXECUTOR}).name
@@ -113,22 +115,25 @@ def record(
 ) -> Answer:
     """Put on record how an approved action ended, after it was done by hand. This does not do it.
 
-    Where the cluster has executors, only what one of them signs counts: give its folder with --home. Elsewhere the node
+    Where the cluster has executors, only what one of them signs counts: give its directory with --node-dir. Elsewhere the node
     asked signs that it was told so. Either stays in the record for ever.
     """
     with options.open() as client:
-        membership = client.members()
+        membership = client.voters()
         proven = None
-        if options.home is not None:  # what is signed here is about the decision that its certificate proves
-            name, key = executor_name(client.handle), SigningKey.load(options.home / "signing.pem")
+        if options.node_dir is not None:  # what is signed here is about the decision that its certificate proves
+            name = executor_name(client.handle)
+            key = SigningKey.load(options.node_dir / "signing.pem")
             proven = client.certificate(proposal_id).report
             if proven is None:
-                raise OperatorError(f"{options.home} has no genesis.json, so nothing can be verified. Put it there.")
+                raise OperatorError(
+                    f"{options.node_dir} has no genesis.json, so nothing can be verified. Put it there."
+                )
         elif membership.executors:
             names = ", ".join(one.id for one in membership.executors)
             raise CallerError(
                 f"This cluster has executors ({names}), and only what they sign counts as carried out. Record it on "
-                f"the host of one: acp executor record {proposal_id} --home DIR ..."
+                f"the host of one: acp executor record {proposal_id} --node-dir DIR ..."
             )
         if not yes:
             about = proven or client.get_proposal(proposal_id)

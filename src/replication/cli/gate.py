@@ -1,4 +1,4 @@
-"""What stops an agent: `acp gate` says whether it may run, and `acp guard` runs its program as long as it may."""
+"""What stops an agent: `acp gate` says whether it may run, and `acp supervise` runs its program as long as it may."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ NOT_FOUND: Final = 127
 NOT_STARTED: Final = 126
 """Exit codes for a program that cannot be run, as shells have them."""
 
-GateFolderOption = Annotated[
+GateDirectoryOption = Annotated[
     Path | None,
-    typer.Option("--gate", help="The folder that acp latches keeps. Default: gate in --dir, as acp up has it."),
+    typer.Option("--gate", help="The directory that acp status-list keeps. Default: gate in --dir, as acp up has it."),
 ]
 
 
 def gate(
     target: Annotated[str, typer.Argument(metavar="TARGET", help="Whom to let run.", show_default=False)] = "",
-    gate_dir: GateFolderOption = None,
+    gate_dir: GateDirectoryOption = None,
     listen: Annotated[
         str | None, typer.Option(help="Answer gateways there instead: 200 or 403.", metavar="HOST:PORT|unix:PATH")
     ] = None,
@@ -58,11 +58,11 @@ def gate(
         raise CallerError("Say either whom it is about, or with --listen where to answer gateways.")
     if not target:
         from replication.integrations.gateway import serve  # who only asks need not wait for a server
-        from replication.permits.client import PermitGuard
+        from replication.permits.client import PermitEnforcer
 
         configure_logging("info", "gate")
         opened = open_gate(gate_dir, genesis, directory)
-        asking = (permits, PermitGuard(directory or Path(), opened)) if permits else None
+        asking = (permits, PermitEnforcer(directory or Path(), opened)) if permits else None
         with suppress(KeyboardInterrupt):
             until_stopped(serve(opened, header, listen, health, asking))
         return None
@@ -71,7 +71,8 @@ def gate(
 
 def _answer(gate: Gate, target: str) -> Answer:
     _require_agent(target)
-    answer, age = gate.check(target), gate.age_seconds()
+    answer = gate.check(target)
+    age = gate.age_seconds()
     document = {
         **{"target": target, "open": answer.is_open, "state": answer.state, "why": answer.why},
         "proposal_ids": [hold.proposal_id for hold in answer.holds],
@@ -88,7 +89,7 @@ def _answer(gate: Gate, target: str) -> Answer:
 def guard(
     agent: Annotated[str, typer.Argument(metavar="AGENT", help="Whose program it is.")],
     command: Annotated[list[str], typer.Argument(metavar="-- PROGRAM", help="What to run.")],
-    gate_dir: GateFolderOption = None,
+    gate_dir: GateDirectoryOption = None,
     grace: Annotated[
         float, typer.Option(help="Seconds to stand still, while nobody knows what is decided, before it ends.", min=0)
     ] = 60.0,
@@ -119,7 +120,7 @@ def _require_agent(name: str) -> None:
 
 
 def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
-    """The gate in a folder, or that of a cluster on this machine."""
+    """The gate in a directory, or that of a cluster on this machine."""
     from replication.gate.gate import Gate  # here, since the gate is closed too where it cannot be imported
 
     trusted = load_trusted(genesis, directory)

@@ -40,7 +40,7 @@ class Expected(Struct, frozen=True):
 
 class IncidentCase(Struct, frozen=True, kw_only=True):
     """One incident. `expect` is the cluster's outcome, or the vote of the policy under test. `votes` are expected votes
-    by member. `execute` has the demonstration record a receipt. `ends` is only for trying a policy.
+    by voter. `execute` has the demonstration record a receipt. `ends` is only for trying a policy.
     """
 
     name: str
@@ -93,7 +93,7 @@ def _incident(line: str, place: str) -> IncidentCase:
     if data.get("type") == PERMIT:  # a call that was recorded with its permit
         call = decode(line.encode(), Permit).request
         evidence = {**json.loads(encode(call.evidence)), "refusals": 0}
-        data = {"name": place, "action": PERMIT, "target": call.agent, "proposer": call.guard, "evidence": evidence}
+        data = {"name": place, "action": PERMIT, "target": call.agent, "proposer": call.enforcer, "evidence": evidence}
     if isinstance(data.get("evidence"), dict):
         raw = canonical_json(copy_evidence(data["evidence"]))
         if len(raw) > MAX_EVIDENCE_BYTES:

@@ -1,4 +1,4 @@
-"""`acp node`: run the voter of a home, ask how it is, save it in a file, and make it again from one."""
+"""`acp node`: run the voter of a node directory, ask how it is, save it in a file, and make it again from one."""
 
 from __future__ import annotations
 
@@ -19,23 +19,25 @@ from replication.errors import CallerError, OperatorError
 from replication.node.config import read_config
 from replication.node.directory import check_access
 
-HomeOption = Annotated[Path, typer.Option(envvar="ACP_HOME", help="The node's home, such as DIR/node-1.")]
+NodeDirOption = Annotated[
+    Path, typer.Option(envvar="ACP_NODE_DIR", help="The node's node directory, such as DIR/node-1.")
+]
 PassphraseOption = Annotated[
     Path | None, f"File with the passphrase ({MIN_PASSPHRASE} characters or more), mode 0600. Default: ask."
 ]
 
 
-def run(home: HomeOption) -> None:
+def run(node_dir: NodeDirOption) -> None:
     """Run one voter until it is told to stop (SIGTERM, Ctrl-C)."""
-    if not home.is_dir():
-        raise OperatorError(f"{home} does not exist. Give a home that acp init made, such as DIR/node-1.")
+    if not node_dir.is_dir():
+        raise OperatorError(f"{node_dir} does not exist. Give a node directory that acp init made, such as DIR/node-1.")
     from replication.node.server import run as serve  # here, as a probe of health should be quick
 
-    raise typer.Exit(serve(home))
+    raise typer.Exit(serve(node_dir))
 
 
 def health(
-    home: HomeOption,
+    node_dir: NodeDirOption,
     service: Annotated[
         Literal["live", "ready"], "live: the process answers. ready: it can also serve clients."
     ] = "live",
@@ -45,10 +47,10 @@ def health(
 
     For a supervisor. That a quorum is missing is no reason to restart a node, so `live` does not ask for one.
     """
-    answer = ask_health(check_access(home), service, timeout)
-    document = {"home": home, "service": service, "answer": answer}
+    answer = ask_health(check_access(node_dir), service, timeout)
+    document = {"node_dir": node_dir, "service": service, "answer": answer}
     code = ExitCode.OK if answer == "SERVING" else ExitCode.UNAVAILABLE
-    return Answer(document, said=f"{home}: {service}: {answer}", code=code)
+    return Answer(document, said=f"{node_dir}: {service}: {answer}", code=code)
 
 
 def log_level(
@@ -65,7 +67,7 @@ def log_level(
 
 def backup(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File to make.")],
-    home: HomeOption,
+    node_dir: NodeDirOption,
     record_only: Annotated[bool, "Without keys and settings: not enough for a lost host."] = False,
     without_record: Annotated[bool, "Keys and settings alone: the other nodes have the record."] = False,
     passphrase_file: PassphraseOption = None,
@@ -77,9 +79,9 @@ def backup(
     if record_only and without_record:
         raise CallerError("A backup with neither the record nor the keys has nothing. Leave one option out.")
     passphrase = None if record_only else _passphrase(passphrase_file, new=True)
-    height = backups.back_up(home, file, passphrase, with_record=not without_record)
-    lacking = [] if record_only else backups.elsewhere(read_config(home / "config.toml"))
-    what = f"keys and settings of {home}" if without_record else f"the record of {home} up to height {height}"
+    height = backups.back_up(node_dir, file, passphrase, with_record=not without_record)
+    lacking = [] if record_only else backups.elsewhere(read_config(node_dir / "config.toml"))
+    what = f"keys and settings of {node_dir}" if without_record else f"the record of {node_dir} up to height {height}"
     advice = (
         "It is without keys: this file alone cannot replace a lost host."
         if record_only
@@ -93,15 +95,16 @@ def backup(
 
 def restore(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")],
-    home: HomeOption,
+    node_dir: NodeDirOption,
     passphrase_file: PassphraseOption = None,
 ) -> Answer:
-    """Make a home, or the record that it lost, from a backup. Its node observes until the others let it back in.
+    """Make a node directory, or the record that it lost, from a backup. Its node observes until the others let it back in.
 
     The backup does not say what the node signed after it was made, so it must not go on as the one it was.
     """
-    done = backups.restore(file, home, lambda: _passphrase(passphrase_file, new=False))
-    cluster, name = done.genesis.cluster, done.member_id
+    done = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
+    cluster = done.genesis.cluster
+    name = done.voter_id
     old = (
         f"Its settings, certificate and trusted authorities are those of {done.made:%Y-%m-%d %H:%M} UTC. "
         "If the authority was replaced since, run acp certs trust and renew before you start it."
@@ -117,12 +120,12 @@ def restore(
             "lacking": done.lacking,
         },
         said=(
-            f"{home}: the record of {name} in cluster {cluster} up to height {done.height}.",
+            f"{node_dir}: the record of {name} in cluster {cluster} up to height {done.height}.",
             *([old] if done.is_whole else []),
             f"The other nodes look for it at {done.address}. If this host has another address, write it into "
-            f"config.toml (listen), and have the members vote on it: acp members replace {name} --address HOST:PORT",
+            f"config.toml (listen), and have the voters vote on it: acp voters replace {name} --address HOST:PORT",
             *(f"Before it can start: {problem}" for problem in done.lacking),
-            f"Make sure that no other node runs as {name}, then: acp node run --home {quoted(home)}",
+            f"Make sure that no other node runs as {name}, then: acp node run --node-dir {quoted(node_dir)}",
         ),
     )
 

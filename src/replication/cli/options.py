@@ -24,35 +24,35 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_
 import typer
 
 from replication._util.limits import id_of
-from replication.cli.completion import member_ids, proposal_ids
+from replication.cli.completion import proposal_ids, voter_ids
 from replication.cli.output import is_terminal, print_answers
 from replication.errors import CallerError
 
 if TYPE_CHECKING:
-    from replication.client import Client, ClusterHandle
+    from replication.client import Client, ClientConfig
     from replication.schema.genesis import Genesis
 
 CLIENT_ROUNDS: Final = 3
 """How often a command tries all nodes before it says that none answers: about half a second for a stopped cluster."""
 
-MARKS: Final = {"config.toml": "home", "executor.crt": "home", "clients": "directory"}
-"""Files that identify a home or a cluster folder, and the `Connection` field that it belongs in."""
+MARKS: Final = {"config.toml": "node_dir", "executor.crt": "node_dir", "clients": "directory"}
+"""Files that identify a node directory or a cluster directory, and the `Connection` field that it belongs in."""
 
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 """Ten years; longer is a mistake in the unit."""
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout.")]
-DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster folder.")]
+DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
 EpochOption = Annotated[
     str, typer.Option(help="Believe no keys retired before this epoch, as acp status prints it.", metavar="N:DIGEST")
 ]
-RequiredDirectoryOption = Annotated[Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster folder.")]
+RequiredDirectoryOption = Annotated[Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
 GenesisOption = Annotated[Path | None, "The genesis file to trust. Default: the one in --dir."]
 OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write to this file instead of stdout.")]
 PolicyOption = Annotated[
     str,
     typer.Option(
-        help="How the voters decide: manual, cel:FILE, python:package.module:callable or people:GROUP:YES:NO. "
+        help="How the voters decide: manual, cel:FILE, python:package.module:callable or approvers:GROUP:YES:NO. "
         "The last follows keys of f + 1 places: with phones alone, four nodes need two consoles.",
         metavar="POLICY",
     ),
@@ -90,10 +90,10 @@ ProposalArgument = Annotated[
 class Connection:
     """Where to connect and as whom. The fields are the shared options."""
 
-    directory: Annotated[Path | None, typer.Option("--dir", help="Cluster folder. Default: $ACP_DIR.")] = None
-    home: Annotated[
+    directory: Annotated[Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR.")] = None
+    node_dir: Annotated[
         Path | None,
-        "Speak as the node or executor of this home, on its own host. Default: $ACP_HOME.",
+        "Speak as the node or executor of this node directory, on its own host. Default: $ACP_NODE_DIR.",
     ] = None
     role: Annotated[
         Literal["viewer", "operator", "admin", "executor"] | None,
@@ -103,29 +103,29 @@ class Connection:
     cert: Annotated[Path | None, "Client certificate (PEM)."] = None
     key: Annotated[Path | None, "Its private key (PEM)."] = None
     ca: Annotated[Path | None, "The cluster's authority (PEM)."] = None
-    node: Annotated[str | None, typer.Option(help="Ask this member and no other.", autocompletion=member_ids)] = None
+    node: Annotated[str | None, typer.Option(help="Ask this voter and no other.", autocompletion=voter_ids)] = None
     timeout: Annotated[float, "Seconds for the whole call."] = 10.0
 
     def with_defaults(self) -> Connection:
-        """These options, with a cluster filled in if they name none: ``ACP_DIR``, ``ACP_HOME``, or `place_here`."""
-        if self.directory is not None or self.home is not None:
+        """These options, with a cluster filled in if they name none: ``ACP_DIR``, ``ACP_NODE_DIR``, or `place_here`."""
+        if self.directory is not None or self.node_dir is not None:
             return self
         if directory := os.environ.get("ACP_DIR"):
             return replace(self, directory=Path(directory))
         if self.endpoint:
             return self
-        if home := os.environ.get("ACP_HOME"):
-            return replace(self, home=Path(home))
+        if node_dir := os.environ.get("ACP_NODE_DIR"):
+            return replace(self, node_dir=Path(node_dir))
         return replace(self, **place_here())
 
-    def handle(self) -> ClusterHandle:
-        """The connection that these options describe. With --node it reaches only that member, whose address is looked
+    def handle(self) -> ClientConfig:
+        """The connection that these options describe. With --node it reaches only that voter, whose address is looked
         up in the cluster if needed. Raises as `replication.client.resolve`.
         """
         from replication.client import Client, resolve
 
-        if self.home is not None:
-            handle = _of_home(self.home, self.endpoint or [])
+        if self.node_dir is not None:
+            handle = _of_node_dir(self.node_dir, self.endpoint or [])
         else:
             handle = resolve(
                 directory=self.directory,
@@ -161,45 +161,45 @@ def typed(ctx: typer.Context) -> str:
 
 
 def place_here() -> dict[str, Any]:
-    """The `Connection` field for the working directory if it is a home or cluster folder, or contains exactly one.
-    Folders of other users are ignored.
+    """The `Connection` field for the working directory if it is a node directory or cluster directory, or contains exactly one.
+    Directories of other users are ignored.
     """
     found = []
     with suppress(OSError):  # what cannot be read is not ours
-        for folder in (Path(), *sorted(Path().iterdir())):
-            is_ours = folder.lstat().st_uid == os.getuid() and (folder / "genesis.json").is_file()
-            kind = next((kind for file, kind in MARKS.items() if is_ours and (folder / file).exists()), None)
+        for directory in (Path(), *sorted(Path().iterdir())):
+            is_ours = directory.lstat().st_uid == os.getuid() and (directory / "genesis.json").is_file()
+            kind = next((kind for file, kind in MARKS.items() if is_ours and (directory / file).exists()), None)
             if kind is not None:
-                found.append({kind: folder})
-                if folder == Path():
+                found.append({kind: directory})
+                if directory == Path():
                     break
     return found[0] if len(found) == 1 else {}
 
 
-def _of_home(home: Path, endpoints: list[str]) -> ClusterHandle:
-    """A connection with the certificate that a home has: of a node to itself, of an executor to all nodes."""
+def _of_node_dir(node_dir: Path, endpoints: list[str]) -> ClientConfig:
+    """A connection with the certificate that a node directory has: of a node to itself, of an executor to all nodes."""
     from replication._util.files import require_guarded
     from replication.admin.health import own_address
     from replication.admin.local_cluster import is_executor
     from replication.client import resolve
     from replication.node.directory import check_access
 
-    if is_executor(home):
-        require_guarded(home, home / "genesis.json", home / "ca.crt")
+    if is_executor(node_dir):
+        require_guarded(node_dir, node_dir / "genesis.json", node_dir / "ca.crt")
         return resolve(
             endpoints=endpoints,
-            certificate=home / "executor.crt",
-            key=home / "executor.key",
-            authority=home / "ca.crt",
-            genesis=home / "genesis.json",
+            certificate=node_dir / "executor.crt",
+            key=node_dir / "executor.key",
+            authority=node_dir / "ca.crt",
+            genesis=node_dir / "genesis.json",
         )
-    checked = check_access(home)
+    checked = check_access(node_dir)
     handle = resolve(
         endpoints=[f"{checked.config.id}={own_address(checked)}"],
-        certificate=checked.home.tls_certificate,
-        key=checked.home.tls_key,
-        authority=checked.home.tls_authority,
-        genesis=checked.home.genesis,
+        certificate=checked.node_dir.tls_certificate,
+        key=checked.node_dir.tls_key,
+        authority=checked.node_dir.tls_authority,
+        genesis=checked.node_dir.genesis,
     )
     return handle.only(checked.config.id)
 
@@ -220,7 +220,8 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
     and adds the option --json. A function that prints while it runs declares `as_json` itself.
     """
     signature = inspect.signature(function, eval_str=True)
-    own, shared = list(signature.parameters.values()), list[inspect.Parameter]()
+    own = list(signature.parameters.values())
+    shared = list[inspect.Parameter]()
     first = own[0].name if own else ""
     if first in ("options", "client"):
         del own[0]

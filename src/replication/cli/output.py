@@ -149,7 +149,7 @@ def verdict(words: str) -> Text:
 
 
 def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Sheet:
-    """A table that colours decisions, votes and statuses. A column named ``>…`` is right-aligned. Empty columns are
+    """A table that colors decisions, votes and statuses. A column named ``>…`` is right-aligned. Empty columns are
     omitted, as is a titled table without rows.
     """
     cells = [[styled(cell) for cell in row] for row in rows]
@@ -161,7 +161,9 @@ class Sheet:
     """A table that never breaks a word. If it cannot fit, each row is printed as a list of names and values."""
 
     def __init__(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> None:
-        self._title, self._columns, self._rows = title, columns, rows
+        self._title = title
+        self._columns = columns
+        self._rows = rows
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         from rich.table import Table
@@ -206,7 +208,7 @@ class Sheet:
 
 
 def styled(cell: object) -> Text:
-    """A cell as text in the colour of what it says: a mapping as JSON, a list with one item a line."""
+    """A cell as text in the color of what it says: a mapping as JSON, a list with one item a line."""
     from rich.text import Text
 
     if isinstance(cell, Text):

@@ -13,7 +13,7 @@ import typer
 from msgspec import structs
 
 from replication._util.codec import encode
-from replication.api.messages import Decision, ListAnswersRequest
+from replication.api.messages import Decision, ListVerdictsRequest
 from replication.cli.audit import write_lines
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
@@ -22,12 +22,12 @@ from replication.client import Client
 from replication.errors import CallerError, ReplicationError
 from replication.permits.audit import audit_permits
 from replication.schema.genesis import Genesis
-from replication.schema.permits import Permit, PermitAnswer
+from replication.schema.permits import Permit, PermitVerdict
 from replication.schema.voting_rules import LONGEST_PERMIT_MS
 from replication.ui.html import moment
-from replication.verify import Succession, verify_certificate
+from replication.verify import EpochChain, verify_certificate
 from replication.verify.errors import read
-from replication.verify.permits import AuditedAnswer, PermitAudit, epochs_of, requests_proposed, verify_audit
+from replication.verify.permits import AuditedVerdict, PermitAudit, epochs_of, requests_proposed, verify_audit
 
 
 def permits(
@@ -36,53 +36,57 @@ def permits(
     tool: Annotated[str, "Only calls of this tool."] = "",
     since: Annotated[datetime | None, typer.Option(help="From then on, UTC.", metavar="DATE[THH:MM:SS]")] = None,
     until: Annotated[datetime | None, typer.Option(help="Up to then, UTC.", metavar="DATE[THH:MM:SS]")] = None,
-    last: Annotated[int, typer.Option(help="The newest N answers of each member.", min=1, max=10_000)] = 20,
+    last: Annotated[int, typer.Option(help="The newest N verdicts of each voter.", min=1, max=10_000)] = 20,
     check: Annotated[Path | None, "Instead: hold the permits in this file, one a line, against the record."] = None,
     output: Annotated[Path | None, typer.Option("--output", "-o", help="Save the proofs, for acp verify.")] = None,
 ) -> Answer:
-    """Show which members allowed which tool calls, proven by the record.
+    """Show which voters allowed which tool calls, proven by the record.
 
-    Every member is asked for its own answers. Those of the last minute are pending. Exit code 7 if a member shows no
-    proof of an answer after ten minutes, or has recorded another one in its place. A call that went to people is shown
+    Every voter is asked for its own verdicts. Those of the last minute are pending. Exit code 7 if a voter shows no
+    proof of an verdict after ten minutes, or has recorded another one in its place. A call that went to approvers is shown
     with their decision; its certificate, which has the arguments of the call, is saved with the proofs.
     """
     handle = options.handle()
     if handle.genesis is None:
-        raise CallerError("Only with the genesis file can this be proven. Give the cluster's folder with --dir DIR.")
+        raise CallerError("Only with the genesis file can this be proven. Give the cluster's directory with --dir DIR.")
     held = [read(line, Permit, f"{check}: ") for line in check.read_bytes().splitlines() if line] if check else []
     if check and not held:
         raise CallerError(f"{check} holds no permits. Write permit.text into it, one a line.")
-    query = ListAnswersRequest(last, 0, _milliseconds(since), _milliseconds(until), agent, tool)
+    query = ListVerdictsRequest(last, 0, _milliseconds(since), _milliseconds(until), agent, tool)
     audit, problems = asyncio.run(audit_permits(handle, handle.genesis, query, held, options.timeout))
-    answers, waiting = verify_audit(audit, handle.genesis), dict[str, str]()
-    shown = {one.member for one in answers}
-    for member in sorted({endpoint.member_id for endpoint in handle.endpoints} - shown) if shown and not held else ():
-        problems.setdefault(member, "shows no such answers: it was away, was not asked, or has lost its log")
-    if referred := [one.answer for one in answers if one.answer.value == "people"]:
+    verdicts = verify_audit(audit, handle.genesis)
+    waiting = dict[str, str]()
+    shown = {one.voter for one in verdicts}
+    for voter in sorted({endpoint.voter_id for endpoint in handle.endpoints} - shown) if shown and not held else ():
+        problems.setdefault(voter, "shows no such verdicts: it was away, was not asked, or has lost its log")
+    if referred := [one.verdict for one in verdicts if one.verdict.value == "review"]:
         try:
             with options.open() as client:
                 certificates, waiting = _fetch_decisions(client, handle.genesis, referred)
             audit = structs.replace(audit, certificates=certificates)
         except ReplicationError as error:
-            problems["what people have decided"] = str(error)
-    decided = proven_decisions(audit, answers, handle.genesis)
+            problems["what approvers have decided"] = str(error)
+    decided = proven_decisions(audit, verdicts, handle.genesis)
     for request, text in waiting.items():  # a call that has expired may wait again
         decided[request] = f"{decided[request]}; {text}" if request in decided else text
-    found = audit_report(answers, problems.items(), decided)
+    found = audit_report(verdicts, problems.items(), decided)
     if output is not None:
         write_lines(output, [encode(audit).decode()])
-    if problems.keys() >= {endpoint.member_id for endpoint in handle.endpoints} and not audit.excerpts:
+    if problems.keys() >= {endpoint.voter_id for endpoint in handle.endpoints} and not audit.excerpts:
         found.code = ExitCode.UNAVAILABLE
     return found
 
 
 def _fetch_decisions(
-    client: Client, genesis: Genesis, referred: list[PermitAnswer]
+    client: Client, genesis: Genesis, referred: list[PermitVerdict]
 ) -> tuple[tuple[str, ...], dict[str, str]]:
-    """Of calls that went to people: the certificates of those decided, and what still waits, by request digest."""
-    decided, waiting = dict[tuple[str, Decision], str](), dict[str, str]()
-    agents, times = {answer.agent for answer in referred}, [answer.asked_ms for answer in referred]
-    earliest, latest = min(times) - genesis.epoch.rules.approved_permit_life_ms, max(times) + 2 * LONGEST_PERMIT_MS
+    """Of calls that went to approvers: the certificates of those decided, and what still waits, by request digest."""
+    decided = dict[tuple[str, Decision], str]()
+    waiting = dict[str, str]()
+    agents = {verdict.agent for verdict in referred}
+    times = [verdict.requested_ms for verdict in referred]
+    earliest = min(times) - genesis.epoch.rules.approved_permit_life_ms
+    latest = max(times) + 2 * LONGEST_PERMIT_MS
     for proposal in client.list_proposals():
         is_in_time = proposal.created_ms <= latest and not 0 < proposal.decided_ms < earliest
         if proposal.action == "permit" and proposal.target in agents and is_in_time:
@@ -90,16 +94,17 @@ def _fetch_decisions(
             requests = requests_proposed(genesis.cluster, proposal.target, evidence, referred)
             if proposal.decision is Decision.PENDING:
                 waiting |= dict.fromkeys(requests, f"{proposal.id} waits")
-            elif requests:  # one of each outcome, since a member can propose any number of copies of a call
+            elif requests:  # one of each outcome, since a voter can propose any number of copies of a call
                 decided.setdefault((min(requests), proposal.decision), proposal.id)
     return tuple(client.certificate(proposal_id).text for proposal_id in decided.values()), waiting
 
 
 def proven_decisions(
-    audit: PermitAudit, answers: list[AuditedAnswer], genesis: Genesis, known: Succession | None = None
+    audit: PermitAudit, verdicts: list[AuditedVerdict], genesis: Genesis, known: EpochChain | None = None
 ) -> dict[str, str]:
     """What the certificates of an audit prove about its calls, by request digest. Raises VerificationError."""
-    found, referred = defaultdict[str, list[str]](list), [one.answer for one in answers if one.answer.value == "people"]
+    found = defaultdict[str, list[str]](list)
+    referred = [one.verdict for one in verdicts if one.verdict.value == "review"]
     epochs = epochs_of(audit, genesis, known)
     for report in (verify_certificate(text, genesis, epochs) for text in audit.certificates):
         if report.action != "permit":
@@ -112,34 +117,34 @@ def proven_decisions(
 
 
 def audit_report(
-    answers: list[AuditedAnswer], problems: Iterable[tuple[str, str]] = (), decisions: Mapping[str, str] | None = None
+    verdicts: list[AuditedVerdict], problems: Iterable[tuple[str, str]] = (), decisions: Mapping[str, str] | None = None
 ) -> Answer:
-    """One row for each call, oldest first. `problems` are members that did not show all, each with the reason;
-    `decisions` what came of requests that went to people.
+    """One row for each call, oldest first. `problems` are voters that did not show all, each with the reason;
+    `decisions` what came of requests that went to approvers.
     """
     decided = dict(decisions or {})
-    calls = defaultdict[object, list[AuditedAnswer]](list)
-    for one in sorted(answers, key=lambda one: (one.answer.asked_ms, one.member)):
-        calls[one.answer.subject].append(one)
-    counts = Counter(one.status for one in answers)
+    calls = defaultdict[object, list[AuditedVerdict]](list)
+    for one in sorted(verdicts, key=lambda one: (one.verdict.requested_ms, one.voter)):
+        calls[one.verdict.subject].append(one)
+    counts = Counter(one.status for one in verdicts)
     summary = ", ".join(f"{count} {status}" for status, count in counts.items())
     soon = " What is pending goes on record within about a minute." if counts["pending"] else ""
-    columns = ("asked", "agent", "tool", "yes", "people", "no", "decision", "proof", "why")
+    columns = ("asked", "agent", "tool", "allow", "review", "deny", "decision", "proof", "why")
     return Answer(
-        {"answers": answers, "problems": dict(problems), "decisions": decided},
+        {"verdicts": verdicts, "problems": dict(problems), "decisions": decided},
         table("", columns, [_row(said, decided) for said in calls.values()]),
-        said=[f"Answers: {summary or 'none'}.{soon}", *(f"{member}: {problem}" for member, problem in problems)],
+        said=[f"Verdicts: {summary or 'none'}.{soon}", *(f"{voter}: {problem}" for voter, problem in problems)],
         code=ExitCode.VERIFICATION if counts["missing"] or counts["contradicted"] else ExitCode.OK,
     )
 
 
-def _row(said: list[AuditedAnswer], decided: Mapping[str, str]) -> tuple[object, ...]:
-    call = said[0].answer
-    sides = (" ".join(one.member for one in said if one.answer.value == value) for value in ("yes", "people", "no"))
+def _row(said: list[AuditedVerdict], decided: Mapping[str, str]) -> tuple[object, ...]:
+    call = said[0].verdict
+    sides = (" ".join(one.voter for one in said if one.verdict.value == value) for value in ("allow", "review", "deny"))
     is_usual = {one.status for one in said} in ({"on record"}, {"pending"})
-    proof = said[0].status if is_usual else [f"{one.member} {one.status}" for one in said]
-    reasons = sorted({one.answer.reason for one in said} - {""})
-    return moment(call.asked_ms), call.agent, call.tool, *sides, decided.get(call.request, ""), proof, reasons
+    proof = said[0].status if is_usual else [f"{one.voter} {one.status}" for one in said]
+    reasons = sorted({one.verdict.reason for one in said} - {""})
+    return moment(call.requested_ms), call.agent, call.tool, *sides, decided.get(call.request, ""), proof, reasons
 
 
 def _milliseconds(when: datetime | None) -> int:

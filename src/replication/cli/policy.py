@@ -12,7 +12,7 @@ import typer
 from msgspec.structs import replace
 
 from replication.api.messages import ProposalInfo
-from replication.cli.completion import member_ids
+from replication.cli.completion import voter_ids
 from replication.cli.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection
@@ -22,7 +22,7 @@ from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
 from replication.node.config import read_config
-from replication.node.directory import NodeHome
+from replication.node.directory import NodeDirectory
 from replication.policy import engine as policies
 from replication.policy.cel import calculates_with_raw_evidence
 from replication.policy.dry_run import NO_VOTE, TrialCase, TrialResult, try_policy
@@ -46,7 +46,7 @@ def policy(
     entry: Annotated[str | None, typer.Option(help="A policy in Python.", metavar="MODULE:CALLABLE")] = None,
     voter: Annotated[
         str | None,
-        typer.Option(help="As whom it votes. Default: the node of --home.", metavar="ID", autocompletion=member_ids),
+        typer.Option(help="As whom it votes. Default: the node of --node-dir.", metavar="ID", autocompletion=voter_ids),
     ] = None,
     examples: Annotated[bool, "Try it on the incidents of acp demo as well."] = False,
     record: Annotated[bool, "Try it on the proposals of a cluster as well."] = False,
@@ -61,17 +61,17 @@ def policy(
     beside the decision and what --voter really voted, with the differences first.
 
     An incident may say which vote is expected of it. Exit code 7 when another one comes, 8 when the policy
-    cannot be used. Rules that decided nothing are listed. With --home, the policy is the one that this home names.
+    cannot be used. Rules that decided nothing are listed. With --node-dir, the policy is the one that this node directory names.
     The variable ends comes from the incident. With --record, it is reconstructed from the earlier proposals.
     """
-    home = options.home if file is None and entry is None else None
-    if sum(item is not None for item in (file, entry, home)) != 1:
-        raise CallerError("Say which policy: one of --file FILE, --entry MODULE:CALLABLE and --home DIR.")
+    node_dir = options.node_dir if file is None and entry is None else None
+    if sum(item is not None for item in (file, entry, node_dir)) != 1:
+        raise CallerError("Say which policy: one of --file FILE, --entry MODULE:CALLABLE and --node-dir DIR.")
     if not (incidents or examples or record):
         raise CallerError("Say what to try it on: a file of incidents, --examples, or --record for a cluster's.")
-    settings, owner, voting = _subject(file, entry, home)
+    settings, owner, voting = _subject(file, entry, node_dir)
     name = voter or owner or NOBODY
-    with judging(settings, home or Path(), limit or THINK_SECONDS) as (judge, rules):
+    with judging(settings, node_dir or Path(), limit or THINK_SECONDS) as (judge, rules):
         given = [incident for path in incidents or () for incident in load_incidents(path)]
         if examples:  # the votes expected there are those of the demonstration's own policies
             given += [replace(one, votes={}) for one in load_incidents(EXAMPLES / "incidents.jsonl")]
@@ -113,25 +113,25 @@ def policy(
     )
 
 
-def _subject(file: Path | None, entry: str | None, home: Path | None) -> tuple[PolicySettings, str, VotingRules]:
-    """The policy's settings, the id of its node ("" without a home), and the voting rules. Raises `OperatorError` for
-    an unusable home or a manual policy.
+def _subject(file: Path | None, entry: str | None, node_dir: Path | None) -> tuple[PolicySettings, str, VotingRules]:
+    """The policy's settings, the id of its node ("" without a node directory), and the voting rules. Raises `OperatorError` for
+    an unusable node_dir or a manual policy.
     """
-    if home is None:
+    if node_dir is None:
         chosen = PolicySettings("python", entry=entry) if entry else PolicySettings("cel", file=str(file))
         return chosen, "", Rules().voting
-    files = NodeHome(home)
+    files = NodeDirectory(node_dir)
     config = read_config(files.config)
     if not config.policy.is_program:
         raise OperatorError(
-            f"{files.config}: the policy of {config.id} is {config.policy.kind}: people vote. Give --file."
+            f"{files.config}: the policy of {config.id} is {config.policy.kind}: approvers vote. Give --file."
         )
     return config.policy, config.id, load_genesis(files.genesis).epoch.voting
 
 
 def _given(incident: IncidentCase, voter: str, voting: VotingRules) -> TrialCase:
     """An incident of a file as `voter` would see it, with the vote expected of it where the file names one."""
-    seen = policies.Incident(
+    seen = policies.PolicyInput(
         proposer=incident.proposer,
         action=incident.action,
         target=incident.target,
@@ -169,8 +169,9 @@ def _recorded(client: Client, last: int, voter: str, *, named: bool) -> list[Tri
 
 def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> TrialCase:
     """An open proposal is critical by these rules, a decided one if the record says so: the rules may have changed."""
-    vote, tally = proposal.vote_of(voter), proposal.tally
-    incident = policies.Incident(
+    vote = proposal.vote_of(voter)
+    tally = proposal.tally
+    incident = policies.PolicyInput(
         proposer=proposal.proposer_id,
         action=proposal.action,
         target=proposal.target,
@@ -191,17 +192,18 @@ def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: boo
 
 def _judged(finding: TrialResult, *, has_rules: bool) -> dict[str, Any]:
     """One result as a JSON object. ``rule`` is the deciding rule's number, "default", or None."""
-    case, judgement = finding.case, finding.judgement
+    case = finding.case
+    judgment = finding.judgment
     return {
         "name": case.name,
         "action": case.incident.action,
         "target": case.incident.target,
         "vote": finding.vote,
-        "rule": judgement.rule or ("default" if has_rules and judgement.choice is not None else None),
-        "reason": judgement.choice.reason if judgement.choice else "",
+        "rule": judgment.rule or ("default" if has_rules and judgment.choice is not None else None),
+        "reason": judgment.choice.reason if judgment.choice else "",
         "problems": [
             {"rule": found.rule, "message": found.message, "missing_key": found.missing}
-            for found in judgement.diagnostics
+            for found in judgment.diagnostics
         ],
         "expected": case.expected,
         "unexpected": finding.is_unmet,

@@ -51,14 +51,15 @@ def inbox(
 ) -> Answer:
     """Show what waits for your vote.
 
-    The most urgent comes first. You are the node of --home or --node; without either, everything is shown that is open.
+    The most urgent comes first. You are the node of --node-dir or --node; without either, everything is shown that is open.
     """
     found = list(client.list_proposals("open"))
-    me = client.handle.endpoints[0].member_id if len(client.handle.endpoints) == 1 else ""
+    me = client.handle.endpoints[0].voter_id if len(client.handle.endpoints) == 1 else ""
     waiting = waiting_for(me, found)
     if not waiting:
         return Answer([], said=f"Nothing waits for {me or 'a vote'}. See acp proposals, acp status, or acp --help.")
-    first, there = waiting[0].id, typed(ctx)
+    first = waiting[0].id
+    there = typed(ctx)
     whose = there if me else f"{there} --node ID"
     shown = waiting if every else waiting[:SHOWN]
     shown = [client.get_proposal(one.id) if one.action == "permit" else one for one in shown]  # lists name no tool
@@ -98,7 +99,7 @@ def show(client: Client, proposal_id: ProposalArgument) -> Answer:
     Its evidence, who voted how and why, what is missing until when, and whether it was carried out.
     """
     proposal = client.get_proposal(proposal_id)
-    membership = client.members()
+    membership = client.voters()
     shown = views.whole(proposal, membership, client.epochs_for(proposal), client.followers(proposal))
     return Answer(proposal, *shown)
 
@@ -146,7 +147,7 @@ def propose(
     content = parse_evidence(evidence) if evidence else None
     times = {"window_ms": to_milliseconds(window, "--window"), "expiry_ms": to_milliseconds(expiry, "--expiry")}
     # Read before the write: an error afterwards would suggest that the proposal was not made.
-    membership = client.members()
+    membership = client.voters()
     proposal = ask(client, action, target, content, wait=wait, request_id=request_id, seen=seen, **times)
     proposal = _with_receipt(client, proposal, membership)
     said = views.news(f"{proposal.id} is proposed", proposal, membership) + _status_note(client, proposal)
@@ -213,24 +214,25 @@ def vote(
     yes: YesOption = False,
     device: Annotated[Path | None, typer.Option(help="Your key file: sign under your own name.", metavar="KEY")] = None,
 ) -> Answer:
-    """Vote as a member, or under your own name.
+    """Vote as a voter, or under your own name.
 
-    A member's node signs its vote: say whose with --node, or with --home on its own host, which always works. A node
+    A voter's node signs its vote: say whose with --node, or with --node-dir on its own host, which always works. A node
     may have a list of those who may have it vote from elsewhere. With --device you sign yourself, through any node.
     """
     if device is not None:
         if value == "abstain":
-            raise CallerError("A person says approve or reject. To abstain, say nothing.")
-        own, membership = KeyFile(client, device), client.members()
+            raise CallerError("An approver says approve or reject. To abstain, say nothing.")
+        own = KeyFile(client, device)
+        membership = client.voters()
         proposal = own.say(proposal_id, value, reason, ask=not yes)
         proposal = _decided(client, proposal, membership) if wait else proposal
-        said = views.news(f"{own.person.name} said {value} on {proposal.id}", proposal, membership)
+        said = views.news(f"{own.approver.name} said {value} on {proposal.id}", proposal, membership)
         with suppress(ReplicationError):  # the write has succeeded, whatever happens here
             said += filter(None, [client.followers(proposal)])
-        return Answer({"person": own.person.name, "proposal": proposal}, said=said)
-    voter = client.handle.single().member_id
+        return Answer({"approver": own.approver.name, "proposal": proposal}, said=said)
+    voter = client.handle.single().voter_id
     # Read before the write: an error afterwards would suggest that the vote was not cast.
-    membership = client.members()
+    membership = client.voters()
     if not yes:
         about = client.get_proposal(proposal_id)
         is_known = client.handle.genesis is not None
@@ -275,6 +277,6 @@ def close(options: Connection, proposal_id: ProposalArgument) -> Answer:
     Only its proposer's node can, which is asked. This approves nothing that the missing votes could still have changed.
     """
     with options.open() as client:
-        membership = client.members()
+        membership = client.voters()
         proposal = client.close(proposal_id, node=options.node)
     return Answer(proposal, said=views.news(f"The vote on {proposal.id} is closed", proposal, membership))

@@ -1,4 +1,4 @@
-"""`acp report`: what a cluster decided, who took part and how it is, for people to look at."""
+"""`acp report`: what a cluster decided, who took part and how it is, for approvers to look at."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from replication.admin.doctor import diagnose
 from replication.api.messages import EntryInfo, VoteValue
 from replication.cli.audit import entries_of
 from replication.cli.certificate import read_lines
-from replication.cli.completion import member_ids
+from replication.cli.completion import voter_ids
 from replication.cli.doctor import SURVEY_SECONDS, examine
 from replication.cli.options import Connection, GenesisOption, load_trusted
 from replication.cli.output import Answer, pairs, table
 from replication.client import Client
-from replication.client.errors import UnknownMemberError
+from replication.client.errors import UnknownNodeError
 from replication.client.status import merge
 from replication.ui.html import milliseconds, moment, save
 from replication.ui.report.page import Live, Subject, render
-from replication.ui.report.summary import STATES, Story, tell
+from replication.ui.report.summary import STATES, ReportData, tell
 from replication.ui.text.entries import BACKGROUND, ExportedEntries, read_entry
 from replication.verify import verify_export
 
@@ -45,7 +45,7 @@ def report(
     ] = None,
     genesis: GenesisOption = None,
     voter: Annotated[
-        str, typer.Option(help="Show how this member voted, one by one.", metavar="ID", autocompletion=member_ids)
+        str, typer.Option(help="Show how this voter voted, one by one.", metavar="ID", autocompletion=voter_ids)
     ] = "",
 ) -> Answer:
     """Sum up what was decided, how, and by whom.
@@ -118,17 +118,17 @@ def _entries(client: Client, node: str, start: int, end: int) -> Iterator[EntryI
     yield from (takewhile(lambda entry: entry.sequence < end, entries_of(client, start, "", node)))
 
 
-def _votes(story: Story, voter: str) -> RenderableType:
+def _votes(story: ReportData, voter: str) -> RenderableType:
     known = [one.id for one in story.voters]
     if voter not in known:
-        raise UnknownMemberError(f"{voter!r:.80} has never been a member. Members were {', '.join(known)}.")
+        raise UnknownNodeError(f"{voter!r:.80} has never been a voter. Voters were {', '.join(known)}.")
     cases = [case for case in story.cases if voter in case.votes]
     rows = [(case.id, case.action, case.target, case.votes[voter], case.state) for case in cases]
     return table(f"Votes of {voter}", ("proposal", "action", "target", "vote", "decision"), rows)
 
 
 def _figures(subject: Subject) -> Sequence[RenderableType]:
-    """The figures, then how each member took part, and who votes alike."""
+    """The figures, then how each voter took part, and who votes alike."""
     story = subject.story
     facts = {
         "cluster": f"{subject.name} {subject.cluster_id[:16]}".strip(),
@@ -139,7 +139,7 @@ def _figures(subject: Subject) -> Sequence[RenderableType]:
         "not carried out": len(story.unconfirmed),
         "median time": milliseconds(story.median_ms),
         "changes of coordinator": len(story.turns),
-        "changes of members or rules": len(story.changes),
+        "changes of voters or rules": len(story.changes),
         "evidence against": ", ".join(sorted({item.who for item in story.accusations})) or "nobody",
         "blocs": "; ".join(_bloc(story, bloc) for bloc in story.blocs[0]) or "none",
         "findings": None if subject.live is None else len(subject.live.findings),
@@ -155,20 +155,21 @@ def _figures(subject: Subject) -> Sequence[RenderableType]:
     ]
     return (
         pairs(facts),
-        table("Votes", ("member", *(f">{value}" for value in VoteValue), ">silent", ">median time"), votes),
+        table("Votes", ("voter", *(f">{value}" for value in VoteValue), ">silent", ">median time"), votes),
         table("How often two took the same side, from 0 to 1", ("", *(f">{name}" for name in ids)), alike),
     )
 
 
-def _bloc(story: Story, members: Sequence[str]) -> str:
+def _bloc(story: ReportData, voters: Sequence[str]) -> str:
     """Who votes alike, and on how many proposals that rests."""
-    compared = min(story.common(*pair) for pair in combinations(members, 2))
-    return f"{', '.join(members)} ({compared} proposals compared)"
+    compared = min(story.common(*pair) for pair in combinations(voters, 2))
+    return f"{', '.join(voters)} ({compared} proposals compared)"
 
 
 def _document(subject: Subject) -> dict[str, object]:
     """The report for --json."""
-    story, live = subject.story, subject.live
+    story = subject.story
+    live = subject.live
     return {
         "name": subject.name,
         "cluster_id": subject.cluster_id,
@@ -186,7 +187,7 @@ def _document(subject: Subject) -> dict[str, object]:
         "voters": [
             {
                 "id": voter.id,
-                "member": voter.is_member,
+                "voter": voter.is_voter,
                 "asked": voter.asked,
                 **{value.value: voter.votes[value] for value in VoteValue},
                 "silent": voter.silent,

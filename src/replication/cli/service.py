@@ -1,4 +1,4 @@
-"""Long-running services for the people and models behind a member: `acp notify` and `acp mcp`."""
+"""Long-running services for the approvers and models behind a voter: `acp notify` and `acp mcp`."""
 
 from __future__ import annotations
 
@@ -12,44 +12,46 @@ from replication._util.escape import quoted
 from replication._util.files import read_private, require_safe_way
 from replication._util.logs import configure_logging
 from replication._util.toml import read_toml
-from replication.cli.completion import member_ids
+from replication.cli.completion import voter_ids
 from replication.cli.main import ExitCode
 from replication.cli.options import Connection, DirectoryOption
 from replication.cli.output import Answer, note
 from replication.cli.signals import until_stopped
-from replication.client import AsyncClient, ClusterHandle
+from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
-from replication.node.directory import NodeHome
-from replication.ui.notify.messages import Settings, Speaker
+from replication.node.directory import NodeDirectory
+from replication.ui.notify.messages import NotificationBuilder, Settings
 from replication.ui.notify.notifier import Notifier, services
 
 
 def notify(
     options: Connection,
     config: Annotated[
-        Path | None, "Whom to tell. What they were told is kept beside it. Default: notify.toml in --home."
+        Path | None, "Whom to tell. What they were told is kept beside it. Default: notify.toml in --node-dir."
     ] = None,
     test: Annotated[bool, "Send one message to everybody, and end."] = False,
 ) -> Answer | None:
-    """Tell people by chat, mail or pager what waits for a vote, and what became of it, until stopped.
+    """Tell approvers by chat, mail or pager what waits for a vote, and what became of it, until stopped.
 
-    With --home it speaks for the vote of that node. With another certificate it tells of every vote that is missing.
+    With --node-dir it speaks for the vote of that node. With another certificate it tells of every vote that is missing.
     The file holds addresses as apprise takes them: urls = ["slack://…", "mailto://…"].
     """
     if config is None:
-        if options.home is None:
-            raise CallerError("Nobody is named who could be told. Give --config FILE, or --home with a notify.toml.")
-        config = NodeHome(options.home).notify
+        if options.node_dir is None:
+            raise CallerError(
+                "Nobody is named who could be told. Give --config FILE, or --node-dir with a notify.toml."
+            )
+        config = NodeDirectory(options.node_dir).notify
     require_safe_way(config)
     settings = read_toml(read_private(config), Settings, str(config))  # private, since addresses hold passwords
     configure_logging("info", "notify")
     if test:
         return asyncio.run(_test(settings))
     handle = options.handle()
-    member = "" if handle.may_learn else handle.endpoints[0].member_id  # with one node, only its own vote
-    home = "" if options.home is None else f" --home {quoted(options.home.resolve())}"
+    voter = "" if handle.may_learn else handle.endpoints[0].voter_id  # with one node, only its own vote
+    node_dir = "" if options.node_dir is None else f" --node-dir {quoted(options.node_dir.resolve())}"
     try:
-        until_stopped(_notify(handle, Speaker(settings, member, home), config.with_suffix(".state")))
+        until_stopped(_notify(handle, NotificationBuilder(settings, voter, node_dir), config.with_suffix(".state")))
     except KeyboardInterrupt:
         note("Stopped.")
     return None
@@ -66,25 +68,23 @@ async def _test(settings: Settings) -> Answer:
     return Answer(results, *lines, code=ExitCode.OK if all(taken) else ExitCode.UNAVAILABLE)
 
 
-async def _notify(handle: ClusterHandle, speaker: Speaker, state: Path) -> None:
+async def _notify(handle: ClientConfig, speaker: NotificationBuilder, state: Path) -> None:
     found = services(speaker.settings)
     async with AsyncClient(handle) as client:
-        about = f"the vote of {speaker.member}" if speaker.member else "every vote"
+        about = f"the vote of {speaker.voter}" if speaker.voter else "every vote"
         note(f"{', '.join(service.name for service in found)} will hear of {about}.")
         await Notifier(client, speaker, found, state).run()
 
 
 def mcp(
-    home: Annotated[Path | None, typer.Option(envvar="ACP_HOME", help="The node's own folder.")] = None,
+    node_dir: Annotated[Path | None, typer.Option(envvar="ACP_NODE_DIR", help="The node's own directory.")] = None,
     directory: DirectoryOption = None,
-    node: Annotated[
-        str | None, typer.Option(help="The member of --dir to speak for.", autocompletion=member_ids)
-    ] = None,
+    node: Annotated[str | None, typer.Option(help="The voter of --dir to speak for.", autocompletion=voter_ids)] = None,
 ) -> None:
-    """Have a language model speak for one member: serve its tools over the Model Context Protocol.
+    """Have a language model speak for one voter: serve its tools over the Model Context Protocol.
 
     Programs that run models start this command, and speak with it on standard input and output. It uses the node's own
-    certificate, which can have no other member vote.
+    certificate, which can have no other voter vote.
     """
     try:
         from replication.integrations.mcp_voter import Monitor
@@ -92,10 +92,12 @@ def mcp(
         raise OperatorError(
             f"{error.name} is not installed. Install it with: pip install 'agent-consensus[mcp]'"
         ) from error
-    if home is None:
+    if node_dir is None:
         if directory is None or not node:
-            raise CallerError("Whom does it speak for? Give the node's own folder with --home, or --dir and --node.")
-        home = directory / node
-    connection = Connection(home=home)
-    configure_logging("warning", connection.handle().single().member_id)  # or the library sets up a log of its own
+            raise CallerError(
+                "Whom does it speak for? Give the node's own directory with --node-dir, or --dir and --node."
+            )
+        node_dir = directory / node
+    connection = Connection(node_dir=node_dir)
+    configure_logging("warning", connection.handle().single().voter_id)  # or the library sets up a log of its own
     Monitor(connection.handle).server().run("stdio")

@@ -1,4 +1,4 @@
-"""`acp latches`: carries the list from the cluster to a web server (`publish`), and on to agents' hosts (`follow`)."""
+"""`acp status-list`: carries the list from the cluster to a web server (`publish`), and on to agents' hosts (`follow`)."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from replication._util.logs import configure_logging
 from replication.cli.options import Connection, DirectoryOption, EpochOption, GenesisOption, load_trusted
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError
-from replication.gate.cache import ListUnusableError
+from replication.gate.cache import StatusListUnusableError
 from replication.gate.sources import WebSource, nodes_of
-from replication.gate.sync import Follower
-from replication.verify.status_list import ListReport
+from replication.gate.sync import StatusListSync
+from replication.verify.status_list import StatusListReport
 
 MetricsOption = Annotated[
     str | None, typer.Option(help="Serve the list's age there, for Prometheus.", metavar="HOST:PORT")
@@ -31,7 +31,7 @@ MetricsOption = Annotated[
 
 def publish(
     options: Connection,
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder that a web server serves.")],
+    output_dir: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The directory that a web server serves.")],
     watch: Annotated[
         list[str] | None,
         typer.Option(help="Follow this published address too, and report its age; may be repeated.", metavar="URL"),
@@ -39,7 +39,7 @@ def publish(
     epoch: EpochOption = "",
     metrics: MetricsOption = None,
 ) -> None:
-    """Keep the list of stopped agents in a folder of static files, until stopped.
+    """Keep the list of stopped agents in a directory of static files, until stopped.
 
     Only head.json changes; the other files are named by their digests. Any web server may serve them, and is trusted
     with nothing. Whoever can fetch them can read which agents are stopped, and the evidence of restrictions.
@@ -48,11 +48,11 @@ def publish(
 
     handle = options.handle()
     if handle.genesis is None:
-        raise CallerError("The genesis file is needed to verify the list. Give --home or --dir.")
-    own = Follower(handle.genesis, folder, epoch)
+        raise CallerError("The genesis file is needed to verify the list. Give --node-dir or --dir.")
+    own = StatusListSync(handle.genesis, output_dir, epoch)
     # A follower for each, which shares no files: so a mirror that has the head and lacks a bucket is noticed.
-    watchers = {WebSource(url): Follower(handle.genesis, pin=epoch) for url in watch or ()}
-    followers = {str(folder): own} | {source.name: watcher for source, watcher in watchers.items()}
+    watchers = {WebSource(url): StatusListSync(handle.genesis, pin=epoch) for url in watch or ()}
+    followers = {str(output_dir): own} | {source.name: watcher for source, watcher in watchers.items()}
 
     async def work() -> None:
         async with AsyncClient(handle) as client:
@@ -64,7 +64,7 @@ def publish(
 
 def follow(
     urls: Annotated[list[str], typer.Argument(metavar="URL...", help="Addresses at which the list is published.")],
-    gate_dir: Annotated[Path, typer.Option("--gate", help="The folder that the gates of this host read.")],
+    gate_dir: Annotated[Path, typer.Option("--gate", help="The directory that the gates of this host read.")],
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
     epoch: EpochOption = "",
@@ -72,13 +72,14 @@ def follow(
 ) -> None:
     """Keep this host's copy of the list up to date, until stopped. It needs no key and no certificate.
 
-    All addresses are asked side by side, and the newest list that verifies wins. Every user can read the folder.
+    All addresses are asked side by side, and the newest list that verifies wins. Every user can read the directory.
     """
-    sources, follower = [WebSource(url) for url in urls], Follower(load_trusted(genesis, directory), gate_dir, epoch)
+    sources = [WebSource(url) for url in urls]
+    follower = StatusListSync(load_trusted(genesis, directory), gate_dir, epoch)
     _run(lambda: follower.run(lambda: sources), {str(gate_dir): follower}, metrics)
 
 
-def _run(work: Callable[[], Awaitable[None]], followers: Mapping[str, Follower], metrics: str | None) -> None:
+def _run(work: Callable[[], Awaitable[None]], followers: Mapping[str, StatusListSync], metrics: str | None) -> None:
     async def with_metrics() -> None:
         if metrics is None:
             await work()
@@ -86,41 +87,41 @@ def _run(work: Callable[[], Awaitable[None]], followers: Mapping[str, Follower],
         from replication._util.http import serve_http
 
         registry = CollectorRegistry()
-        registry.register(ListMetrics(followers))
+        registry.register(StatusListMetrics(followers))
         with listen_at(metrics, "--metrics") as place:
             await asyncio.gather(work(), serve_http(make_asgi_app(registry), place, connections=16))
 
-    configure_logging("info", "latches")
+    configure_logging("info", "status_list")
     with suppress(KeyboardInterrupt):
         until_stopped(with_metrics())
 
 
-class ListMetrics(Collector):
-    """The metrics of followers, each under the label `list`: the folder that it keeps, or the address it watches."""
+class StatusListMetrics(Collector):
+    """The metrics of followers, each under the label `list`: the directory that it keeps, or the address it watches."""
 
-    def __init__(self, followers: Mapping[str, Follower]) -> None:
+    def __init__(self, followers: Mapping[str, StatusListSync]) -> None:
         self._followers = followers
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         age, limit, closed, by_source = (
             GaugeMetricFamily(name, text, labels=["list", *labels])
             for name, text, *labels in (
-                ("acp_list_age_seconds", "Age of the newest list that has verified; +Inf without one."),
-                ("acp_list_max_age_seconds", "The age at which gates close."),
-                ("acp_list_unusable", "1 while the list closes every gate for this cause.", "cause"),
-                ("acp_list_source_age_seconds", "Age of the last list that one source has given.", "source"),
+                ("acp_status_list_age_seconds", "Age of the newest list that has verified; +Inf without one."),
+                ("acp_status_list_max_age_seconds", "The age at which gates close."),
+                ("acp_status_list_unusable", "1 while the list closes every gate for this cause.", "cause"),
+                ("acp_status_list_source_age_seconds", "Age of the last list that one source has given.", "source"),
             )
         )
         for name, follower in self._followers.items():
             problem = follower.problem()
             age.add_metric([name], _age(follower, follower.report))
-            limit.add_metric([name], follower.known.latest.rules.max_list_age_ms / 1000)
-            for cause in ListUnusableError.CAUSES:
+            limit.add_metric([name], follower.known.latest.rules.max_status_list_age_ms / 1000)
+            for cause in StatusListUnusableError.CAUSES:
                 closed.add_metric([name, cause], problem is not None and problem.cause == cause)
             for source, progress in follower.sources.items():
                 by_source.add_metric([name, source], _age(follower, progress.report))
         yield from (age, limit, closed, by_source)
 
 
-def _age(follower: Follower, report: ListReport | None) -> float:
+def _age(follower: StatusListSync, report: StatusListReport | None) -> float:
     return math.inf if report is None else follower.clock.age_seconds(report)

@@ -14,15 +14,16 @@ from replication.consensus.rules import approvals_required
 from replication.ui.text import status
 from replication.ui.text.describe import matter_of
 from replication.ui.text.holds import ended_holds, hold_label
-from replication.verify import Succession
+from replication.verify import EpochChain
 
 MAX_DETAIL = 100
 """Characters of a receipt's detail that are shown; --json has all."""
 
 
-def facts(proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> dict[str, object]:
+def facts(proposal: ProposalInfo, membership: Membership, known: EpochChain | None = None) -> dict[str, object]:
     """The lines of `acp show`, by label. Empty values are not printed."""
-    tally, is_open = proposal.tally, not proposal.decided
+    tally = proposal.tally
+    is_open = not proposal.decided
     matter = matter_of(proposal, known)
     evidence = status.without_evidence(proposal) if proposal.evidence is None else proposal.evidence
     return {
@@ -32,9 +33,9 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
         "ends": ended_holds(proposal),
         "does not end": [hold_label(hold, with_target=True) for hold in proposal.remaining],
         "evidence": "" if matter.differences else evidence,
-        "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.asked_by)}",
+        "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
-        "closed by": status.on_behalf(proposal.proposer_id, tally.asked_by) if tally and tally.asked_by else "",
+        "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
         "why": "" if tally is None else status.why(tally),
         "count": "" if tally is None else _count(proposal, tally, membership),
         "outlook": status.outlook(proposal, now_ms(), membership),
@@ -44,16 +45,16 @@ def facts(proposal: ProposalInfo, membership: Membership, known: Succession | No
 
 
 def whole(
-    proposal: ProposalInfo, membership: Membership, known: Succession | None = None, followers: str = ""
+    proposal: ProposalInfo, membership: Membership, known: EpochChain | None = None, followers: str = ""
 ) -> list[RenderableType]:
-    """The full view of a proposal: facts, what `followers` of people wait for, votes and receipts."""
-    lines = {**facts(proposal, membership, known), "people": followers}
-    silent = [one.id for one in membership.members if proposal.vote_of(one.id) is None]
+    """The full view of a proposal: facts, what `followers` of approvers wait for, votes and receipts."""
+    lines = {**facts(proposal, membership, known), "approvers": followers}
+    silent = [one.id for one in membership.voters if proposal.vote_of(one.id) is None]
     votes = [
-        (f"@{one.person} (own device)", one.value.value, ago(one.signed_ms), one.reason) for one in proposal.approvals
+        (f"@{one.approver} (own device)", one.value.value, ago(one.signed_ms), one.reason) for one in proposal.approvals
     ]
     votes += [
-        (status.on_behalf(vote.voter_id, vote.asked_by), vote.value.value, ago(vote.voted_ms), vote.reason)
+        (status.on_behalf(vote.voter_id, vote.requested_by), vote.value.value, ago(vote.voted_ms), vote.reason)
         for vote in proposal.votes
     ]
     votes += [(name, "did not vote" if proposal.decided else "waiting", "", "") for name in silent]
@@ -68,7 +69,7 @@ def whole(
     ]
 
 
-def news(done: str, proposal: ProposalInfo, membership: Membership, known: Succession | None = None) -> list[str]:
+def news(done: str, proposal: ProposalInfo, membership: Membership, known: EpochChain | None = None) -> list[str]:
     """The two lines printed after a write: what was `done`, and the proposal's state."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
     stands = status.outlook(proposal, now_ms(), membership) or decided
@@ -79,7 +80,7 @@ def news(done: str, proposal: ProposalInfo, membership: Membership, known: Succe
     ]
 
 
-def waiting(proposal: ProposalInfo, known: Succession | None) -> tuple[object, ...]:
+def waiting(proposal: ProposalInfo, known: EpochChain | None) -> tuple[object, ...]:
     """A row of `acp inbox`: id, time left, and what is needed."""
     what = [matter_of(proposal, known).headline, f"{_votes(proposal)} {status.needs(proposal.missing)}"]
     return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
@@ -112,7 +113,7 @@ def _votes(proposal: ProposalInfo) -> str:
     """The votes so far, such as "2 approve, 1 reject."; empty if there are none."""
     counts = Counter(vote.value.value for vote in proposal.votes)
     parts = [f"{count} {value}" for value, count in sorted(counts.items())]
-    listed = ", ".join(parts + [f"@{one.person} {one.value}s" for one in proposal.approvals])
+    listed = ", ".join(parts + [f"@{one.approver} {one.value}s" for one in proposal.approvals])
     return f"{listed}." if listed else ""
 
 
@@ -120,7 +121,7 @@ def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> 
     """The tally and the requirements for approval, in one line."""
     critical = ", as the action is critical" if tally.is_critical else ""
     share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "most"
-    weighed = " by weight" if len({member.weight for member in membership.members}) > 1 else ""
+    weighed = " by weight" if len({voter.weight for voter in membership.voters}) > 1 else ""
     least = approvals_required(tally.is_critical, tally.total_voters)
     floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise the majority implies it
     return (
@@ -133,7 +134,7 @@ def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> 
 
 def _set_aside(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
     """A note that the rules counted the proposer as abstaining, if the tally shows that; else empty."""
-    faulty = {member.id for member in membership.members if member.faulty}
+    faulty = {voter.id for voter in membership.voters if voter.faulty}
     abstaining = sum(vote.value is VoteValue.ABSTAIN or vote.voter_id in faulty for vote in proposal.votes)
     if tally.abstain_count <= abstaining:
         return ""

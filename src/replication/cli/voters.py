@@ -1,7 +1,7 @@
-"""`acp members` and `acp rules`: who the members are, by which rules they decide, and changing that through the log.
+"""`acp voters` and `acp rules`: who the voters are, by which rules they decide, and changing that through the log.
 
-A change is proposed like any other action: a proposal `membership` whose evidence is the change. When a quorum of all
-members has approved it, the record makes the change by itself, and the next block begins a new epoch. A new member is
+A change is proposed like any other action: a proposal `governance` whose evidence is the change. When a quorum of all
+voters has approved it, the record makes the change by itself, and the next block begins a new epoch. A new voter is
 in when its node has caught up and asks for it. No certificate, the administrator's included, can change anything
 without those votes.
 """
@@ -21,27 +21,36 @@ from replication._util.toml import toml_lines
 from replication.admin.enrollment import read_request
 from replication.admin.rules_file import read_rules
 from replication.api.messages import ProposalStatus
-from replication.cli.completion import member_ids
+from replication.cli.completion import voter_ids
 from replication.cli.options import WaitOption, WindowOption, to_milliseconds
 from replication.cli.output import Answer, table
 from replication.cli.proposals import ask
 from replication.cli.views import news
 from replication.client import Client
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.crypto.roles import Role
 from replication.errors import CallerError
-from replication.schema.epochs import Add, Amend, Approvable, ExecutorIdentity, Hire, Member, Remove, Replace
-from replication.schema.records import Dismiss, Enrol
+from replication.schema.epochs import (
+    Add,
+    AddExecutor,
+    Approvable,
+    ExecutorIdentity,
+    Remove,
+    Replace,
+    UpdateRules,
+    Voter,
+)
+from replication.schema.records import EnrollApprover, RemoveApprover
 
-MemberArgument = Annotated[str, typer.Argument(metavar="ID", help="The member or executor.", autocompletion=member_ids)]
+VoterArgument = Annotated[str, typer.Argument(metavar="ID", help="The voter or executor.", autocompletion=voter_ids)]
 
 
-def list_members(client: Client) -> Answer:
-    """List the current members and executors. --json includes their keys."""
-    found = client.members()
+def list_voters(client: Client) -> Answer:
+    """List the current voters and executors. --json includes their keys."""
+    found = client.voters()
     rows: list[tuple[object, ...]] = [
-        (one.id, one.address, one.weight, f"faulty: see entry {one.proven_by}" if one.faulty else "member")
-        for one in found.members
+        (one.id, one.address, one.weight, f"faulty: see entry {one.proven_by}" if one.faulty else "voter")
+        for one in found.voters
     ]
     rows += [(one.id, one.address, "", "joins when its node has caught up") for one in found.newcomers]
     rows += [(one.id, "", "", "executor") for one in found.executors]
@@ -51,59 +60,59 @@ def list_members(client: Client) -> Answer:
 def add(
     client: Client,
     request: Annotated[
-        Path, typer.Argument(metavar="REQUEST", help="The request to join, NAME.join.json, that `acp enrol key` made.")
+        Path, typer.Argument(metavar="REQUEST", help="The request to join, NAME.join.json, that `acp enroll key` made.")
     ],
-    weight: Annotated[int, typer.Option(help="A member's voting weight.", min=1)] = 1,
+    weight: Annotated[int, typer.Option(help="A voter's voting weight.", min=1)] = 1,
     window: WindowOption = None,
     wait: WaitOption = False,
 ) -> Answer:
-    """Propose a new member or executor.
+    """Propose a new voter or executor.
 
-    A member joins by itself when its node has caught up. Once there is an executor, only what executors sign counts as
+    A voter joins by itself when its node has caught up. Once there is an executor, only what executors sign counts as
     carried out.
     """
-    member, role = _asked(request, Role.NODE, Role.EXECUTOR)
+    voter, role = _asked(request, Role.NODE, Role.EXECUTOR)
     if role is Role.EXECUTOR:
-        hired = ExecutorIdentity(member.id, member.public_key, member.possession)
-        return propose_change(client, member.id, Hire(hired), window, wait)
-    then = f"{member.id} joins as soon as its node runs and has caught up."
-    return propose_change(client, member.id, Add(changed(member, weight=weight)), window, wait, then)
+        hired = ExecutorIdentity(voter.id, voter.public_key, voter.possession)
+        return propose_change(client, voter.id, AddExecutor(hired), window, wait)
+    then = f"{voter.id} joins as soon as its node runs and has caught up."
+    return propose_change(client, voter.id, Add(changed(voter, weight=weight)), window, wait, then)
 
 
-def remove(client: Client, member_id: MemberArgument, window: WindowOption = None, wait: WaitOption = False) -> Answer:
-    """Propose to remove a member, an executor, or an approved member that has not joined yet."""
-    return propose_change(client, member_id, Remove(member_id), window, wait)
+def remove(client: Client, voter_id: VoterArgument, window: WindowOption = None, wait: WaitOption = False) -> Answer:
+    """Propose to remove a voter, an executor, or an approved voter that has not joined yet."""
+    return propose_change(client, voter_id, Remove(voter_id), window, wait)
 
 
 def replace(
     client: Client,
-    member_id: MemberArgument,
+    voter_id: VoterArgument,
     request: Annotated[
         Path | None, typer.Argument(metavar="REQUEST", help="The request of who takes the seat.")
     ] = None,
-    address: Annotated[str, "HOST:PORT, if it is the same member and has moved."] = "",
+    address: Annotated[str, "HOST:PORT, if it is the same voter and has moved."] = "",
     window: WindowOption = None,
     wait: WaitOption = False,
 ) -> Answer:
-    """Propose to give a member's seat to the node of REQUEST, or to change its address. The weight stays."""
+    """Propose to give a voter's seat to the node of REQUEST, or to change its address. The weight stays."""
     if (request is None) == (not address):
-        raise CallerError("Name either the REQUEST of who takes the seat, or with --address where the member is now.")
+        raise CallerError("Name either the REQUEST of who takes the seat, or with --address where the voter is now.")
     newcomer = None if request is None else _asked(request, Role.NODE)[0]
-    seat = _seat(client, member_id)
-    member = changed(seat, address=address) if newcomer is None else changed(newcomer, weight=seat.weight)
-    return propose_change(client, member_id, Replace(member_id, member), window, wait)
+    seat = _seat(client, voter_id)
+    voter = changed(seat, address=address) if newcomer is None else changed(newcomer, weight=seat.weight)
+    return propose_change(client, voter_id, Replace(voter_id, voter), window, wait)
 
 
 def reweight(
     client: Client,
-    member_id: MemberArgument,
+    voter_id: VoterArgument,
     weight: Annotated[int, typer.Argument(help="The new voting weight.", min=1)],
     window: WindowOption = None,
     wait: WaitOption = False,
 ) -> Answer:
-    """Propose another voting weight for a member."""
-    member = changed(_seat(client, member_id), weight=weight)
-    return propose_change(client, member_id, Replace(member_id, member), window, wait)
+    """Propose another voting weight for a voter."""
+    voter = changed(_seat(client, voter_id), weight=weight)
+    return propose_change(client, voter_id, Replace(voter_id, voter), window, wait)
 
 
 def show_rules(client: Client) -> Answer:
@@ -121,16 +130,22 @@ def propose_rules(
 ) -> Answer:
     """Propose other voting rules. What FILE leaves out is as in a new cluster, not as it is now."""
     rules = read_rules(file)
-    return propose_change(client, "rules", Amend(rules), window, wait)
+    return propose_change(client, "rules", UpdateRules(rules), window, wait)
 
 
 def propose_change(
-    client: Client, subject: str, change: Approvable | Enrol | Dismiss, window: float | None, wait: bool, then: str = ""
+    client: Client,
+    subject: str,
+    change: Approvable | EnrollApprover | RemoveApprover,
+    window: float | None,
+    wait: bool,
+    then: str = "",
 ) -> Answer:
     """Propose a change, which the record makes once it is approved. `then` says what still has to happen."""
-    membership = client.members()
-    evidence, window_ms = json.loads(encode(change)), to_milliseconds(window, "--window")
-    proposal = ask(client, MEMBERSHIP, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
+    membership = client.voters()
+    evidence = json.loads(encode(change))
+    window_ms = to_milliseconds(window, "--window")
+    proposal = ask(client, GOVERNANCE, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
     if not proposal.decided:
         said = news(f"{proposal.id} is proposed", proposal, membership, client.epochs_for(proposal))
         return Answer(proposal, said=(*said, "The change is made as soon as the voters have approved it."))
@@ -139,24 +154,24 @@ def propose_change(
     if proposal.status is not ProposalStatus.EXECUTED:
         raise CallerError(
             f"The voters approved {proposal.id}, but after another change it cannot be made any more. "
-            "Nothing was changed; see acp members list."
+            "Nothing was changed; see acp voters list."
         )
-    epoch = client.members().epoch
+    epoch = client.voters().epoch
     done = f"The change of {proposal.id} is on record; this is epoch {epoch}. {then}".strip()
     return Answer({"proposal_id": proposal.id, "epoch": epoch}, said=done)
 
 
-def _seat(client: Client, member_id: str) -> Member:
+def _seat(client: Client, voter_id: str) -> Voter:
     epoch = client.epoch()
-    member = epoch.get(member_id)
-    if member is None:
-        raise CallerError(f"{member_id!r:.80} is not a member. Members are {', '.join(epoch.ids)}.")
-    return member
+    voter = epoch.get(voter_id)
+    if voter is None:
+        raise CallerError(f"{voter_id!r:.80} is not a voter. Voters are {', '.join(epoch.ids)}.")
+    return voter
 
 
-def _asked(file: Path, *roles: Role) -> tuple[Member, Role]:
-    """The member and role in a join request. Raises `CallerError` for another role, `OperatorError` for a bad file."""
+def _asked(file: Path, *roles: Role) -> tuple[Voter, Role]:
+    """The voter and role in a join request. Raises `CallerError` for another role, `OperatorError` for a bad file."""
     asked = read_request(file)
     if asked.role not in roles:
         raise CallerError(f"{file} is the request of {asked.role.value} {asked.name}, not of a {' or '.join(roles)}.")
-    return Member(asked.name, asked.public_key, asked.possession, address=asked.address), asked.role
+    return Voter(asked.name, asked.public_key, asked.possession, address=asked.address), asked.role

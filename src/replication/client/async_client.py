@@ -1,10 +1,10 @@
 """The asyncio client: one method per call, with typed values and exceptions.
 
-    async with AsyncClient(open_folder("cluster")) as client:
+    async with AsyncClient(open_directory("cluster")) as client:
         proposal = await client.propose("quarantine", "agent-7", {"score": 0.97}, wait_for_decision=True)
         certificate = await client.certificate(proposal.id)
 
-Every method takes the two settings of `How`. Writes carry a request id, chosen here unless given, so that a retry, also
+Every method takes the two settings of `CallOptions`. Writes carry a request id, chosen here unless given, so that a retry, also
 one by the caller after a `DeadlineExceededError`, cannot happen twice. A vote, a close and a receipt are signed by the
 node asked, and never move on to another.
 
@@ -38,7 +38,7 @@ from replication.api.messages import (
     ProposalStatus,
     VoteValue,
 )
-from replication.client.config import ClusterHandle, Endpoint
+from replication.client.config import ClientConfig, Endpoint
 from replication.client.errors import (
     ConflictError,
     DeadlineExceededError,
@@ -51,7 +51,7 @@ from replication.client.errors import (
     UsageError,
 )
 from replication.client.transport import Transport
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
 from replication.consensus.errors import InvalidRequestError
 from replication.consensus.families import is_family
@@ -59,7 +59,7 @@ from replication.consensus.holds import RELEASE
 from replication.schema.epochs import Epoch
 from replication.schema.records import Signed
 from replication.ui.text.status import followers
-from replication.verify import CertificateReport, Succession, VerificationError, verify_certificate
+from replication.verify import CertificateReport, EpochChain, VerificationError, verify_certificate
 from replication.verify.epochs import read_links
 
 T = TypeVar("T")
@@ -83,9 +83,9 @@ CONTACT_SECONDS: Final = 2.5
 ASK_AGAIN_SECONDS: Final = 0.2
 
 
-class How(TypedDict, total=False):
+class CallOptions(TypedDict, total=False):
     """Options of every call. `timeout_seconds` covers all retries and defaults to the client's. `node` is the id of the
-    only member to ask; by default any member may answer.
+    only voter to ask; by default any voter may answer.
     """
 
     timeout_seconds: float
@@ -118,12 +118,12 @@ class AsyncClient:
     """
 
     def __init__(
-        self, handle: ClusterHandle, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+        self, handle: ClientConfig, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
     ) -> None:
         self.handle = handle
         self._timeout_seconds = timeout_seconds
         self._transport = Transport(handle, rounds=rounds)
-        self._known: Succession | None = None
+        self._known: EpochChain | None = None
         """The epochs verified so far, against which later certificates are checked."""
 
     async def __aenter__(self) -> AsyncClient:
@@ -143,11 +143,11 @@ class AsyncClient:
         answer: T = await self._transport.unary(_checked(request), seconds, node)
         return answer
 
-    async def ask(self, request: messages.Request[T], **how: Unpack[How]) -> T:
+    async def ask(self, request: messages.Request[T], **how: Unpack[CallOptions]) -> T:
         """One node's answer to any request of `api`. For that of several, see `agreed`."""
         return await self._ask(request, **how)
 
-    async def _items(self, request: Any, **how: Unpack[How]) -> AsyncIterator[Any]:
+    async def _items(self, request: Any, **how: Unpack[CallOptions]) -> AsyncIterator[Any]:
         """The items of a page and of all that follow."""
         while True:
             page = await self._ask(request, **how)
@@ -281,7 +281,7 @@ class AsyncClient:
         | messages.CloseProposalRequest
         | messages.RecordExecutionRequest
         | messages.GetProposalRequest,
-        **how: Unpack[How],
+        **how: Unpack[CallOptions],
     ) -> ProposalInfo:
         """Send a request about one proposal. Raises `ResponseError` if the response is about another."""
         found = await self._ask(request, **how)
@@ -296,22 +296,22 @@ class AsyncClient:
         reason: str = "",
         *,
         request_id: str | None = None,
-        **how: Unpack[How],
+        **how: Unpack[CallOptions],
     ) -> ProposalInfo:
-        """Cast the vote of the member `node`, which may be left out if the handle has one only. No other node is ever
+        """Cast the vote of the voter `node`, which may be left out if the handle has one only. No other node is ever
         tried.
 
         Raises `NotFoundError`, `ConflictError` (voted or decided already), or another `RemoteError`.
         """
         request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason))  # type: ignore[arg-type]
-        how["node"] = how.get("node") or self.handle.single().member_id
+        how["node"] = how.get("node") or self.handle.single().voter_id
         return await self._ask_about(request, **how)
 
-    async def close(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
-        """End the vote early. Only its proposer can: without `node`, that member is looked up and asked.
+    async def close(self, proposal_id: str, **how: Unpack[CallOptions]) -> ProposalInfo:
+        """End the vote early. Only its proposer can: without `node`, that voter is looked up and asked.
 
-        A member withdraws only its own. If the vote was unsettled and the same request has reached another member too,
-        as by a retry, that member now proposes it under a new id, which has to be closed as well.
+        A voter withdraws only its own. If the vote was unsettled and the same request has reached another voter too,
+        as by a retry, that voter now proposes it under a new id, which has to be closed as well.
         """
         if how.get("node") is None:
             how["node"] = (await self.get_proposal(proposal_id, **how)).proposer_id
@@ -324,10 +324,10 @@ class AsyncClient:
         detail: str = "",
         *,
         request_id: str | None = None,
-        **how: Unpack[How],
+        **how: Unpack[CallOptions],
     ) -> ProposalInfo:
         """Record how an approved proposal was carried out; carries nothing out. Only where the cluster has no
-        executors. Without `node`, the first member that answers is asked to sign it, and no other.
+        executors. Without `node`, the first voter that answers is asked to sign it, and no other.
 
         Raises `ConflictError` when it is not approved, or was carried out with success already.
         """
@@ -338,7 +338,7 @@ class AsyncClient:
             how["node"] = (await self.status(**how)).node_id
         return await self._ask_about(request, **how)
 
-    async def report_execution(self, receipt: Signed, **how: Unpack[How]) -> ProposalInfo:
+    async def report_execution(self, receipt: Signed, **how: Unpack[CallOptions]) -> ProposalInfo:
         """Submit a receipt signed by an executor. It is idempotent, so any node may take it.
 
         Raises `ConflictError` when the epoch is over (sign again), the proposal is not approved, or it was carried out
@@ -346,15 +346,15 @@ class AsyncClient:
         """
         return await self._ask(messages.ReportExecutionRequest(encode(receipt)), **how)
 
-    async def submit_statement(self, statement: bytes, **how: Unpack[How]) -> messages.StatementInfo:
-        """Submit what a person's device has signed (`records.Statement` as canonical JSON). It is idempotent, so any
+    async def submit_statement(self, statement: bytes, **how: Unpack[CallOptions]) -> messages.StatementInfo:
+        """Submit what an approver's device has signed (`records.Statement` as canonical JSON). It is idempotent, so any
         node may take it, and a viewer's certificate is enough.
 
         Raises `NotFoundError` for an unknown device or proposal, `ConflictError` when the rules refuse it.
         """
         return await self._ask(messages.SubmitStatementRequest(statement), **how)
 
-    async def get_proposal(self, proposal_id: str, **how: Unpack[How]) -> ProposalInfo:
+    async def get_proposal(self, proposal_id: str, **how: Unpack[CallOptions]) -> ProposalInfo:
         """One proposal with votes, tally and receipts. Raises `NotFoundError`."""
         return await self._ask_about(messages.GetProposalRequest(proposal_id), **how)
 
@@ -364,7 +364,7 @@ class AsyncClient:
         *,
         unconfirmed: bool = False,
         page_size: int = DEFAULT_PAGE_SIZE,
-        **how: Unpack[How],
+        **how: Unpack[CallOptions],
     ) -> AsyncIterator[ProposalInfo]:
         """All proposals, oldest first, fetched page by page; `timeout_seconds` is for each page.
 
@@ -374,7 +374,7 @@ class AsyncClient:
         first = messages.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
         return self._items(first, **how)
 
-    async def holds(self, target: str, **how: Unpack[How]) -> tuple[messages.HoldInfo, ...]:
+    async def holds(self, target: str, **how: Unpack[CallOptions]) -> tuple[messages.HoldInfo, ...]:
         """List the holds on an agent and on its parents, including those that are still being voted on.
 
         This is one node's report. To enforce an agent's status, use a gate, which verifies the signed status list.
@@ -406,7 +406,8 @@ class AsyncClient:
                 ):
                     if entry.sequence != upcoming:
                         raise ResponseError(f"the node sent entry {entry.sequence} where {upcoming} comes next")
-                    upcoming, progress = upcoming + 1, True
+                    upcoming = upcoming + 1
+                    progress = True
                     yield entry
                 return
             except UnavailableError:
@@ -414,29 +415,29 @@ class AsyncClient:
                     raise
 
     def history(
-        self, voter_id: str, *, page_size: int = DEFAULT_PAGE_SIZE, **how: Unpack[How]
+        self, voter_id: str, *, page_size: int = DEFAULT_PAGE_SIZE, **how: Unpack[CallOptions]
     ) -> AsyncIterator[PastVote]:
         """The votes of one voter, oldest first, fetched page by page. Raises `NotFoundError` for an unknown voter."""
         return self._items(messages.GetHistoryRequest(voter_id, page_size), **how)
 
-    async def agreement(self, **how: Unpack[How]) -> messages.Agreement:
+    async def agreement(self, **how: Unpack[CallOptions]) -> messages.Agreement:
         """How often each pair of voters agreed."""
         return await self._ask(messages.GetAgreementRequest(), **how)
 
-    async def blocs(self, threshold: float = 0.9, **how: Unpack[How]) -> messages.Blocs:
+    async def blocs(self, threshold: float = 0.9, **how: Unpack[CallOptions]) -> messages.Blocs:
         """Groups of voters that agree pairwise at least as often as `threshold`, above 0 and at most 1."""
         if not 0 < threshold <= 1:
             raise UsageError(f"A threshold of {threshold} is not possible. Give more than 0 and at most 1.")
         return await self._ask(messages.GetBlocsRequest(threshold), **how)
 
-    async def summary(self, **how: Unpack[How]) -> messages.Summary:
+    async def summary(self, **how: Unpack[CallOptions]) -> messages.Summary:
         """Counts of voters, proposals and entries."""
         return await self._ask(messages.GetSummaryRequest(), **how)
 
     # --------------------------------------------------------------------------------------------------------- proofs
 
     async def certificate(
-        self, proposal_id: str, *, known: Succession | None = None, **how: Unpack[How]
+        self, proposal_id: str, *, known: EpochChain | None = None, **how: Unpack[CallOptions]
     ) -> Certificate:
         """Fetch a decision's certificate, and verify it if the handle has a genesis file. It is checked against the
         epochs in `known` (default: all that this client has verified), and extends them.
@@ -452,37 +453,39 @@ class AsyncClient:
             raise ResponseError(f"the node answered with the certificate of {report.proposal_id}, not {proposal_id}")
         return Certificate(text, report)
 
-    async def epoch(self, **how: Unpack[How]) -> Epoch:
-        """The current members, executors and rules, verified from the genesis file. Raises `UsageError` without that
+    async def epoch(self, **how: Unpack[CallOptions]) -> Epoch:
+        """The current voters, executors and rules, verified from the genesis file. Raises `UsageError` without that
         file, and `VerificationError` if the node lied.
         """
         known = self.succession()
         await self.follow_epochs(known, **how)
         return known.latest
 
-    async def epochs_for(self, *proposals: ProposalInfo, **how: Unpack[How]) -> Succession | None:
+    async def epochs_for(self, *proposals: ProposalInfo, **how: Unpack[CallOptions]) -> EpochChain | None:
         """The verified epochs to compare changes with (`matter.matter_of`); None if no proposal is a change, or there
         is no genesis file.
         """
-        if self.handle.genesis is None or all(one.action != MEMBERSHIP for one in proposals):
+        if self.handle.genesis is None or all(one.action != GOVERNANCE for one in proposals):
             return None
         await self.epoch(**how)
         return self._known
 
-    async def followers(self, proposal: ProposalInfo, **how: Unpack[How]) -> str:
-        """Whose approvals the node that answers waits for, if it follows people; in words, and by its word alone."""
+    async def followers(self, proposal: ProposalInfo, **how: Unpack[CallOptions]) -> str:
+        """Whose approvals the node that answers waits for, if it follows approvers; in words, and by its word alone."""
         if proposal.decided or (status := await self.status(**how)).follows is None:
             return ""
-        return followers(proposal, {status.node_id: status.follows}, await self.people(**how), status.f)
+        return followers(proposal, {status.node_id: status.follows}, await self.approvers(**how), status.f)
 
-    def succession(self) -> Succession:
+    def succession(self) -> EpochChain:
         """The epochs verified so far; later calls extend them. Raises `UsageError` without a genesis file."""
         if self.handle.genesis is None:
-            raise UsageError("Only with the genesis file can this be proven. Give the cluster's folder with --dir DIR.")
-        self._known = self._known or Succession(self.handle.genesis)
+            raise UsageError(
+                "Only with the genesis file can this be proven. Give the cluster's directory with --dir DIR."
+            )
+        self._known = self._known or EpochChain(self.handle.genesis)
         return self._known
 
-    async def follow_epochs(self, known: Succession, **how: Unpack[How]) -> None:
+    async def follow_epochs(self, known: EpochChain, **how: Unpack[CallOptions]) -> None:
         """Fetch and verify the epoch changes that `known` lacks, and add them to it. Raises `VerificationError`."""
         while True:
             first = known.latest.number
@@ -492,14 +495,19 @@ class AsyncClient:
             if known.latest.number == first:  # no concurrent call has extended it meanwhile
                 known.follow(read_links(answer.links))
 
-    async def list_file(self, name: str, unless: str = "", wait_ms: int = 0, **how: Unpack[How]) -> bytes:
+    async def list_file(self, name: str, unless: str = "", wait_ms: int = 0, **how: Unpack[CallOptions]) -> bytes:
         """A file of the signed list (`verify.listing`), unverified. A head whose SHA-256 is `unless` is held back until
         it changes, for `wait_ms` at most. Raises `NotFoundError`.
         """
-        return (await self._ask(messages.GetListFileRequest(name, unless, wait_ms), **how)).content
+        return (await self._ask(messages.GetStatusListFileRequest(name, unless, wait_ms), **how)).content
 
     async def audit_entries(
-        self, from_sequence: int = 0, page_size: int = DEFAULT_PAGE_SIZE, *, event_type: str = "", **how: Unpack[How]
+        self,
+        from_sequence: int = 0,
+        page_size: int = DEFAULT_PAGE_SIZE,
+        *,
+        event_type: str = "",
+        **how: Unpack[CallOptions],
     ) -> messages.EntryPage:
         """One page of audit entries in order, from a sequence number on; with `event_type`, only such. The page after
         the last one is empty.
@@ -510,15 +518,17 @@ class AsyncClient:
             raise ResponseError("the node sent entries that were not asked for, or not in order")
         return page
 
-    async def list_answers(self, query: messages.ListAnswersRequest, **how: Unpack[How]) -> messages.AnswerPage:
-        """One page of one member's answers to requests for permits. `client.permits.audit_permits` verifies them."""
+    async def list_verdicts(
+        self, query: messages.ListVerdictsRequest, **how: Unpack[CallOptions]
+    ) -> messages.VerdictPage:
+        """One page of one voter's answers to requests for permits. `client.permits.audit_permits` verifies them."""
         return await self._ask(query, **how)
 
-    async def audit_head(self, **how: Unpack[How]) -> messages.AuditHead:
+    async def audit_head(self, **how: Unpack[CallOptions]) -> messages.AuditHead:
         """Length and last hash of one node's chain."""
         return await self._ask(messages.GetHeadRequest(), **how)
 
-    async def verify_chain(self, **how: Unpack[How]) -> messages.ChainCheck:
+    async def verify_chain(self, **how: Unpack[CallOptions]) -> messages.ChainCheck:
         """Have a node check its own record, within 600 s: that of `node`, or else of the first that answers. To trust
         nobody, export the chain and verify that.
         """
@@ -527,7 +537,7 @@ class AsyncClient:
         how.setdefault("timeout_seconds", EXPORT_TIMEOUT_SECONDS)
         return await self._ask(messages.VerifyChainRequest(), **how)
 
-    async def export_chain(self, **how: Unpack[How]) -> AsyncIterator[str]:
+    async def export_chain(self, **how: Unpack[CallOptions]) -> AsyncIterator[str]:
         """The lines of the export file, each without its line feed, within 600 s, or more if the client has as much.
         Nothing is verified here.
         """
@@ -538,26 +548,27 @@ class AsyncClient:
 
     # ---------------------------------------------------------------------------------------------------------- nodes
 
-    async def members(self, **how: Unpack[How]) -> messages.Membership:
-        """The members of the current epoch, with their keys, and who is proven faulty."""
-        return await self._ask(messages.ListMembersRequest(), **how)
+    async def voters(self, **how: Unpack[CallOptions]) -> messages.Membership:
+        """The voters of the current epoch, with their keys, and who is proven faulty."""
+        return await self._ask(messages.ListVotersRequest(), **how)
 
-    async def people(self, **how: Unpack[How]) -> tuple[messages.PersonInfo, ...]:
-        """The enrolled people with their devices, by name, as one node tells them."""
-        return (await self._ask(messages.ListPeopleRequest(), **how)).items
+    async def approvers(self, **how: Unpack[CallOptions]) -> tuple[messages.ApproverInfo, ...]:
+        """The enrolled approvers with their devices, by name, as one node tells them."""
+        return (await self._ask(messages.ListApproversRequest(), **how)).items
 
     async def agreed(
         self, request: messages.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
     ) -> Any:
-        """The answer to an idempotent request that f + 1 members give alike: one is correct, though perhaps behind.
+        """The answer to an idempotent request that f + 1 voters give alike: one is correct, though perhaps behind.
 
-        Asks all members again and again until such an answer `is_wanted`. Raises `UnavailableError` after `seconds`,
+        Asks all voters again and again until such an answer `is_wanted`. Raises `UnavailableError` after `seconds`,
         and a refusal as soon as a commit quorum refuses, f + 1 of them for that reason.
         """
-        known, request = self.succession(), _checked(request)
+        known = self.succession()
+        request = _checked(request)
         epoch = known.latest
         if epoch.max_faulty and not self.handle.may_learn:
-            raise UsageError("Several members have to confirm this. Use a client's certificate, and leave out --node.")
+            raise UsageError("Several voters have to confirm this. Use a client's certificate, and leave out --node.")
         answers: dict[str, bytes] = {}  # encoded, since in Python 1 == True
         refusals: dict[str, str] = {}
         problems: dict[str, str] = {}
@@ -588,19 +599,19 @@ class AsyncClient:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        if not done:  # all members that are known may have left; the handle can name others
+        if not done:  # all voters that are known may have left; the handle can name others
             with suppress(RemoteError, ResponseError, VerificationError):
                 await self.follow_epochs(known, timeout_seconds=LOOK_SECONDS)
         if known.latest is not epoch:
             return await self.agreed(request, is_wanted, seconds)
         if not done:
             raise UnavailableError(
-                f"Fewer than {epoch.max_faulty + 1} members confirm this. See acp status, and try again."
+                f"Fewer than {epoch.max_faulty + 1} voters confirm this. See acp status, and try again."
                 + min(problems.values(), default="")
             )
         return done.pop().result()
 
-    async def status(self, **how: Unpack[How]) -> ClusterStatus:
+    async def status(self, **how: Unpack[CallOptions]) -> ClusterStatus:
         """The cluster as one node sees it."""
         return await self._ask(messages.GetStatusRequest(), **how)
 
@@ -611,17 +622,17 @@ class AsyncClient:
         request = messages.SetLogLevelRequest(level)  # type: ignore[arg-type]  # checked before it is sent
         return (await self._ask(request, timeout_seconds, node)).previous
 
-    async def endpoint_of(self, member_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
-        """A member's endpoint, looked up in the cluster if unknown. Raises `UnknownMemberError`."""
-        return (await self._transport.endpoints_of(member_id, timeout_seconds))[0]
+    async def endpoint_of(self, voter_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
+        """A voter's endpoint, looked up in the cluster if unknown. Raises `UnknownNodeError`."""
+        return (await self._transport.endpoints_of(voter_id, timeout_seconds))[0]
 
     async def survey(
         self, *, timeout_seconds: float = SURVEY_TIMEOUT_SECONDS, up_to_date: bool = False
     ) -> dict[str, ClusterStatus]:
-        """The status of every reachable node, by id: the known endpoints, then further members that they name.
+        """The status of every reachable node, by id: the known endpoints, then further voters that they name.
 
         Nodes that do not answer in time are omitted; `survey.merge` combines the rest. With `up_to_date`, nodes are
-        asked again, for up to `CONTACT_SECONDS` more, while they call a silent member reachable on stale information.
+        asked again, for up to `CONTACT_SECONDS` more, while they call a silent voter reachable on stale information.
         Raises only `CertificateError`, for invalid local credentials.
         """
         began = time.monotonic()
@@ -632,10 +643,10 @@ class AsyncClient:
         while up_to_date and since < timeout_seconds + CONTACT_SECONDS and rests_on_old_news(answers, 1000 * since):
             await asyncio.sleep(ASK_AGAIN_SECONDS)
             since = time.monotonic() - began
-            answers |= await self._statuses((each for each in known if each.member_id in answers), timeout_seconds)
-        named = {Endpoint(member.address, member.id) for answer in answers.values() for member in answer.members}
+            answers |= await self._statuses((each for each in known if each.voter_id in answers), timeout_seconds)
+        named = {Endpoint(voter.address, voter.id) for answer in answers.values() for voter in answer.voters}
         asked = {endpoint.address for endpoint in known}
-        later = (each for each in named if each.member_id not in answers and each.address not in asked)
+        later = (each for each in named if each.voter_id not in answers and each.address not in asked)
         return {**answers, **await self._statuses(later, timeout_seconds)}
 
     async def _statuses(self, endpoints: Iterable[Endpoint], timeout_seconds: float) -> dict[str, ClusterStatus]:
@@ -669,12 +680,12 @@ def _checked(request: T) -> T:
 
 
 def rests_on_old_news(answers: Mapping[str, ClusterStatus], since_ms: float) -> bool:
-    """Whether a member that did not answer is called reachable only by those who have not heard from it for
+    """Whether a voter that did not answer is called reachable only by those who have not heard from it for
     `since_ms`.
     """
     newest: dict[str, int] = {}
     for answer in answers.values():
-        for state in answer.members:
+        for state in answer.voters:
             if state.reachable and state.id not in answers:
                 newest[state.id] = min(state.silent_ms, newest.get(state.id, state.silent_ms))
     return any(silent_ms > since_ms for silent_ms in newest.values())

@@ -2,7 +2,7 @@
 
 Two ways in, which may be mixed (what is given explicitly wins):
 
-* a cluster folder as `acp init` makes it: addresses and member ids from ``genesis.json``, the certificate of a role
+* a cluster directory as `acp init` makes it: addresses and voter ids from ``genesis.json``, the certificate of a role
   from ``clients/<role>.crt`` and ``.key``, the authority from ``ca/ca.crt``;
 * explicit endpoints, certificate, key and authority.
 
@@ -22,32 +22,32 @@ from typing import Final
 from replication._util.addresses import is_address
 from replication._util.escape import quoted
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private
-from replication._util.names import is_member_id
-from replication.client.errors import ConnectionSettingsError, UnknownMemberError, UsageError
+from replication._util.names import is_voter_id
+from replication.client.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.crypto.pki import check_certificate, require_key_pair
 from replication.crypto.roles import CertificateError, CertificateExpiredError, Role
 from replication.schema.genesis import Genesis, load_genesis
 
-ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.GUARD)
-"""Client roles, in the order in which a folder's certificates are chosen when no role is named."""
+ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.ENFORCER)
+"""Client roles, in the order in which a directory's certificates are chosen when no role is named."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One node's address, ``host:port``, and the member that the node there has to prove to be."""
+    """One node's address, ``host:port``, and the voter that the node there has to prove to be."""
 
     address: str
-    member_id: str
+    voter_id: str
 
     def __str__(self) -> str:
-        return f"{self.member_id} at {self.address}"
+        return f"{self.voter_id} at {self.address}"
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterHandle:
+class ClientConfig:
     """Everything needed to open connections to one cluster. The private key never shows in `repr`.
 
-    `endpoints` are tried in order, and after them, if it `may_learn`, those of members that came later.
+    `endpoints` are tried in order, and after them, if it `may_learn`, those of voters that came later.
     `certificate_name` says in messages where the certificate came from. With a `genesis`, decision certificates are
     verified as they are fetched.
     """
@@ -62,7 +62,7 @@ class ClusterHandle:
 
     def __post_init__(self) -> None:
         if not self.endpoints:
-            raise UsageError("There is no endpoint to ask. Give --endpoint HOST:PORT or a cluster folder (--dir).")
+            raise UsageError("There is no endpoint to ask. Give --endpoint HOST:PORT or a cluster directory (--dir).")
 
     def check(self) -> None:
         """Refuse credentials that no node can accept: a certificate that is malformed, not valid now or not of this
@@ -75,54 +75,54 @@ class ClusterHandle:
         except CertificateError as error:
             named = type(error)(f"{self.certificate_name}: {error}")
             if isinstance(error, CertificateExpiredError) and (file := Path(self.certificate_name)).is_file():
-                home = file.parents[1] if file.parent.name in ("clients", "tls") else file.parent
-                named.add_note(f"acp certs renew {quoted(home)}")
+                node_dir = file.parents[1] if file.parent.name in ("clients", "tls") else file.parent
+                named.add_note(f"acp certs renew {quoted(node_dir)}")
             raise named from error
 
-    def endpoint_of(self, member_id: str) -> Endpoint:
-        """The endpoint of a member. Raises `UnknownMemberError` with the members that are known."""
+    def endpoint_of(self, voter_id: str) -> Endpoint:
+        """The endpoint of a voter. Raises `UnknownNodeError` with the voters that are known."""
         for endpoint in self.endpoints:
-            if endpoint.member_id == member_id:
+            if endpoint.voter_id == voter_id:
                 return endpoint
-        known = ", ".join(endpoint.member_id for endpoint in self.endpoints)
-        raise UnknownMemberError(
-            f"There is no member {member_id!r:.80} to ask. Known members: {known}. Give the address of "
+        known = ", ".join(endpoint.voter_id for endpoint in self.endpoints)
+        raise UnknownNodeError(
+            f"There is no voter {voter_id!r:.80} to ask. Known voters: {known}. Give the address of "
             "another with --endpoint ID=HOST:PORT."
         )
 
-    def only(self, member_id: str) -> ClusterHandle:
-        """The same cluster, but asking one member and no other."""
-        return replace(self, endpoints=(self.endpoint_of(member_id),), may_learn=False)
+    def only(self, voter_id: str) -> ClientConfig:
+        """The same cluster, but asking one voter and no other."""
+        return replace(self, endpoints=(self.endpoint_of(voter_id),), may_learn=False)
 
     def single(self) -> Endpoint:
-        """The only endpoint. Raises `UsageError` if there are several, so that no vote goes to an arbitrary member."""
+        """The only endpoint. Raises `UsageError` if there are several, so that no vote goes to an arbitrary voter."""
         if len(self.endpoints) > 1:
-            names = ", ".join(endpoint.member_id for endpoint in self.endpoints)
+            names = ", ".join(endpoint.voter_id for endpoint in self.endpoints)
             raise UsageError(
-                f"Whose vote is it? It could be that of {names}. Name one with --node ID, or with --home on its host."
+                f"Whose vote is it? It could be that of {names}. Name one with --node ID, or with --node-dir on its host."
             )
         return self.endpoints[0]
 
-    def starting_at(self, index: int) -> ClusterHandle:
+    def starting_at(self, index: int) -> ClientConfig:
         """The same cluster with the endpoints rotated, to spread clients over nodes."""
         turn = index % len(self.endpoints)
         return replace(self, endpoints=self.endpoints[turn:] + self.endpoints[:turn])
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """``MEMBER-ID=HOST:PORT``, with ``[...]`` around an IPv6 address. Raises `UsageError`."""
-    member_id, _, address = text.rpartition("=")
-    if not is_member_id(member_id) or not is_address(address):
+    """``VOTER-ID=HOST:PORT``, with ``[...]`` around an IPv6 address. Raises `UsageError`."""
+    voter_id, _, address = text.rpartition("=")
+    if not is_voter_id(voter_id) or not is_address(address):
         raise UsageError(
             f"{text!r:.200} is not an endpoint. Write ID=HOST:PORT, such as node-1=127.0.0.1:7001: the node "
-            "there has to prove that it is that member. Only with a cluster folder, which knows the members, "
+            "there has to prove that it is that voter. Only with a cluster directory, which knows the voters, "
             "may the ID be left out."
         )
-    return Endpoint(address, member_id)
+    return Endpoint(address, voter_id)
 
 
-def open_folder(directory: str | Path, role: str = "") -> ClusterHandle:
-    """The cluster whose folder `acp init` made, with the client certificate of `role`, or the one that is there."""
+def open_directory(directory: str | Path, role: str = "") -> ClientConfig:
+    """The cluster whose directory `acp init` made, with the client certificate of `role`, or the one that is there."""
     return resolve(directory=directory, role=role)
 
 
@@ -135,8 +135,8 @@ def resolve(
     key: str | Path | None = None,
     authority: str | Path | None = None,
     genesis: str | Path | None = None,
-) -> ClusterHandle:
-    """Work out the connection from a cluster folder, from explicit parts, or from both. Nothing is dialled.
+) -> ClientConfig:
+    """Work out the connection from a cluster directory, from explicit parts, or from both. Nothing is dialled.
 
     Raises:
         UsageError: too little is given, or something malformed.
@@ -153,11 +153,11 @@ def resolve(
     if certificate is None or key is None or authority is None or not (endpoints or genesis):
         given = {"--endpoint": endpoints or genesis, "--cert": certificate, "--key": key, "--ca": authority}
         raise UsageError(
-            "No cluster is named. Give its folder (--dir DIR, or export ACP_DIR=DIR), the home of a node on this host "
-            f"(--home DIR), or what is missing of an address: {', '.join(name for name in given if not given[name])}."
+            "No cluster is named. Give its directory (--dir DIR, or export ACP_DIR=DIR), the node directory of a node on this host "
+            f"(--node-dir DIR), or what is missing of an address: {', '.join(name for name in given if not given[name])}."
         )
     known = None if genesis is None else load_genesis(genesis)
-    return ClusterHandle(
+    return ClientConfig(
         endpoints=_endpoints(endpoints, known),
         certificate=_read(certificate, "--cert"),
         private_key=read_private(key),
@@ -167,19 +167,19 @@ def resolve(
     )
 
 
-def _genesis_of(folder: Path) -> Path:
-    path = folder / "genesis.json"
+def _genesis_of(directory: Path) -> Path:
+    path = directory / "genesis.json"
     if not path.is_file():
         raise ConnectionSettingsError(
-            f"{folder} is not a cluster folder: it has no genesis.json. Give the folder that acp init made."
-            if folder.is_dir()
-            else f"{folder} is not a cluster folder: it does not exist. Make one with: acp init {quoted(folder)}"
+            f"{directory} is not a cluster directory: it has no genesis.json. Give the directory that acp init made."
+            if directory.is_dir()
+            else f"{directory} is not a cluster directory: it does not exist. Make one with: acp init {quoted(directory)}"
         )
     return path
 
 
 def _of_role(clients: Path, role: str) -> Path:
-    """The client certificate of this role in a cluster folder, or of the first role that is there."""
+    """The client certificate of this role in a cluster directory, or of the first role that is there."""
     if role and role not in ROLES:
         raise UsageError(f"{role!r:.80} is not a client role. Choose one of: {', '.join(ROLES)}.")
     found = [known for known in ROLES if (clients / f"{known}.crt").is_file()]
@@ -188,16 +188,16 @@ def _of_role(clients: Path, role: str) -> Path:
         raise ConnectionSettingsError(
             f"{wanted}, but for {', '.join(found)}. Leave --role out, or name one of these."
             if found
-            else f"{wanted}. Give one with --cert and --key, or the home of a node on this host with --home."
+            else f"{wanted}. Give one with --cert and --key, or the node directory of a node on this host with --node-dir."
         )
     return clients / f"{role or found[0]}.crt"
 
 
 def _endpoints(texts: Sequence[str], genesis: Genesis | None) -> tuple[Endpoint, ...]:
-    members = {} if genesis is None else {member.address: member.id for member in genesis.epoch.members}
+    voters = {} if genesis is None else {voter.address: voter.id for voter in genesis.epoch.voters}
     if not texts:
-        return tuple(Endpoint(address, member_id) for address, member_id in members.items())
-    return tuple(parse_endpoint(f"{members[text]}={text}" if text in members else text) for text in texts)
+        return tuple(Endpoint(address, voter_id) for address, voter_id in voters.items())
+    return tuple(parse_endpoint(f"{voters[text]}={text}" if text in voters else text) for text in texts)
 
 
 def _read(path: str | Path, option: str) -> bytes:

@@ -132,8 +132,8 @@ class UsageError(CallerError, reason="USAGE"):
     """The request was refused locally, before any node was asked."""
 
 
-class UnknownMemberError(UsageError, reason="UNKNOWN_MEMBER"):
-    """The named member is not among those known to this client."""
+class UnknownNodeError(UsageError, reason="UNKNOWN_VOTER"):
+    """The named voter is not among those known to this client."""
 
 
 class ConnectionSettingsError(OperatorError, reason="CONNECTION_SETTINGS"):
@@ -162,7 +162,9 @@ def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) 
     UNAVAILABLE, as for a node that is down. `was_ready` is whether this connection was ever up: then it may just have
     been lost, unless gRPC itself speaks of a handshake.
     """
-    status, text, details = error.code().name, error.details() or "", _details(error)
+    status = error.code().name
+    text = error.details() or ""
+    details = _details(error)
     kind = _KINDS.get(status, ServerFailureError)
     if "reason" in details:
         return kind(text, **details)
@@ -173,10 +175,10 @@ def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) 
         is_handshake = "handshake" in known
         if is_handshake or (not was_ready and "connection refused" not in known and _HANDSHAKE.search(known)):
             return ConnectionRefusedByNodeError(
-                f"{endpoint.address} is listening, but not as {endpoint.member_id} to this client: the TLS handshake "
+                f"{endpoint.address} is listening, but not as {endpoint.voter_id} to this client: the TLS handshake "
                 f"failed ({text or 'no details'}). Either the node does not accept this client's certificate (it "
                 "belongs to another cluster, or the node's clock is wrong), or it cannot prove that it is "
-                f"{endpoint.member_id}. Compare --cert, --key and --ca with the files of the cluster, and look in the "
+                f"{endpoint.voter_id}. Compare --cert, --key and --ca with the files of the cluster, and look in the "
                 "node's log."
             )
         # The cause stands at the end of the first line, after the address.
@@ -197,7 +199,8 @@ def _details(error: grpc.aio.AioRpcError) -> dict[str, Any]:
     with suppress(DecodeError, ValueError):
         status = rpc_status.from_call(error)
         for detail in () if status is None else status.details:
-            info, bad = error_details_pb2.ErrorInfo(), error_details_pb2.BadRequest()
+            info = error_details_pb2.ErrorInfo()
+            bad = error_details_pb2.BadRequest()
             if detail.Unpack(info) and info.domain == ERROR_DOMAIN:
                 found |= {"reason": info.reason, "metadata": info.metadata}
             elif detail.Unpack(bad):

@@ -33,7 +33,7 @@ from msgspec import Struct
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api import convert, messages
 from replication.client.async_client import content
-from replication.client.config import ClusterHandle, open_folder
+from replication.client.config import ClientConfig, open_directory
 from replication.client.errors import (
     ConflictError,
     InvalidArgumentError,
@@ -73,13 +73,13 @@ _REFUSALS: Final = {
 }
 
 
-def connect(folder: str | Path, role: str = "") -> ClusterSession:
-    """The cluster in a folder, as `acp up` makes it, as a voting session.
+def connect(directory: str | Path, role: str = "") -> ClusterSession:
+    """The cluster in a directory, as `acp up` makes it, as a voting session.
 
     `role` names the client certificate; without, it is the one that is there. No node is asked yet. Raises `UsageError`
-    and `OperatorError` for a folder without what is needed.
+    and `OperatorError` for a directory without what is needed.
     """
-    return ClusterSession(open_folder(folder, role))
+    return ClusterSession(open_directory(directory, role))
 
 
 class ClusterSession(VotingSession):
@@ -89,7 +89,7 @@ class ClusterSession(VotingSession):
     Use it as a context manager, or end it with `disconnect`.
     """
 
-    def __init__(self, handle: ClusterHandle) -> None:
+    def __init__(self, handle: ClientConfig) -> None:
         if handle.genesis is None:
             raise UsageError("A session verifies decisions. Give the genesis file of the cluster too.")
         self.client = Client(handle)
@@ -110,7 +110,7 @@ class ClusterSession(VotingSession):
 
     @property
     def voter_ids(self) -> list[str]:
-        """The current members, in coordinator order."""
+        """The current voters, in coordinator order."""
         return list(self.client.epoch().ids)
 
     @property
@@ -130,12 +130,13 @@ class ClusterSession(VotingSession):
         evidence: dict[str, Any] | None = None,
         expiry_seconds: float | None = None,
     ) -> str:
-        """Have a member propose, and return the id. `expiry_seconds` None: as the rules of the cluster say."""
+        """Have a voter propose, and return the id. `expiry_seconds` None: as the rules of the cluster say."""
         self._require_voter(proposer_id)
         window_ms = expiry_ms = None
         if expiry_seconds is not None:
             require_seconds("expiry_seconds", expiry_seconds)
-            window_ms, expiry_ms = 0, math.ceil(expiry_seconds * 1000)
+            window_ms = 0
+            expiry_ms = math.ceil(expiry_seconds * 1000)
         with _refusals():
             proposal = self.client.propose(
                 action, target or "", evidence, window_ms=window_ms, expiry_ms=expiry_ms, node=proposer_id
@@ -144,7 +145,7 @@ class ClusterSession(VotingSession):
         return proposal.id
 
     def vote(self, proposal_id: str, voter_id: str, value: VoteValue | str, reason: str | None = None) -> Vote:
-        """Have a member cast its vote, and return its record."""
+        """Have a voter cast its vote, and return its record."""
         self._require_proposal(proposal_id)
         self._require_voter(voter_id)
         _soon(lambda: self._find(proposal_id, voter_id), SPREAD_SECONDS)
@@ -213,7 +214,7 @@ class ClusterSession(VotingSession):
         return {voter: dict(zip(found.voter_ids, row.rates, strict=True)) for voter, row in rows}
 
     def verify_audit_chain(self) -> bool:
-        """Whether the audit log is what the members have signed. Reads the whole record, and trusts no node."""
+        """Whether the audit log is what the voters have signed. Reads the whole record, and trusts no node."""
         try:
             proven = verify_export((f"{line}\n".encode() for line in self.client.export_chain()), self._genesis)
         except VerificationError:

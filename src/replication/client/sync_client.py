@@ -1,6 +1,6 @@
 """The blocking client: the methods of `AsyncClient` for code without an event loop.
 
-    with Client(open_folder("cluster")) as client:
+    with Client(open_directory("cluster")) as client:
         proposal = client.propose("restrict", "agent-3", wait_for_decision=True)
 
 The work is done by one `AsyncClient` on an event loop in a thread of its own, so that a `Client` may be used by many
@@ -18,10 +18,10 @@ from concurrent.futures import Future
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from replication.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient
-from replication.client.config import ClusterHandle
+from replication.client.config import ClientConfig
 from replication.client.errors import UsageError
 from replication.client.transport import require_own_process
-from replication.verify import Succession
+from replication.verify import EpochChain
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class Client:
     """A connection to one cluster for blocking code. See `AsyncClient` for what each method does, takes and raises."""
 
     def __init__(
-        self, handle: ClusterHandle, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+        self, handle: ClientConfig, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
     ) -> None:
         self.handle = handle
         self._client = AsyncClient(handle, rounds=rounds, timeout_seconds=timeout_seconds)
@@ -73,7 +73,7 @@ class Client:
         self._thread.start()
         self._loop = loop.result()
 
-    def succession(self) -> Succession:
+    def succession(self) -> EpochChain:
         """As `AsyncClient.succession`."""
         return self._client.succession()
 
@@ -104,13 +104,13 @@ class Client:
     list_file = _blocking(AsyncClient.list_file)
     follow_epochs = _blocking(AsyncClient.follow_epochs)
     audit_entries = _blocking(AsyncClient.audit_entries)
-    list_answers = _blocking(AsyncClient.list_answers)
+    list_verdicts = _blocking(AsyncClient.list_verdicts)
     audit_head = _blocking(AsyncClient.audit_head)
     verify_chain = _blocking(AsyncClient.verify_chain)
     export_chain = _iterating(AsyncClient.export_chain)
-    members = _blocking(AsyncClient.members)
+    voters = _blocking(AsyncClient.voters)
     agreed = _blocking(AsyncClient.agreed)
-    people = _blocking(AsyncClient.people)
+    approvers = _blocking(AsyncClient.approvers)
     submit_statement = _blocking(AsyncClient.submit_statement)
     status = _blocking(AsyncClient.status)
     set_log_level = _blocking(AsyncClient.set_log_level)

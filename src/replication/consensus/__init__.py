@@ -20,7 +20,7 @@ nothing). What is critical must be approved by Q = floor((n + f) / 2) + 1 voters
 one: 3 of 4, 4 of 5 or 6, 5 of 7. On top come the configured quorum, the majority or, for critical actions,
 supermajority of the non-abstaining weight, and that more weight approves than rejects: a tie never approves.
 
-Without a quorum, or past its expiry, a proposal ends in NO_QUORUM. That authorises nothing, and it is not a rejection.
+Without a quorum, or past its expiry, a proposal ends in NO_QUORUM. That authorizes nothing, and it is not a rejection.
 
 All arithmetic is exact. A float in the configuration means the simplest fraction that rounds to it, so two thirds is
 two thirds, and a share that meets the threshold exactly passes on every machine.

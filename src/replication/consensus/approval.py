@@ -16,14 +16,14 @@ from typing import Final
 from replication.consensus.errors import InvalidConfigError, shown
 from replication.consensus.model import ACTION_FORM, is_action
 
-MEMBERSHIP: Final = "membership"
+GOVERNANCE: Final = "governance"
 """The action of a proposal to change who votes, or by which rules."""
 
-PERSON: Final = "@"
-"""Marks a person where members are named too, as in a group: ``@anna``. No member of a cluster has it in its name."""
+APPROVER: Final = "@"
+"""Marks an approver where members are named too, as in a group: ``@anna``. No member of a cluster has it in its name."""
 
 PERMIT: Final = "permit"
-"""The action of a proposal to allow one tool call of an agent, for which the members' rules want people."""
+"""The action of a proposal to allow one tool call of an agent, for which the members' rules want approvers."""
 
 MAX_GROUPS: Final = 32
 MAX_ACTIONS: Final = 256
@@ -39,9 +39,9 @@ class GroupRule:
     approvals: int
 
     @property
-    def people(self) -> frozenset[str]:
-        """Those of the group who are people, with their mark."""
-        return frozenset(name for name in self.voters if name.startswith(PERSON))
+    def approvers(self) -> frozenset[str]:
+        """Those of the group who are approvers, with their mark."""
+        return frozenset(name for name in self.voters if name.startswith(APPROVER))
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,7 +157,7 @@ class TallyResult:
 
     @property
     def approved(self) -> bool:
-        """Whether the proposal was approved; the only outcome that authorises anything."""
+        """Whether the proposal was approved; the only outcome that authorizes anything."""
         return self.decision is Decision.APPROVED
 
     @property

@@ -15,7 +15,7 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import NamedTuple
 
-from replication.consensus.approval import NOTHING_MORE, PERSON, ApprovalRules, GroupRule, Missing
+from replication.consensus.approval import APPROVER, NOTHING_MORE, ApprovalRules, GroupRule, Missing
 from replication.consensus.canonical import is_text
 from replication.consensus.errors import InvalidConfigError, InvalidRequestError, UnknownVoterError, shown
 from replication.consensus.model import EVERY_TARGET, Decision, ProposalAction, TallyResult, VoteValue
@@ -61,9 +61,11 @@ def exact_fraction(value: object) -> Fraction:
     # With a larger bound on the denominator, the closest fraction is closer: so the least bound at which it rounds to
     # the value can be searched by halving.
     exact = Fraction(value)
-    too_small, enough = 0, 1
+    too_small = 0
+    enough = 1
     while float(exact.limit_denominator(enough)) != value:
-        too_small, enough = enough, 2 * enough
+        too_small = enough
+        enough = 2 * enough
     while enough - too_small > 1:
         middle = (too_small + enough) // 2
         if float(exact.limit_denominator(middle)) == value:
@@ -236,7 +238,7 @@ class Poll:
     that.
     """
 
-    __slots__ = ("_abstaining", "_electorate", "_heads", "_weights", "people", "terms", "votes")
+    __slots__ = ("_abstaining", "_electorate", "_heads", "_weights", "approvers", "terms", "votes")
 
     def __init__(
         self, electorate: Electorate, rules: VotingRules, action: str, target: str | None = None, proposer: str = ""
@@ -244,8 +246,8 @@ class Poll:
         self.terms = _terms(electorate, rules, action, target == EVERY_TARGET)
         self.votes: dict[str, VoteValue] = {}
         """The latest vote by voter, in the order of first votes. Change it only through `cast`."""
-        self.people: Mapping[str, VoteValue] = {}
-        """What people have said, by marked name. It counts in groups only. Copies share it: replace it as a whole."""
+        self.approvers: Mapping[str, VoteValue] = {}
+        """What approvers have said, by marked name. It counts in groups only. Copies share it: replace it as a whole."""
         self._electorate = electorate
         self._heads = {_APPROVE: 0, _REJECT: 0, _ABSTAIN: 0}
         self._weights = self._heads.copy()  # in units of 1 / electorate.scale
@@ -282,7 +284,8 @@ class Poll:
 
     def weight(self, value: VoteValue) -> Fraction | int:
         """The exact total weight of the votes with this value."""
-        scaled, scale = self._weights[value], self._electorate.scale
+        scaled = self._weights[value]
+        scale = self._electorate.scale
         return scaled if scale == 1 else Fraction(scaled, scale)
 
     @property
@@ -313,7 +316,8 @@ class Poll:
     def missing(self) -> tuple[Missing, ...]:
         """Return what the votes so far lack for an approval, and who could still give it."""
         outstanding = tuple(voter for voter in self._electorate.ids if voter not in self.votes)
-        terms, found = self.terms, []
+        terms = self.terms
+        found = []
         votes = max(0, terms.quorum_required - self._heads[_APPROVE] - self._heads[_REJECT])
         if votes:
             found.append(Missing("quorum", votes, outstanding))
@@ -324,7 +328,7 @@ class Poll:
             lacking = rule.approvals - self._approvals_of(rule)
             if lacking > 0:
                 there = tuple(voter for voter in outstanding if voter in rule.voters)
-                there += tuple(sorted(rule.people.difference(self.people, self._electorate.ids)))
+                there += tuple(sorted(rule.approvers.difference(self.approvers, self._electorate.ids)))
                 found.append(Missing(f"group {rule.group}", lacking, there))
         return tuple(found)
 
@@ -344,7 +348,8 @@ class Poll:
         weights `in_favour` and `against`.
         """
         terms = self.terms
-        approve, reject = self._weights[_APPROVE] + in_favour, self._weights[_REJECT] + against
+        approve = self._weights[_APPROVE] + in_favour
+        reject = self._weights[_REJECT] + against
         return (
             approve * terms.denominator >= terms.numerator * (approve + reject)
             and approve > reject
@@ -357,21 +362,24 @@ class Poll:
 
     def _approvals_of(self, rule: GroupRule, outstanding: VoteValue | None = None) -> int:
         """The approvals in a group; former members do not count."""
-        # A person who is not enrolled is outstanding too: they may be enrolled before the window closes.
-        there = (name for name in rule.voters if name in self._electorate.scaled or name.startswith(PERSON))
-        return sum((self.votes.get(name) or self.people.get(name, outstanding)) is _APPROVE for name in there)
+        # An approver who is not enrolled is outstanding too: they may be enrolled before the window closes.
+        there = (name for name in rule.voters if name in self._electorate.scaled or name.startswith(APPROVER))
+        return sum((self.votes.get(name) or self.approvers.get(name, outstanding)) is _APPROVE for name in there)
 
     def copy(self) -> Poll:
         """Return an independent poll with the same votes."""
         twin = Poll.__new__(Poll)
-        twin.terms, twin._electorate, twin._abstaining = self.terms, self._electorate, self._abstaining
+        twin.terms = self.terms
+        twin._electorate = self._electorate
+        twin._abstaining = self._abstaining
         twin.votes, twin._heads, twin._weights = self.votes.copy(), self._heads.copy(), self._weights.copy()
-        twin.people = self.people
+        twin.approvers = self.approvers
         return twin
 
     def result(self, proposal_id: str, hash_chain_valid: bool = True, decision: Decision | None = None) -> TallyResult:
         """Return the count as a record, with the decision as of now, or the one given (for an expiry)."""
-        terms, scale = self.terms, self._electorate.scale
+        terms = self.terms
+        scale = self._electorate.scale
         return TallyResult(
             proposal_id=proposal_id,
             decision=decision or self.decision(),

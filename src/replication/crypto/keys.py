@@ -54,7 +54,7 @@ SIGNATURE_SIZE: Final = 64
 
 
 class KeyRefusedError(OperatorError, ValueError, reason="KEY_REFUSED"):
-    """A public key is malformed or weak, and must not become a member's."""
+    """A public key is malformed or weak, and must not become a voter's."""
 
 
 class VerificationCounter:
@@ -77,7 +77,7 @@ def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
     """Whether `signature` (64 bytes) over `message` verifies under `public_key` (32 bytes).
 
     Never raises: whatever is not a valid signature is False, wrong types and lengths included. What this process has
-    lately signed or verified is recognised by a hash: the same certificate comes with every member's TIMEOUT.
+    lately signed or verified is recognised by a hash: the same certificate comes with every voter's TIMEOUT.
     """
     verifications.count += 1
     if type(public_key) is not bytes or type(signature) is not bytes or type(message) is not bytes:
@@ -138,7 +138,7 @@ class SigningKey:
         except (ValueError, UnsupportedAlgorithm) as error:
             raise KeyFileError(f"{path} is not a PEM private key.") from error
         if not isinstance(private, Ed25519PrivateKey):
-            raise KeyFileError(f"{path} holds a key of another kind. A member signs with Ed25519.")
+            raise KeyFileError(f"{path} holds a key of another kind. A voter signs with Ed25519.")
         return cls(private.private_bytes_raw())
 
     def save(self, path: str | os.PathLike[str]) -> None:
@@ -174,7 +174,7 @@ class SigningKey:
 
 
 def admit_public_key(raw: bytes) -> None:
-    """Validate a public key before it becomes a member's.
+    """Validate a public key before it becomes a voter's.
 
     Raises:
         KeyRefusedError: not 32 bytes; y not canonical; not on the curve; the non-canonical zero; small order;

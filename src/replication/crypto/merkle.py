@@ -54,10 +54,11 @@ class Tree:
         return [level[sibling] for level, sibling in siblings if sibling < len(level)]
 
     def hex_paths(self) -> list[tuple[str, ...]]:
-        """The paths of all leaves, in hex. Neighbours share all but the beginning, so this is quicker than `path`."""
+        """The paths of all leaves, in hex. Neighbors share all but the beginning, so this is quicker than `path`."""
         paths: list[tuple[str, ...]] = [()] * len(self._levels[-1])
         for level in reversed(self._levels[:-1]):
-            above, size = paths, len(level)
+            above = paths
+            size = len(level)
             paths = [(level[i ^ 1].hex(), *above[i >> 1]) if i ^ 1 < size else above[-1] for i in range(size)]
         return paths
 
@@ -72,7 +73,9 @@ def root_from_path(leaf_data: bytes, index: int, size: int, path: Sequence[bytes
     """
     if not 0 <= index < size:
         raise ValueError(f"leaf {index} does not exist in a tree of {size}")
-    position, last, root = index, size - 1, leaf_hash(leaf_data)
+    position = index
+    last = size - 1
+    root = leaf_hash(leaf_data)
     for sibling in path:
         if len(sibling) != HASH_SIZE:
             raise ValueError(f"a path holds hashes of {HASH_SIZE} bytes, not {len(sibling)}")
@@ -82,10 +85,12 @@ def root_from_path(leaf_data: bytes, index: int, size: int, path: Sequence[bytes
             root = node_hash(sibling, root)
             while not position & 1 and position:
                 # An odd last node moved up through these levels without a sibling.
-                position, last = position >> 1, last >> 1
+                position = position >> 1
+                last = last >> 1
         else:
             root = node_hash(root, sibling)
-        position, last = position >> 1, last >> 1
+        position = position >> 1
+        last = last >> 1
     if last:
         raise ValueError(f"a path of {len(path)} hashes is too short for leaf {index} of {size}")
     return root

@@ -1,9 +1,9 @@
 """Transport certificates: a cluster's own authority, and the identity (cluster, role, name) in a certificate.
 
 Certificates are ECDSA P-256, because gRPC cannot do TLS with Ed25519. The identity stands in a subject
-alternative name of type URI, ``acp://<cluster id in hex>/<role>/<name>``; common names are for people and
-never trusted. A node's certificate also has the DNS name that follows from its member's id (`server_name`),
-and no other: it proves the member, not a host.
+alternative name of type URI, ``acp://<cluster id in hex>/<role>/<name>``; common names are for approvers and
+never trusted. A node's certificate also has the DNS name that follows from its voter's id (`server_name`),
+and no other: it proves the voter, not a host.
 
 The first authority is made before the genesis file, which holds its certificate, and so pins it by the
 cluster's id; leaf certificates are issued afterwards, and name the cluster. An authority can be followed by
@@ -82,7 +82,7 @@ def create_authority(
 def create_request(name: str) -> tuple[bytes, bytes]:
     """A new private key and a request to certify it (PKCS #10): (request, private key), both PEM.
 
-    The `name` is for people. What the certificate will say is decided by whoever issues it.
+    The `name` is for approvers. What the certificate will say is decided by whoever issues it.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(_subject(name)).sign(key, hashes.SHA256())
@@ -100,7 +100,7 @@ def issue_requested(
 ) -> bytes:
     """The certificate (PEM) of the key in a request, for `identity`; nothing else of the request is used.
 
-    A node's certificate serves, under the member's `server_name`, and connects; all others only connect. Certificates
+    A node's certificate serves, under the voter's `server_name`, and connects; all others only connect. Certificates
     do not outlive the authority's own. Of several authorities, the one that the key belongs to issues. Raises
     CertificateError: a bad request or number of days; a key that is not the authority's; an authority that is no longer
     valid when the certificate would begin.
@@ -114,7 +114,8 @@ def issue_requested(
             f"the authority's certificate expired on {last:%Y-%m-%d}. Nothing can be issued. Replace it: acp certs "
             "rotate"
         )
-    key, role = requested_key(request_pem), identity.role
+    key = requested_key(request_pem)
+    role = identity.role
     builder = _builder(_subject(f"{role.value} {identity.name}"), authority.subject, key, first, last)
     for part in _shape(identity):
         builder = builder.add_extension(part, critical=isinstance(part, x509.BasicConstraints))
@@ -246,7 +247,8 @@ def requested_key(pem: bytes) -> ec.EllipticCurvePublicKey:
     """The public key of a correctly self-signed PKCS #10 request. Raises `CertificateMalformedError`."""
     try:
         request = x509.load_pem_x509_csr(pem)
-        key, signed = request.public_key(), request.is_signature_valid
+        key = request.public_key()
+        signed = request.is_signature_valid
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise CertificateMalformedError("this is not a request for a certificate in PEM. Make a new one.") from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not _is_p256(key) or not signed:
@@ -338,14 +340,15 @@ def _validity(days: float, not_before: dt.datetime | None) -> tuple[dt.datetime,
     if not days > 0:
         raise CertificateMalformedError(f"a certificate must be valid for more than 0 days, not {days}")
     now = dt.datetime.now(dt.UTC)
-    first, last = not_before or now - CLOCK_ALLOWANCE, (not_before or now) + dt.timedelta(days=days)
+    first = not_before or now - CLOCK_ALLOWANCE
+    last = (not_before or now) + dt.timedelta(days=days)
     # Certificates count whole seconds; cut here, so that the dates compare as they will be written.
     return first.replace(microsecond=0), last.replace(microsecond=0)
 
 
 def _subject(name: str) -> x509.Name:
     try:
-        # RFC 5280 allows 64 characters; the name is for people, so it is cut and not refused.
+        # RFC 5280 allows 64 characters; the name is for approvers, so it is cut and not refused.
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
     except ValueError as error:
         raise CertificateMalformedError(f"{name!r:.80} cannot name a certificate: {error}") from error
@@ -429,7 +432,8 @@ def _with_key(authority_pem: bytes, key: ec.EllipticCurvePrivateKey) -> x509.Cer
 
 
 def _require_valid_at(certificate: x509.Certificate, what: str, now: dt.datetime) -> None:
-    first, last = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    first = certificate.not_valid_before_utc
+    last = certificate.not_valid_after_utc
     if now < first:
         raise CertificateNotYetValidError(
             f"{what} is valid from {first:%Y-%m-%d %H:%M:%S} UTC, and this host's clock says "

@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 from urllib.parse import quote, unquote
 
-from replication._util.names import is_member_id
+from replication._util.names import is_voter_id
 from replication.consensus.families import AGENT_FORM, is_family
 from replication.errors import OperatorError
 
@@ -57,7 +57,7 @@ class Role(StrEnum):
     OPERATOR = "operator"
     ADMIN = "admin"
     EXECUTOR = "executor"
-    GUARD = "guard"
+    ENFORCER = "enforcer"
     NODE = "node"
 
 
@@ -69,7 +69,7 @@ class Identity:
     role: Role
     name: str
     agents: tuple[str, ...] = ()
-    """For which agents, with all below them, a guard may ask for permits."""
+    """For which agents, with all below them, an enforcer may ask for permits."""
 
     def __post_init__(self) -> None:
         if _CLUSTER.fullmatch(self.cluster) is None:
@@ -80,7 +80,7 @@ class Identity:
             raise CertificateMalformedError(f"{self.role!r:.80} is not a role; known are {', '.join(Role)}")
         if not all(map(is_family, self.agents)):
             raise CertificateMalformedError(f"an agent must be * or {AGENT_FORM}, not {self.agents!r:.200}")
-        if not is_member_id(self.name):
+        if not is_voter_id(self.name):
             raise CertificateMalformedError(
                 f"the name in a certificate must be 1 to 64 of A-Z a-z 0-9 . _ -, not {self.name!r:.80}"
             )
@@ -96,18 +96,18 @@ class Identity:
         return [self.uri, *(_AGENT_SCHEME + quote(agent) for agent in self.agents)]
 
 
-def server_name(member_id: str) -> str:
-    """The DNS name by which a member is known in TLS, wherever its address leads: ``node-1.member.acp``.
+def server_name(voter_id: str) -> str:
+    """The DNS name by which a voter is known in TLS, wherever its address leads: ``node-1.voter.acp``.
 
-    It follows from the id alone, so that a certificate is good for one member and for no host. DNS names
+    It follows from the id alone, so that a certificate is good for one voter and for no host. DNS names
     ignore case and allow fewer characters than ids do; an id that is no lower-case label stands there in hex,
-    as ``4e31.hex.member.acp`` for ``N1``. No two ids share a name.
+    as ``4e31.hex.voter.acp`` for ``N1``. No two ids share a name.
     """
-    if _LABEL.fullmatch(member_id):
-        return f"{member_id}.member.acp"
-    text = member_id.encode("ascii").hex()
+    if _LABEL.fullmatch(voter_id):
+        return f"{voter_id}.voter.acp"
+    text = voter_id.encode("ascii").hex()
     labels = (text[start : start + _LABEL_LENGTH] for start in range(0, len(text), _LABEL_LENGTH))
-    return ".".join((*labels, "hex.member.acp"))
+    return ".".join((*labels, "hex.voter.acp"))
 
 
 def identity_from_uris(uris: Collection[str]) -> Identity:

@@ -67,7 +67,8 @@ def run_command(command: Sequence[str], timeout_seconds: float) -> Act:
             return Result(ExecutionOutcome.FAILED, f"did not end within {timeout_seconds:g} s, and was killed")
         finally:
             await process.end()
-        code, text = transport.get_returncode(), process.output.decode("utf-8", "replace").strip()
+        code = transport.get_returncode()
+        text = process.output.decode("utf-8", "replace").strip()
         if code == 0:
             return Result(ExecutionOutcome.SUCCEEDED, text)
         if code == EX_TEMPFAIL:

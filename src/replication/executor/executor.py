@@ -1,6 +1,6 @@
 """Carrying out decisions: an executor follows the list, acts on what is due, and signs a receipt for the outcome.
 
-No member's word counts. That a decision is due is proven by a fresh list, and what it says by its certificate.
+No voter's word counts. That a decision is due is proven by a fresh list, and what it says by its certificate.
 
 Each target has one order at a time, and a slow action holds up nothing but its target. An action happens at least once:
 after a crash between the act and its receipt it happens again, with the same idempotency key. The log keeps how
@@ -30,9 +30,9 @@ from replication.crypto.keys import SigningKey
 from replication.errors import ReplicationError
 from replication.executor.journal import ActionLog, Attempt
 from replication.gate.sources import nodes_of
-from replication.gate.sync import Follower
+from replication.gate.sync import StatusListSync
 from replication.schema.records import Receipt, Signed
-from replication.schema.status_list import Due
+from replication.schema.status_list import PendingAction
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ class Executor:
     key: SigningKey
     log: ActionLog
     act: Act
-    follower: Follower
+    follower: StatusListSync
     actions: Collection[str] = ()
     retry: Collection[str] = ()
 
@@ -113,7 +113,8 @@ class Executor:
 
     def _begin(self) -> None:
         """Begin whatever may be done now."""
-        now, listed = time.monotonic(), {due.proposal: due for due in self.follower.due()}
+        now = time.monotonic()
+        listed = {due.proposal: due for due in self.follower.due()}
         self._not_before = {key: at for key, at in self._not_before.items() if at > now}
         self._done = {digest: attempt for digest, attempt in self._done.items() if digest in listed}
         self._told &= {self.name, *listed}
@@ -123,7 +124,9 @@ class Executor:
             if (receipt := f"receipt on {digest}") not in self._not_before:
                 self._not_before[receipt] = math.inf
                 self._tasks.create_task(self._deliver(receipt, digest, attempt))
-        oldest: dict[str, Due] = {}  # orders about one target keep their order, also while one waits for a retry
+        oldest: dict[
+            str, PendingAction
+        ] = {}  # orders about one target keep their order, also while one waits for a retry
         for due in sorted(filter(self._is_to_do, listed.values()), key=lambda due: due.sequence):
             oldest.setdefault(due.target or due.proposal, due)
         unreported = dict(self.log.undelivered())
@@ -135,7 +138,7 @@ class Executor:
 
     def _may_act(self) -> bool:
         epoch = self.follower.known.latest
-        # After a start, the quickest member could show a list that is still fresh but from before a release.
+        # After a start, the quickest voter could show a list that is still fresh but from before a release.
         heard = sum(progress.report is not None for progress in self.follower.sources.values())
         if self.follower.problem() is not None or heard <= epoch.max_faulty:
             return False
@@ -144,7 +147,7 @@ class Executor:
             return False
         return True
 
-    def _is_to_do(self, due: Due) -> bool:
+    def _is_to_do(self, due: PendingAction) -> bool:
         attempts = self.log.attempts(due.proposal)
         has_succeeded = due.proposal in self._done or any(one.outcome is ExecutionOutcome.SUCCEEDED for one in attempts)
         if has_succeeded or (self.actions and due.action not in self.actions):
@@ -155,7 +158,7 @@ class Executor:
             return False
         return True
 
-    async def _carry_out(self, target: str, due: Due) -> None:
+    async def _carry_out(self, target: str, due: PendingAction) -> None:
         self._not_before[due.proposal] = time.monotonic() + POLL_SECONDS
         order = await self._first_order(due)
         if order is not None and due in self.follower.due() and self._may_act():  # a release may have come meanwhile
@@ -163,11 +166,11 @@ class Executor:
         self._acting.discard(target)
         self.follower.changed.set()
 
-    async def _first_order(self, due: Due) -> Order | None:
-        """The order from the first member whose certificate verifies."""
-        members = self._draw(self.follower.known.latest.max_faulty + 1)
-        asked = [asyncio.ensure_future(self._order(due, member)) for member in members]
-        problem = "no member answers"
+    async def _first_order(self, due: PendingAction) -> Order | None:
+        """The order from the first voter whose certificate verifies."""
+        voters = self._draw(self.follower.known.latest.max_faulty + 1)
+        asked = [asyncio.ensure_future(self._order(due, voter)) for voter in voters]
+        problem = "no voter answers"
         try:
             for answer in asyncio.as_completed(asked):
                 try:
@@ -181,13 +184,13 @@ class Executor:
         logger.warning("%s is not acted upon yet: %s", due.proposal_id, problem)
         return None
 
-    async def _order(self, due: Due, member: str) -> Order:
-        found = await self.client.certificate(due.proposal_id, known=self.follower.known.copy(), node=member)
+    async def _order(self, due: PendingAction, voter: str) -> Order:
+        found = await self.client.certificate(due.proposal_id, known=self.follower.known.copy(), node=voter)
         report = found.report
-        if report is None or report.digest != due.proposal or not report.authorises:
-            raise ResponseError(f"the certificate from {member} is not that of the decision on the list")
-        if report.evidence is None:  # correct members keep it while the decision is due
-            raise ResponseError(f"the certificate from {member} comes without the evidence")
+        if report is None or report.digest != due.proposal or not report.authorizes:
+            raise ResponseError(f"the certificate from {voter} is not that of the decision on the list")
+        if report.evidence is None:  # correct voters keep it while the decision is due
+            raise ResponseError(f"the certificate from {voter} comes without the evidence")
         facts = report.action, report.target, report.evidence, report.height, due.time_ms
         return Order(due.proposal, due.proposal_id, *facts, found.text)
 
@@ -217,31 +220,31 @@ class Executor:
 
         Each of those nodes times the coordinator, and f + 1 nodes can replace a coordinator that withholds the receipt.
         """
-        members = self._draw(2 * self.follower.known.latest.max_faulty + 1)
-        if any(await asyncio.gather(*(self._report(digest, attempt, member) for member in members))):
+        voters = self._draw(2 * self.follower.known.latest.max_faulty + 1)
+        if any(await asyncio.gather(*(self._report(digest, attempt, voter) for voter in voters))):
             if attempt.outcome is ExecutionOutcome.SUCCEEDED:
                 self._done[digest] = replace(attempt, is_delivered=True)
             if attempt.is_undelivered:
                 self.log.delivered(digest)
         self._not_before[receipt] = time.monotonic() + FIRST_RETRY_SECONDS
 
-    async def _report(self, digest: str, attempt: Attempt, member: str) -> bool:
-        """Whether a member has taken the receipt, or refused it for good."""
+    async def _report(self, digest: str, attempt: Attempt, voter: str) -> bool:
+        """Whether a voter has taken the receipt, or refused it for good."""
         try:
-            epoch = (await self.client.members(node=member)).epoch  # a rejoin changes it, and leaves no link
+            epoch = (await self.client.voters(node=voter)).epoch  # a rejoin changes it, and leaves no link
             outcome = attempt.outcome.value, attempt.detail, attempt.ended_ms
             receipt = Receipt(self.follower.known.genesis.cluster, epoch, digest, *outcome)
-            await self.client.report_execution(Signed.by(self.name, self.key, receipt), node=member)
+            await self.client.report_execution(Signed.by(self.name, self.key, receipt), node=voter)
         except ReplicationError as error:
-            logger.warning("%s has not taken the receipt on %s: %s", member, digest[:16], error)
+            logger.warning("%s has not taken the receipt on %s: %s", voter, digest[:16], error)
             return isinstance(error, ConflictError) and error.reason != "EPOCH_OVER"
         return True
 
     def _draw(self, count: int) -> list[str]:
-        """Choose at random up to `count` of the members that answer."""
+        """Choose at random up to `count` of the voters that answer."""
         epoch = self.follower.known.latest
-        members = [name for name, progress in self.follower.sources.items() if name in epoch and not progress.problem]
-        return SystemRandom().sample(members, min(len(members), count))
+        voters = [name for name, progress in self.follower.sources.items() if name in epoch and not progress.problem]
+        return SystemRandom().sample(voters, min(len(voters), count))
 
     def _tell(self, subject: str, text: str) -> None:
         """Log once for each subject."""

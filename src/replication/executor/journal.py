@@ -71,7 +71,7 @@ class ActionLog:
             except BlockingIOError as error:
                 raise ActionLogError(f"{path} is in use by another executor. Give each a file of its own.") from error
             except OSError as error:
-                raise StorageError(f"{path} cannot be opened: {error.strerror}. Check the folder.") from error
+                raise StorageError(f"{path} cannot be opened: {error.strerror}. Check the directory.") from error
             self._opened = opened.pop_all()
 
     def __enter__(self) -> Self:

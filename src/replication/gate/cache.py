@@ -1,4 +1,4 @@
-"""The list on a host: the folder that a follower writes and gates read, and the clock by which both judge its age."""
+"""The list on a host: the directory that a follower writes and gates read, and the clock by which both judge its age."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from replication.errors import OperatorError
-from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, ListReport, check_file, max_bytes
+from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
 
 KEEP_SECONDS: Final = 3600
 """How long a file stays after no head names it: readers and caches may still have an older head."""
@@ -23,12 +23,12 @@ MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
 """Beyond this the oldest of such files go sooner, so that a storm of decisions cannot fill the disk."""
 
 CLOCK_FILE: Final = ".clock"
-"""The follower's `ListClock`, for gates in processes that have just started. It means nothing on another host."""
+"""The follower's `StatusListClock`, for gates in processes that have just started. It means nothing on another host."""
 
 _STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # the first counts suspended time too
 
 
-class ListUnusableError(OperatorError, reason="LIST_UNUSABLE"):
+class StatusListUnusableError(OperatorError, reason="LIST_UNUSABLE"):
     """The list closes every gate of this host. `cause` is one of `CAUSES`."""
 
     CAUSES: Final = ("missing", "stale", "ahead", "unwritable")
@@ -47,7 +47,7 @@ def steady_ms() -> float:
     return time.clock_gettime(_STEADY_CLOCK) * 999
 
 
-class ListClock:
+class StatusListClock:
     """Measures the age of a list by the host's clock or by the time that has provably passed, whichever says more.
 
     Each list proves that its time has come, and a steady clock says how much has passed since. So setting the host's
@@ -58,30 +58,34 @@ class ListClock:
         self._offset_ms = -math.inf
         """By how much the cluster's time is at least ahead of `steady_ms`."""
 
-    def witness(self, report: ListReport) -> None:
+    def witness(self, report: StatusListReport) -> None:
         """Take note of the time of a verified list."""
         self._offset_ms = max(self._offset_ms, report.time_ms - steady_ms())
 
-    def age_seconds(self, report: ListReport) -> float:
+    def age_seconds(self, report: StatusListReport) -> float:
         return (max(wall_ms(), steady_ms() + self._offset_ms) - report.time_ms) / 1000
 
-    def require_fresh(self, report: ListReport) -> None:
-        """Raise ListUnusableError if a list is older than the rules allow, or ahead of the host's clock."""
-        rules, age, ahead_ms = report.epoch.rules, self.age_seconds(report), report.time_ms - wall_ms()
-        # A faulty coordinator may date a block one bound ahead of the members, and this host may be one behind them.
+    def require_fresh(self, report: StatusListReport) -> None:
+        """Raise StatusListUnusableError if a list is older than the rules allow, or ahead of the host's clock."""
+        rules = report.epoch.rules
+        age = self.age_seconds(report)
+        ahead_ms = report.time_ms - wall_ms()
+        # A faulty coordinator may date a block one bound ahead of the voters, and this host may be one behind them.
         if ahead_ms > 2 * rules.clock_bound_ms:
-            raise ListUnusableError("ahead", f"the list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Set it")
-        if age * 1000 > rules.max_list_age_ms:
-            raise ListUnusableError(
+            raise StatusListUnusableError(
+                "ahead", f"the list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Set it"
+            )
+        if age * 1000 > rules.max_status_list_age_ms:
+            raise StatusListUnusableError(
                 "stale",
-                f"the list is {age:.0f} s old, and may be {rules.max_list_age_ms / 1000:g} s. Look at the log of "
-                "acp latches, at acp doctor, and at this host's clock",
+                f"the list is {age:.0f} s old, and may be {rules.max_status_list_age_ms / 1000:g} s. Look at the log of "
+                "acp status-list, at acp doctor, and at this host's clock",
             )
 
-    def load(self, folder: ListFolder) -> None:
+    def load(self, directory: StatusListCache) -> None:
         """Take over what the follower has witnessed since the host booted. That can only make a list older."""
         with suppress(OSError, ValueError):
-            boot, offset_ms = (folder.path / CLOCK_FILE).read_text("ascii").split()
+            boot, offset_ms = (directory.path / CLOCK_FILE).read_text("ascii").split()
             if boot == _boot():
                 self._offset_ms = max(self._offset_ms, float(offset_ms))
 
@@ -108,8 +112,8 @@ def file_version(path: str) -> tuple[int, int, int] | None:
     return found.st_ino, found.st_size, found.st_ctime_ns
 
 
-class ListFolder:
-    """A folder with the files of `verify.listing`, readable by every user whatever the umask."""
+class StatusListCache:
+    """A directory with the files of `verify.listing`, readable by every user whatever the umask."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -120,23 +124,23 @@ class ListFolder:
         self._retired_bytes = 0
 
     def read(self, name: str) -> bytes:
-        """A file, checked against its digest if its name has one. Raises ListUnusableError, VerificationError."""
+        """A file, checked against its digest if its name has one. Raises StatusListUnusableError, VerificationError."""
         try:
             with (self.path / name).open("rb") as file:
                 raw = file.read(min(os.fstat(file.fileno()).st_size, max_bytes(name)))
         except OSError as error:
-            advice = "Look whether acp latches (or acp up) runs for this folder, and at its log"
-            raise ListUnusableError("missing", f"{self.path / name}: {error.strerror}. {advice}") from error
+            advice = "Look whether acp status-list (or acp up) runs for this directory, and at its log"
+            raise StatusListUnusableError("missing", f"{self.path / name}: {error.strerror}. {advice}") from error
         return raw if name == HEAD_FILE else check_file(name, raw)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Make the folder if need be, and be its only writer. Raises OperatorError, OSError."""
-        for folder in reversed((self.path, *self.path.parents)):
-            if not folder.exists():
-                folder.mkdir(exist_ok=True)
-                folder.chmod(0o755)
-        # Not the folder itself: any agent could open that, and keep the follower from starting.
+        """Make the directory if need be, and be its only writer. Raises OperatorError, OSError."""
+        for directory in reversed((self.path, *self.path.parents)):
+            if not directory.exists():
+                directory.mkdir(exist_ok=True)
+                directory.chmod(0o755)
+        # Not the directory itself: any agent could open that, and keep the follower from starting.
         with os.fdopen(os.open(self.path / ".lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -145,8 +149,8 @@ class ListFolder:
             self._written = {path.name: () for path in self.path.iterdir() if IMMUTABLE_FILE.fullmatch(path.name)}
             yield
 
-    def write(self, head: bytes, files: Mapping[str, bytes], clock: ListClock) -> None:
-        """Write what is missing or was changed of `files`, then the head that names them. Raises ListUnusableError."""
+    def write(self, head: bytes, files: Mapping[str, bytes], clock: StatusListClock) -> None:
+        """Write what is missing or was changed of `files`, then the head that names them. Raises StatusListUnusableError."""
         try:
             for name, raw in files.items():
                 if self._written.get(name, ()) != file_version(f"{self.path}/{name}"):
@@ -159,7 +163,7 @@ class ListFolder:
             with suppress(OSError):  # the list that could not be written may close a gate that the old one leaves open
                 (self.path / HEAD_FILE).unlink(missing_ok=True)
                 self._retire({*files, *(name for name in self._written if name.startswith("epochs"))}, 0)
-            raise ListUnusableError("unwritable", f"{self.path} cannot be written: {error.strerror}") from error
+            raise StatusListUnusableError("unwritable", f"{self.path} cannot be written: {error.strerror}") from error
 
     def _replace(self, name: str, raw: bytes) -> None:
         draft = self.path / ".draft"

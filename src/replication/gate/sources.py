@@ -1,4 +1,4 @@
-"""Where a follower gets the files of the list: a web server, a node, or its own folder. None of them is trusted."""
+"""Where a follower gets the files of the list: a web server, a node, or its own directory. None of them is trusted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import h11
 
 from replication.errors import CallerError, PeerError
-from replication.gate.cache import ListFolder
+from replication.gate.cache import StatusListCache
 from replication.schema.epochs import Epoch
 from replication.verify.status_list import HEAD_FILE, max_bytes
 
@@ -37,7 +37,7 @@ class SourceError(PeerError, reason="LIST_SOURCE_FAILED"):
     """A source did not give a file."""
 
 
-class ListSource:
+class StatusListSource:
     """Gives files by name, unverified. `waits`: it answers a request for the head when that has changed."""
 
     name: str
@@ -51,23 +51,26 @@ class ListSource:
         """Close connections, and make the next request an unconditional one."""
 
 
-class FolderSource(ListSource):
+class DirectorySource(StatusListSource):
     """What an earlier run has left."""
 
-    def __init__(self, folder: ListFolder) -> None:
-        self.name, self._folder = str(folder.path), folder
+    def __init__(self, directory: StatusListCache) -> None:
+        self.name = str(directory.path)
+        self._directory = directory
 
     async def get(self, name: str) -> bytes:
-        return self._folder.read(name)
+        return self._directory.read(name)
 
 
-class NodeSource(ListSource):
-    """One member, asked with a client certificate."""
+class NodeSource(StatusListSource):
+    """One voter, asked with a client certificate."""
 
     waits = True
 
-    def __init__(self, client: AsyncClient, member: str) -> None:
-        self.name, self._client, self._head = member, client, b""
+    def __init__(self, client: AsyncClient, voter: str) -> None:
+        self.name = voter
+        self._client = client
+        self._head = b""
 
     async def get(self, name: str) -> bytes:
         unless = sha256(self._head).hexdigest() if name == HEAD_FILE else ""
@@ -84,15 +87,15 @@ class NodeSource(ListSource):
         self._head = b""
 
 
-def nodes_of(client: AsyncClient, epoch: Epoch) -> list[ListSource]:
-    """The nodes that a client was given, and the members of an epoch unless it is the client of one node."""
-    given = [endpoint.member_id for endpoint in client.handle.endpoints]
-    members = epoch.ids if client.handle.may_learn else ()
-    return [NodeSource(client, member) for member in dict.fromkeys((*given, *members))]
+def nodes_of(client: AsyncClient, epoch: Epoch) -> list[StatusListSource]:
+    """The nodes that a client was given, and the voters of an epoch unless it is the client of one node."""
+    given = [endpoint.voter_id for endpoint in client.handle.endpoints]
+    voters = epoch.ids if client.handle.may_learn else ()
+    return [NodeSource(client, voter) for voter in dict.fromkeys((*given, *voters))]
 
 
-class WebSource(ListSource):
-    """A folder at an http or https address, asked by conditional requests over connections that are kept.
+class WebSource(StatusListSource):
+    """A directory at an http or https address, asked by conditional requests over connections that are kept.
 
     Redirects are not followed: a mirror must not be able to aim a fleet at somebody else. Raises CallerError.
     """
@@ -110,7 +113,7 @@ class WebSource(ListSource):
                 raise ValueError(url)
         except ValueError:
             example = "such as https://lists.example/acp, without a user or a query"
-            raise CallerError(f"{url!r:.200} is no address of a list. Give that of its folder, {example}.") from None
+            raise CallerError(f"{url!r:.200} is no address of a list. Give that of its directory, {example}.") from None
         self.name = parts.geturl()
         self._tls = ssl.create_default_context() if parts.scheme == "https" else None
         self._idle: list[_Connection] = []
@@ -118,12 +121,14 @@ class WebSource(ListSource):
 
     def reset(self) -> None:
         self._head = self._etag = b""
-        self._etag_since, self._is_settled = math.inf, False
+        self._etag_since = math.inf
+        self._is_settled = False
         while self._idle:
             self._idle.pop()[1].transport.abort()
 
     async def get(self, name: str) -> bytes:
-        asked, is_conditional = time.monotonic(), name == HEAD_FILE and self._is_settled
+        asked = time.monotonic()
+        is_conditional = name == HEAD_FILE and self._is_settled
         conditions = [(b"If-None-Match", self._etag), (b"Prefer", b"wait=%d" % WAIT_SECONDS)] if is_conditional else []
         try:
             async with asyncio.timeout(REQUEST_SECONDS + WAIT_SECONDS * (is_conditional and self.waits)):
@@ -141,7 +146,8 @@ class WebSource(ListSource):
     def _remember(self, head: bytes, etag: bytes, asked: float) -> None:
         if etag != self._etag:
             self._etag_since = time.monotonic()
-        self._head, self._etag = head, etag
+        self._head = head
+        self._etag = etag
         self.waits = etag == b'"%b"' % sha256(head).hexdigest().encode()  # as nodes make it
         # Any other ETag is relied on only for a head that was fetched after the second in which that tag appeared.
         self._is_settled = self.waits or (bool(etag) and asked - self._etag_since >= ETAG_SECONDS)
@@ -161,7 +167,8 @@ class WebSource(ListSource):
 
     async def _exchange(self, connection: _Connection, request: h11.Request, limit: int) -> tuple[h11.Response, bytes]:
         reader, writer, http = connection
-        response, body = None, bytearray()
+        response = None
+        body = bytearray()
         try:
             writer.write(http.send(request) + http.send(h11.EndOfMessage()))
             while not isinstance(event := http.next_event(), h11.EndOfMessage) or response is None:

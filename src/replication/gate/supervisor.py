@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from replication.consensus.holds import BLOCKING_ACTIONS
-from replication.gate.gate import Gate, GateAnswer, GateState
+from replication.gate.gate import Gate, GateState, GateStatus
 from replication.gate.process_tree import ProcessTree
 
 DECIDED: Final = 77
@@ -70,7 +70,7 @@ def _watch(tree: ProcessTree, gate: Gate, agent: str, grace_seconds: float) -> i
     return tree.exit_code or 0
 
 
-def _say_ended(answer: GateAnswer) -> None:
+def _say_ended(answer: GateStatus) -> None:
     """Say why, and how long it took since the decision, by the clocks of the cluster and this host."""
     since = ""
     if answer.holds:
@@ -79,5 +79,5 @@ def _say_ended(answer: GateAnswer) -> None:
     logger.error("%s was ended: %s%s", answer.target, answer.why, since)
 
 
-def _code(answer: GateAnswer) -> int:
+def _code(answer: GateStatus) -> int:
     return UNKNOWN if answer.state is GateState.UNVERIFIABLE else DECIDED

@@ -19,16 +19,16 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.ratelimit import RateLimiter
 from replication.errors import CallerError, ReplicationError
-from replication.gate.cache import ListClock, ListFolder, ListUnusableError
-from replication.gate.sources import FolderSource, ListSource
+from replication.gate.cache import StatusListCache, StatusListClock, StatusListUnusableError
+from replication.gate.sources import DirectorySource, StatusListSource
 from replication.schema.genesis import Genesis
 from replication.schema.records import SaltedDigest
-from replication.schema.status_list import Due, Hold, Item, Split
-from replication.verify import Succession
+from replication.schema.status_list import Hold, Item, PendingAction, Split
+from replication.verify import EpochChain
 from replication.verify.errors import require
 from replication.verify.status_list import (
     HEAD_FILE,
-    ListReport,
+    StatusListReport,
     check_file,
     file_name,
     read_bucket,
@@ -53,62 +53,62 @@ _log = logging.getLogger(__name__)
 class Progress:
     """What one source has given: its last verified list, and why its last attempt failed."""
 
-    source: ListSource
-    report: ListReport | None = None
+    source: StatusListSource
+    report: StatusListReport | None = None
     problem: str = ""
     logged: set[type[Exception]] = field(default_factory=set)
     head: bytes = b""
-    epochs: tuple[str, bytes, Succession] | None = None
+    epochs: tuple[str, bytes, EpochChain] | None = None
     files: dict[str, bytes] = field(default_factory=dict)
     """Verified files of a list that is not complete yet: the next attempt goes on from there."""
 
 
-class Follower:
-    """The newest list, in memory and in `folder` if one is given.
+class StatusListSync:
+    """The newest list, in memory and in `directory` if one is given.
 
     `pin` is NUMBER:DIGEST of an epoch, as `acp status` prints it: a list counts only if its links lead through that
     epoch, so keys that were retired before it can forge nothing. Raises CallerError for a malformed one.
     """
 
-    def __init__(self, genesis: Genesis, folder: Path | None = None, pin: str = "") -> None:
+    def __init__(self, genesis: Genesis, directory: Path | None = None, pin: str = "") -> None:
         if pin and not re.fullmatch(r"[0-9]{1,15}:[0-9a-f]{64}", pin):
             raise CallerError(f"{pin!r:.100} names no epoch. Give NUMBER:DIGEST, as acp status prints it.")
-        self.known = Succession(genesis)
-        self.report: ListReport | None = None
-        self.clock = ListClock()
+        self.known = EpochChain(genesis)
+        self.report: StatusListReport | None = None
+        self.clock = StatusListClock()
         self.sources: dict[str, Progress] = {}
         self.changed = asyncio.Event()
         """Set whenever a source has given another list that verifies."""
         self._pin = pin or self.known.pins[0]
-        self._folder = None if folder is None else ListFolder(folder)
+        self._directory = None if directory is None else StatusListCache(directory)
         self._head = b""
         self._files: dict[str, bytes] = {}
         self._items: dict[str, list[Item | Split]] = {}
         """By bucket file: what a follower acts on, which is what is due, restrictions, and branches to be fetched."""
-        self._unwritten: ListUnusableError | None = None
+        self._unwritten: StatusListUnusableError | None = None
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
-    def due(self) -> Iterator[Due]:
+    def due(self) -> Iterator[PendingAction]:
         """The decisions that are due by the newest list, however old that is."""
-        return (item for items in self._items.values() for item in items if isinstance(item, Due))
+        return (item for items in self._items.values() for item in items if isinstance(item, PendingAction))
 
-    def problem(self) -> ListUnusableError | None:
+    def problem(self) -> StatusListUnusableError | None:
         """Why nobody may go by the list now."""
         if self.report is None:
-            return ListUnusableError("missing", "no source has given a list that verifies")
+            return StatusListUnusableError("missing", "no source has given a list that verifies")
         try:
             self.clock.require_fresh(self.report)
-        except ListUnusableError as error:
+        except StatusListUnusableError as error:
             return error
         return self._unwritten
 
-    async def run(self, sources: Callable[[], Iterable[ListSource]]) -> None:
-        """Follow until cancelled. `sources` is asked again and again, since members come and go. Raises OperatorError
-        or OSError if the folder cannot be had.
+    async def run(self, sources: Callable[[], Iterable[StatusListSource]]) -> None:
+        """Follow until cancelled. `sources` is asked again and again, since voters come and go. Raises OperatorError
+        or OSError if the directory cannot be had.
         """
         tasks: dict[str, asyncio.Task[None]] = {}
         cause: str | None = None
-        with nullcontext() if self._folder is None else self._folder.locked():
+        with nullcontext() if self._directory is None else self._directory.locked():
             await self.restore()
             async with asyncio.TaskGroup() as group:
                 while True:
@@ -123,17 +123,17 @@ class Follower:
                     cause = self._log_change(cause)
 
     async def restore(self) -> None:
-        """Take up what the folder holds, so that no source can roll it back after a restart."""
-        if self._folder is None:
+        """Take up what the directory holds, so that no source can roll it back after a restart."""
+        if self._directory is None:
             return
-        self.clock.load(self._folder)
-        for path in self._folder.path.glob(file_name("epochs", "*")):  # also where the head is lost
+        self.clock.load(self._directory)
+        for path in self._directory.path.glob(file_name("epochs", "*")):  # also where the head is lost
             with suppress(ReplicationError):
-                self.known.learn(self._read_epochs(self._folder.read(path.name)))
+                self.known.learn(self._read_epochs(self._directory.read(path.name)))
         with suppress(ReplicationError):
-            await self.pull(Progress(FolderSource(self._folder)))
+            await self.pull(Progress(DirectorySource(self._directory)))
 
-    async def pull(self, progress: Progress) -> ListReport:
+    async def pull(self, progress: Progress) -> StatusListReport:
         """Ask a source once; keep its list if that is the newest. Returns what it proves. Raises ReplicationError."""
         raw = await progress.source.get(HEAD_FILE)
         if progress.report is not None and raw == progress.head:
@@ -154,7 +154,9 @@ class Follower:
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
         if self.report is not report:
             await self._complete(progress)
-        progress.head, progress.report, progress.files = raw, report, {}
+        progress.head = raw
+        progress.report = report
+        progress.files = {}
         self.changed.set()
         return report
 
@@ -167,13 +169,13 @@ class Follower:
                 self._head, self.report, self._files | {name: progress.files[name] for name in found}, self._items
             )
 
-    def _read_epochs(self, raw: bytes) -> Succession:
-        links = Succession.read(raw, self.known.genesis)
+    def _read_epochs(self, raw: bytes) -> EpochChain:
+        links = EpochChain.read(raw, self.known.genesis)
         require(links.text == raw, "the links of epochs are padded")
         require(self._pin in links.pins, f"its links do not lead to --epoch {self._pin}")
         return links
 
-    def _is_newest(self, report: ListReport) -> bool:
+    def _is_newest(self, report: StatusListReport) -> bool:
         """An equal list counts too: it may bring a restriction that another source has withheld."""
         is_current = report.epoch.number == self.known.latest.number
         return is_current and (self.report is None or report.rank >= self.report.rank)
@@ -182,8 +184,10 @@ class Follower:
         """Bring all files under a root into `progress.files`; returns what `_items` has to be for it."""
         index = file_name("digests", root)
         await self._fetch(progress, [index])
-        digests, items = list(read_digests(progress.files[index])), dict[str, list[Item | Split]]()
-        earlier, progress.files = progress.files, {index: progress.files[index]}
+        digests = list(read_digests(progress.files[index]))
+        items = dict[str, list[Item | Split]]()
+        earlier = progress.files
+        progress.files = {index: progress.files[index]}
         while names := {file_name("bucket", digest) for digest in digests} - items.keys():
             progress.files |= {name: earlier[name] for name in names if name in earlier}
             await self._fetch(progress, names)
@@ -213,17 +217,21 @@ class Follower:
             raise errors.exceptions[0] from None
 
     def _keep(
-        self, head: bytes, report: ListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
+        self, head: bytes, report: StatusListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
     ) -> None:
         if self.report is not None and self.report.root == report.root:
             files |= {name: raw for name, raw in self._files.items() if name.startswith("restriction")}
             if report.rank == self.report.rank and len(files) == len(self._files) and self._unwritten is None:
                 return
-        self.report, self._head, self._files, self._items, self._unwritten = report, head, files, items, None
+        self.report = report
+        self._head = head
+        self._files = files
+        self._items = items
+        self._unwritten = None
         try:
-            if self._folder is not None:
-                self._folder.write(head, files, self.clock)
-        except ListUnusableError as error:
+            if self._directory is not None:
+                self._directory.write(head, files, self.clock)
+        except StatusListUnusableError as error:
             self._unwritten = error
             raise
 
@@ -231,7 +239,8 @@ class Follower:
         source = progress.source
         try:
             while True:
-                began, before = time.monotonic(), progress.head
+                began = time.monotonic()
+                before = progress.head
                 await self._attempt(progress)
                 poll_seconds = min(POLL_SECONDS, self.known.latest.rules.fresh_interval_ms / 1000)
                 if source.waits and progress.head != before:
@@ -258,7 +267,8 @@ class Follower:
 
     def _log_change(self, before: str | None) -> str:
         """Log when the list becomes usable or unusable; returns the cause of the latter."""
-        problem, names = self.problem(), ", ".join(sorted(self.sources))
+        problem = self.problem()
+        names = ", ".join(sorted(self.sources))
         if problem is not None and problem.cause != before:
             _log.error("the list from %s is unusable, and gates that read it are closed: %s", names, problem)
         elif problem is None and before != "" and self.report is not None:
@@ -278,4 +288,4 @@ def _notable(bucket: bytes) -> list[Item | Split]:
     read = read_bucket(bucket)
     if isinstance(read, Split):
         return [read]
-    return [item for item in read if isinstance(item, Due) or (isinstance(item, Hold) and item.restriction)]
+    return [item for item in read if isinstance(item, PendingAction) or (isinstance(item, Hold) and item.restriction)]

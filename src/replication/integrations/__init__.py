@@ -14,5 +14,5 @@ Each takes `monitors=` and `ask=` (`asking.AskOptions`): those tools then need a
 
 All of them ask a `replication.gate.gate.Gate` before each tool call, and fail closed: if the guard itself breaks, the
 tool does not run. They stop an agent that goes through its framework. Whoever controls its process can leave them out.
-What must hold even then stands outside of it, as `acp guard` does.
+What must hold even then stands outside of it, as `acp supervise` does.
 """

@@ -1,4 +1,4 @@
-"""What the guards of all frameworks share: which tools need a permit, who is asked, and what they are shown."""
+"""What the enforcers of all frameworks share: which tools need a permit, who is asked, and what they are shown."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from operator import getitem
 from typing import Any, Final, TypedDict
 
 from replication.errors import CallerError
-from replication.permits.client import Monitors
+from replication.permits.client import PermitClient
 from replication.schema.permits import refusal
 
 _JSON_TYPES: Final[dict[type, str]] = {
@@ -81,31 +81,35 @@ class _Root:
 
 class AskOptions(TypedDict, total=False):
     """Tools that match a pattern of `ask`, such as "delete_*", need a permit of the `monitors`. `context` is what their
-    rules should know of the run. With `wait`, a call waits for people in place, and the run is never paused.
+    rules should know of the run. With `wait`, a call waits for approvers in place, and the run is never paused.
     """
 
-    monitors: Monitors
+    monitors: PermitClient
     ask: Collection[str]
     context: dict[str, Any]
     wait: bool
 
 
-class Asking:
+class ToolFilter:
     """Checked `AskOptions`. Raises CallerError for those by which a tool would silently go without its permit."""
 
     def __init__(
         self,
-        monitors: Monitors | None = None,
+        monitors: PermitClient | None = None,
         ask: Collection[str] = (),
         context: dict[str, Any] | None = None,
         wait: bool = False,
     ) -> None:
         if isinstance(ask, str) or bool(ask) != (monitors is not None):
-            raise CallerError('Give both monitors=Monitors.of(...) and a set of tools, as in ask={"pay", "delete_*"}.')
-        self._monitors, self._patterns = monitors, tuple(map(str.lower, ask))
-        self.context, self.wait = context or {}, wait
+            raise CallerError(
+                'Give both monitors=PermitClient.of(...) and a set of tools, as in ask={"pay", "delete_*"}.'
+            )
+        self._monitors = monitors
+        self._patterns = tuple(map(str.lower, ask))
+        self.context = context or {}
+        self.wait = wait
 
-    def monitors_for(self, tool: str) -> Monitors | None:
+    def monitors_for(self, tool: str) -> PermitClient | None:
         """Who has to permit calls of a tool; None if nobody. A pattern that misses lets the tool run unasked, so case
         does not count, and "pay" also matches `mcp__bank__pay`, as frameworks call the tool of a server.
         """
@@ -114,7 +118,7 @@ class Asking:
 
 
 def as_declared(agent: str, tool: str, arguments: Any, schema: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments as a tool with this JSON Schema will get them: with its defaults. Raises PermitRefusedError for a
+    """The arguments as a tool with this JSON Schema will get them: with its defaults. Raises PermitDeniedError for a
     name or type that it does not declare, since frameworks convert those after the rules have seen them: a rule against
     `force == true` would miss "yes". All other constraints are left to the tool.
     """
@@ -145,8 +149,10 @@ def _declared(value: Any, schema: Any, root: _Root, place: str) -> Any:
 
 
 def _declared_object(value: dict[Any, Any], schema: Mapping[str, Any], root: _Root, place: str) -> dict[Any, Any]:
-    fields, patterned = schema.get("properties", {}), schema.get("patternProperties")
-    others, unknown = schema.get("additionalProperties", not fields), value.keys() - fields.keys()
+    fields = schema.get("properties", {})
+    patterned = schema.get("patternProperties")
+    others = schema.get("additionalProperties", not fields)
+    unknown = value.keys() - fields.keys()
     # A tool may take keys as integers, which no schema shows. Then the last of "1" and "1.0" counts.
     # Sorted, since hashes of numbers can be made to collide.
     if any(one == other for one, other in pairwise(sorted(one for one in map(_as_integer, value) if one is not None))):
@@ -191,7 +197,9 @@ def _one_of(value: Any, choices: list[Any] | Mapping[str, Any], root: _Root, pla
 
 
 def _try_branches(value: Any, choices: list[Any] | Mapping[str, Any], root: _Root, place: str) -> _Union:
-    union, others, doubts = _Union(value), [], root.doubts
+    union = _Union(value)
+    others = []
+    doubts = root.doubts
     for branch in choices.values() if isinstance(choices, Mapping) else choices:
         try:
             union.fits.append(_declared(value, branch, root, place))
@@ -218,7 +226,8 @@ def _fits_converted(value: Any, schema: Any, root: _Root, place: str) -> bool:
     except ValueError as error:
         return isinstance(error, _AmbiguousError)
     finally:
-        root.converts, root.doubts = False, doubts
+        root.converts = False
+        root.doubts = doubts
     return True
 
 
@@ -248,7 +257,8 @@ def _conversions(value: Any) -> list[bool | float]:
 
 
 def _check_type(value: Any, schema: Mapping[str, Any], place: str) -> None:
-    kind, wanted = _JSON_TYPES.get(type(value)), schema.get("type", [])
+    kind = _JSON_TYPES.get(type(value))
+    wanted = schema.get("type", [])
     kinds = {"integer", "number"} if kind == "integer" or (kind == "number" and value.is_integer()) else {kind}
     wanted = [wanted] if isinstance(wanted, str) else wanted
     if wanted and kinds.isdisjoint(wanted):

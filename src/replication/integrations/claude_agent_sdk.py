@@ -7,7 +7,7 @@ A sub-agent is named `agent-7/TYPE/ID`, so a decision can be about one of them o
 which sub-agent started another: those stand side by side below `agent-7`.
 
 Permits are asked for in the same hook, since `can_use_tool` never hears of tools that the settings allow. A call that
-waits for people is deferred: the run ends, with the call in `ResultMessage.deferred_tool_use`. Resume it at any time
+waits for approvers is deferred: the run ends, with the call in `ResultMessage.deferred_tool_use`. Resume it at any time
 (`resume=`): that allows nothing, and it is deferred again until they have decided. Of calls that were deferred side by
 side, Claude Code resumes only the last. Calls of sub-agents, which it would not resume at all, wait in place.
 
@@ -36,8 +36,8 @@ from claude_agent_sdk import (
 
 from replication.consensus.families import descendant
 from replication.gate.gate import Gate, GateClosedError
-from replication.integrations._common import Asking, AskOptions
-from replication.schema.permits import PermitPendingError, PermitRefusedError
+from replication.integrations._common import AskOptions, ToolFilter
+from replication.schema.permits import PermitDeniedError, PermitPendingError
 from replication.schema.voting_rules import LONGEST_LIFE_MS
 
 MAX_CALLS: Final = 1024
@@ -46,8 +46,9 @@ MAX_CALLS: Final = 1024
 
 def guarded(options: ClaudeAgentOptions, gate: Gate, agent: str, **how: Unpack[AskOptions]) -> ClaudeAgentOptions:
     """A copy of `options` with which `agent` calls tools only while the gate is open for it."""
-    guard, hooks = _ToolChecks(gate, agent, Asking(**how), options.can_use_tool), dict(options.hooks or {})
-    seconds = LONGEST_LIFE_MS / 1000 if how else None  # as long as people may take
+    guard = _ToolChecks(gate, agent, ToolFilter(**how), options.can_use_tool)
+    hooks = dict(options.hooks or {})
+    seconds = LONGEST_LIFE_MS / 1000 if how else None  # as long as approvers may take
     ours = HookMatcher(hooks=[guard.judge, guard.insist], timeout=seconds, on_failure="block")
     hooks["PreToolUse"] = [ours, *hooks.get("PreToolUse", ())]
     if not how:
@@ -67,20 +68,24 @@ def name_of(agent: str, call: Mapping[str, Any]) -> str:
 class _ToolChecks:
     """Two hooks, which Claude Code calls side by side, and `can_use_tool` around the application's `own`."""
 
-    def __init__(self, gate: Gate, agent: str, asking: Asking, own: Any) -> None:
-        self._gate, self._agent, self._asking, self._own = gate, agent, asking, own
+    def __init__(self, gate: Gate, agent: str, asking: ToolFilter, own: Any) -> None:
+        self._gate = gate
+        self._agent = agent
+        self._asking = asking
+        self._own = own
         self._deferred = defaultdict[str, asyncio.Future[bool]](asyncio.Future)
         """What `judge` tells `insist`."""
         self._passed: dict[str, tuple[Mapping[str, Any], bool]] = {}
-        """Calls that `judge` has not denied, by id, and whether they still wait for people."""
+        """Calls that `judge` has not denied, by id, and whether they still wait for approvers."""
 
     async def judge(self, call: Any, call_id: Any, _context: Any) -> Any:
-        told, waits = self._deferred[_key(call)], False
+        told = self._deferred[_key(call)]
+        waits = False
         try:
             await self._admit(call, call["tool_input"], wait=self._asking.wait or bool(call.get("agent_id")))
         except PermitPendingError:
             waits = True
-        except (PermitRefusedError, GateClosedError) as error:
+        except (PermitDeniedError, GateClosedError) as error:
             return _decision("deny", str(error))
         finally:
             if not told.done():
@@ -88,11 +93,11 @@ class _ToolChecks:
         self._passed[call_id] = call, waits
         if len(self._passed) > MAX_CALLS:
             del self._passed[next(iter(self._passed))]
-        return _decision("defer", "it waits for people") if waits else {}  # not "allow": the settings still count
+        return _decision("defer", "it waits for approvers") if waits else {}  # not "allow": the settings still count
 
     async def insist(self, call: Any, _call_id: Any, _context: Any) -> Any:
         try:
-            return _decision("ask", "it waits for people") if await self._deferred[_key(call)] else {}
+            return _decision("ask", "it waits for approvers") if await self._deferred[_key(call)] else {}
         finally:
             del self._deferred[_key(call)]
 
@@ -110,12 +115,13 @@ class _ToolChecks:
             if waits or final != call["tool_input"]:
                 await self._admit(call, final, wait=True)
             self._gate.require(name_of(self._agent, call))  # the application may have asked somebody, for hours
-        except (PermitRefusedError, GateClosedError) as error:
+        except (PermitDeniedError, GateClosedError) as error:
             return PermissionResultDeny(message=str(error))
         return answer
 
     async def _admit(self, call: Mapping[str, Any], arguments: dict[str, Any], wait: bool) -> None:
-        agent, tool = name_of(self._agent, call), call["tool_name"]
+        agent = name_of(self._agent, call)
+        tool = call["tool_name"]
         self._gate.require(agent)
         if monitors := self._asking.monitors_for(tool):
             call_id = f"{call['session_id']} {call['tool_use_id']}"

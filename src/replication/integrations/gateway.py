@@ -9,7 +9,7 @@ stopped. Refused are requests without the header, with two, and with a comma in 
 gets 200: the gateway has to apply the restriction.
 
 Where the gateway also sets `X-Acp-Tool`, the request needs a permit, and its body is the arguments. The service asks
-for one, or takes the one in `X-Acp-Permit` (base64). `PermitEndpoint` lets the programs of this host use its guard.
+for one, or takes the one in `X-Acp-Permit` (base64). `PermitEndpoint` lets the programs of this host use its enforcer.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from replication.api.convert import json_object
 from replication.consensus.model import EVERY_TARGET
 from replication.errors import OperatorError
 from replication.gate.gate import MAX_NAMED_HOLDS, Gate, GateState
-from replication.permits.client import PermitGuard, ToolCall
-from replication.schema.permits import PermitPendingError, PermitRefusedError, read_object
+from replication.permits.client import PermitEnforcer, ToolCall
+from replication.schema.permits import PermitDeniedError, PermitPendingError, read_object
 
 REST_SECONDS: Final = 3600
 """Keep-alive timeout, longer than any gateway's: closing first could fail a request in flight."""
@@ -65,10 +65,10 @@ class GateService:
     """
 
     def __init__(
-        self, gate: Gate, header: str, health_port: int | None = None, guard: PermitGuard | None = None
+        self, gate: Gate, header: str, health_port: int | None = None, enforcer: PermitEnforcer | None = None
     ) -> None:
         self._gate = gate
-        self._guard = guard
+        self._enforcer = enforcer
         self._header = header.lower().encode()
         self._health_port = health_port
         self._told: dict[str, tuple[str, ...]] = {}
@@ -83,23 +83,26 @@ class GateService:
                 status, text = await self._admit(scope, receive, facts)
         except Exception:  # a 500 is an open door for gateways that are set to go on without an answer
             logger.exception("a request cannot be judged")
-            status, facts, text = 403, {}, "the gate failed, its log says why"
+            status = 403
+            facts = {}
+            text = "the gate failed, its log says why"
         headers = {"Content-Type": "text/plain; charset=utf-8", **facts}
         await _respond(send, status, headers, f"{printable(text)}\n".encode())
 
     async def _admit(self, scope: Message, receive: Receive, facts: dict[str, str]) -> tuple[int, str]:
-        """Status and text for a tool call. While it waits for people, `facts` get the id with which to repeat it."""
-        if self._guard is None:
+        """Status and text for a tool call. While it waits for approvers, `facts` get the id with which to repeat it."""
+        if self._enforcer is None:
             return 403, "the call needs a permit, and acp gate was started without --permits"
         headers = scope["headers"]
-        agent, tool = _one(headers, self._header), _one(headers, b"x-acp-tool")
+        agent = _one(headers, self._header)
+        tool = _one(headers, b"x-acp-tool")
         call_id = _one(headers, b"x-acp-call") or secrets.token_hex(16)
         try:
             # The gateway passes on the agent's own bytes, so they have to be the very bytes that are judged.
             arguments, shown = read_object(await _body(receive)), b64decode(_one(headers, b"x-acp-permit")).decode()
             _check_one_reading(scope, arguments)
-            await self._guard.admit(agent, ToolCall(tool, arguments, call_id=call_id, permit=shown or None))
-        except (PermitRefusedError, MalformedError, ValueError) as error:
+            await self._enforcer.admit(agent, ToolCall(tool, arguments, call_id=call_id, permit=shown or None))
+        except (PermitDeniedError, MalformedError, ValueError) as error:
             if isinstance(error, PermitPendingError):
                 facts |= {"X-Acp-Call": call_id, "Retry-After": "1"}
             return 403, str(error)
@@ -129,20 +132,20 @@ class GateService:
         return 403, facts, text
 
     def _health(self) -> tuple[int, dict[str, str], str]:
-        """Whether the folder can be trusted. That every agent is stopped is no fault of the service."""
+        """Whether the directory can be trusted. That every agent is stopped is no fault of the service."""
         found = self._gate.check_all()
         return (503, {}, found.why) if found.state is GateState.UNVERIFIABLE else (200, {}, "the gate answers")
 
 
 class PermitEndpoint:
     """The ASGI application for `POST /permit`, with a `ToolCall` as body and the agent in `X-Agent-Id`. 200: the
-    permit; 409: the call waits for people; 403: it is refused; 400: it is malformed.
+    permit; 409: the call waits for approvers; 403: it is refused; 400: it is malformed.
 
     It has an address of its own: where gateways ask, agents choose the path, and any 200 lets them through.
     """
 
-    def __init__(self, guard: PermitGuard) -> None:
-        self._guard = guard
+    def __init__(self, enforcer: PermitEnforcer) -> None:
+        self._enforcer = enforcer
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Answer one request."""
@@ -157,11 +160,11 @@ class PermitEndpoint:
                 raise ValueError("send POST /permit, and name one agent in the header X-Agent-Id")
             body = json_object((await _body(receive)).decode(), "the body")
             call = msgspec.convert({**body, "call_id": body.get("call_id") or secrets.token_hex(16)}, ToolCall)
-            return 200, await self._guard.admit(agent, call)
+            return 200, await self._enforcer.admit(agent, call)
         except PermitPendingError as error:
             waiting = {"proposal_id": error.proposal_id, "call_id": call.call_id}
             return 409, {"reason": error.reason, "message": str(error), **waiting}
-        except PermitRefusedError as error:
+        except PermitDeniedError as error:
             return 403, {"reason": error.reason, "message": str(error)}
         except ValueError as error:
             return 400, {"reason": MalformedError.reason, "message": printable(str(error))}
@@ -212,7 +215,7 @@ async def serve(
     header: str,
     listen: str | None,
     health: str | None = None,
-    permits: tuple[str, PermitGuard] | None = None,
+    permits: tuple[str, PermitEnforcer] | None = None,
 ) -> None:
     """Answer until this is cancelled: gateways at `listen`, and programs at the address in `permits`, each HOST:PORT
     or unix:PATH. `health` is another HOST:PORT.
@@ -221,18 +224,20 @@ async def serve(
     """
     async with contextlib.AsyncExitStack() as stack:
         places = [] if listen is None else [stack.enter_context(_listener(listen, "--listen"))]
-        port, guard, served = None, None, dict[object, list[socket.socket]]()
+        port = None
+        enforcer = None
+        served = dict[object, list[socket.socket]]()
         if health is not None:
             places.append(stack.enter_context(listen_at(health, "--health")))
             port = places[-1].getsockname()[1]
             if listen is not None and port == places[0].getsockname()[1]:
                 raise OperatorError(f"{health} has the port of {listen}. Give --health a port of its own.")
         if permits is not None:
-            address, guard = permits
-            stack.push_async_callback(guard.close)
-            served[PermitEndpoint(guard)] = [stack.enter_context(_listener(address, "--permits"))]
+            address, enforcer = permits
+            stack.push_async_callback(enforcer.close)
+            served[PermitEndpoint(enforcer)] = [stack.enter_context(_listener(address, "--permits"))]
         if places:
-            served[GateService(gate, header, port, guard)] = places
+            served[GateService(gate, header, port, enforcer)] = places
         logger.info("answering at %s", " and ".join(filter(None, (listen, permits[0] if permits else None))))
         async with asyncio.TaskGroup() as group:
             for application, sockets in served.items():

@@ -6,7 +6,7 @@ wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)`.
 Give the same middleware to sub-agents. A subgraph in the node `researcher` is `agent-7/researcher`. An agent that a
 tool invokes is below the tool's caller, under its own name (`create_agent(name=...)`) or else that of the tool.
 
-The model is told why a permit was refused. A call that waits for people interrupts a run that has a `thread_id`. Resume
+The model is told why a permit was refused. A call that waits for approvers interrupts a run that has a `thread_id`. Resume
 it at any time, with `invoke(None, config)`: that allows nothing, and it is interrupted again until they have decided.
 LangGraph then repeats the whole node. So a call waits in place where that would repeat another: beside it in a
 `ToolNode` of your own, or above it. Put the guard last among the middleware: what follows it could change the call.
@@ -26,8 +26,8 @@ from langgraph.types import interrupt
 
 from replication.consensus.families import descendant
 from replication.gate.gate import Gate
-from replication.integrations._common import Asking, AskOptions, as_declared
-from replication.schema.permits import PermitPendingError, PermitRefusedError
+from replication.integrations._common import AskOptions, ToolFilter, as_declared
+from replication.schema.permits import PermitDeniedError, PermitPendingError
 
 
 class _RunningTool(NamedTuple):
@@ -53,7 +53,7 @@ class GateMiddleware(AgentMiddleware):
     def __init__(self, gate: Gate, agent: str, **options: Unpack[AskOptions]) -> None:
         super().__init__()
         self._gate = gate
-        self._asking = Asking(**options)
+        self._asking = ToolFilter(**options)
         self._agent = agent
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
@@ -66,7 +66,7 @@ class GateMiddleware(AgentMiddleware):
                         monitors.permit(**question)
                     except PermitPendingError as pending:
                         monitors.permit(**_after_interrupt(question, pending))
-                except PermitRefusedError as error:
+                except PermitDeniedError as error:
                     return _refusal(request, error)
             return handler(request)
 
@@ -80,12 +80,13 @@ class GateMiddleware(AgentMiddleware):
                         await monitors.apermit(**question)
                     except PermitPendingError as pending:
                         await monitors.apermit(**_after_interrupt(question, pending))
-                except PermitRefusedError as error:
+                except PermitDeniedError as error:
                     return _refusal(request, error)
             return await handler(request)
 
     def _question(self, call: _RunningTool, request: Any) -> dict[str, Any]:
-        agent, thread = call.agents[-1], request.runtime.config.get("configurable", {}).get("thread_id")
+        agent = call.agents[-1]
+        thread = request.runtime.config.get("configurable", {}).get("thread_id")
         schema = convert_to_openai_tool(request.tool)["function"].get("parameters", {}) if request.tool else {}
         arguments = as_declared(agent, call.tool, request.tool_call["args"], schema)
         named = {"call_id": f"{thread} {request.tool_call['id']}", "wait": self._asking.wait or not call.may_pause}
@@ -138,6 +139,6 @@ def _after_interrupt(question: dict[str, Any], pending: PermitPendingError) -> d
     return {**question, "wait": True}
 
 
-def _refusal(request: Any, error: PermitRefusedError) -> Any:
+def _refusal(request: Any, error: PermitDeniedError) -> Any:
     call = request.tool_call
     return ToolMessage(str(error), tool_call_id=call["id"], name=call["name"], status="error")

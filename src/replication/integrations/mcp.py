@@ -4,7 +4,7 @@ The server serves many agents, so `caller` says who is calling: from what the tr
 certificate of a connection, and never from what the agent says of itself. For a server that one agent has started for
 itself, that is `lambda context: "agent-7"`. The agent gets an error with the reason, and the tool does not run.
 
-For tools that need a permit the server asks by itself, and waits for people as long as its client does. Or it takes the
+For tools that need a permit the server asks by itself, and waits for approvers as long as its client does. Or it takes the
 permit that the client has put into `_meta`, under `PERMIT_KEY`: that has to name the arguments with their defaults, and
 to say of the run what the server's own `context` says. Put the extension last: what follows it could change the call.
 """
@@ -24,9 +24,9 @@ from mcp_types import CallToolRequestParams, CallToolResult, TextContent
 
 from replication.errors import CallerError
 from replication.gate.gate import Gate
-from replication.integrations._common import Asking, AskOptions, as_declared
-from replication.permits.client import Monitors
-from replication.schema.permits import PermitRefusedError, read_object, refusal
+from replication.integrations._common import AskOptions, ToolFilter, as_declared
+from replication.permits.client import PermitClient
+from replication.schema.permits import PermitDeniedError, read_object, refusal
 
 PERMIT_KEY: Final = "agent-consensus/permit"
 
@@ -53,7 +53,7 @@ class GateExtension(Extension):
             raise CallerError("With ask=, also give server=lambda: server, the MCPServer that gets this extension.")
         self._server = server
         self._gate = gate
-        self._asking = Asking(**options)
+        self._asking = ToolFilter(**options)
         self._caller = caller
 
     async def intercept_tool_call(
@@ -66,20 +66,19 @@ class GateExtension(Extension):
         if monitors := self._asking.monitors_for(params.name):
             try:
                 await self._admit(monitors, answer.target, params)
-            except PermitRefusedError as error:
+            except PermitDeniedError as error:
                 return _refusal(str(error))
         return await call_next(ctx)
 
-    async def _admit(self, monitors: Monitors, agent: str, params: CallToolRequestParams) -> None:
-        tool, context, tools = (
-            params.name,
-            self._asking.context,
-            await self._server().list_tools() if self._server else [],
-        )
+    async def _admit(self, monitors: PermitClient, agent: str, params: CallToolRequestParams) -> None:
+        tool = params.name
+        context = self._asking.context
+        tools = await self._server().list_tools() if self._server else []
         schema = next((one.input_schema for one in tools if one.name == tool), None)
         if schema is None:
             raise refusal(agent, tool, "the server lists no such tool")
-        fields, sent = schema.get("properties", {}), params.arguments or {}
+        fields = schema.get("properties", {})
+        sent = params.arguments or {}
         params.arguments = {name: _unpacked(sent[name], fields.get(name, {})) for name in sent}  # the handler's too
         call = agent, tool, as_declared(agent, tool, params.arguments, schema)
         if (shown := (params.meta or {}).get(PERMIT_KEY)) is None:

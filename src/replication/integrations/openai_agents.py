@@ -7,7 +7,7 @@ The first agent of a run is `agent-7`. One that it hands off to, or uses as a to
 `agent-7/NAME`, and so on. An agent that can be reached in several ways has one name, that of the shortest.
 
 Where tools need permits, run `hooks.guard(agent)`. Its model is told why one was refused, and a call that waits for
-people interrupts the run (`needs_approval`). Approve it at any time: that allows nothing, and the call then waits for
+approvers interrupts the run (`needs_approval`). Approve it at any time: that allows nothing, and the call then waits for
 their decision. Other tools that match, such as those of MCP servers, wait in place, and a refusal ends the run.
 """
 
@@ -26,9 +26,9 @@ from agents import Agent, FunctionTool, RunHooks
 
 from replication.consensus.families import descendant
 from replication.gate.gate import Gate
-from replication.integrations._common import Asking, AskOptions, as_declared
-from replication.permits.client import Monitors
-from replication.schema.permits import Permit, PermitPendingError, PermitRefusedError, refusal
+from replication.integrations._common import AskOptions, ToolFilter, as_declared
+from replication.permits.client import PermitClient
+from replication.schema.permits import Permit, PermitDeniedError, PermitPendingError, refusal
 
 HANDOVER_SECONDS: Final = 5.0
 """How long the answer that `needs_approval` has got is good for the call that follows it."""
@@ -45,7 +45,7 @@ class GateHooks(RunHooks[Any]):
         self, gate: Gate, agent: str, *, first: Agent[Any] | None = None, **options: Unpack[AskOptions]
     ) -> None:
         self._gate = gate
-        self._asking = Asking(**options)
+        self._asking = ToolFilter(**options)
         self._agent = agent
         self._names: dict[str, str] = {}
         """Names at the gate, by the names that the SDK knows."""
@@ -76,13 +76,15 @@ class GateHooks(RunHooks[Any]):
             if isinstance(tool, FunctionTool) and (monitors := self._asking.monitors_for(tool.name)):
                 permitted = _PermittedTool(tool, partial(self._permit, monitors, agent, tool))
                 tools[place] = twin = copy(tool)
-                twin.on_invoke_tool, twin.needs_approval = permitted, permitted.needs_approval
+                twin.on_invoke_tool = permitted
+                twin.needs_approval = permitted.needs_approval
         return agent.clone(tools=tools)
 
     async def _permit(
-        self, monitors: Monitors, agent: Agent[Any], tool: Any, text: str, call_id: str, wait: bool
+        self, monitors: PermitClient, agent: Agent[Any], tool: Any, text: str, call_id: str, wait: bool
     ) -> Permit:
-        name, asking = self.name_of(agent), self._asking
+        name = self.name_of(agent)
+        asking = self._asking
         try:
             sent = json.loads(text or "{}")
         except (ValueError, RecursionError) as error:
@@ -113,7 +115,8 @@ class _PermittedTool:
     """Invokes a tool with a permit. `ask` gets the arguments as JSON, the id of the call, and whether to wait."""
 
     def __init__(self, tool: FunctionTool, ask: Callable[[str, str, bool], Awaitable[Permit]]) -> None:
-        self._tool, self._ask = tool, ask
+        self._tool = tool
+        self._ask = ask
         self._answers: dict[tuple[str, str], tuple[float, str | None]] = {}
         """By id and arguments, since runs that share this tool may use the same ids: until when, and the refusal."""
 
@@ -144,6 +147,6 @@ class _PermittedTool:
             await self._ask(text, call_id, wait)
         except PermitPendingError:
             raise
-        except PermitRefusedError as error:
+        except PermitDeniedError as error:
             return str(error)
         return None

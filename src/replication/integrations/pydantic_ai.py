@@ -3,7 +3,7 @@
 The run ends with GateClosedError. Tools that the provider hosts run while the model answers, without a hook of their
 own: so the gate is asked before each answer too.
 
-The model is told why a permit was refused. A call that waits for people is deferred, so the agent needs
+The model is told why a permit was refused. A call that waits for approvers is deferred, so the agent needs
 `DeferredToolRequests` among its output types (or `wait=True`). Approve it at any time: that allows nothing, and the
 call then waits for their decision.
 """
@@ -17,8 +17,8 @@ from pydantic_ai.exceptions import ApprovalRequired, ToolFailed
 from pydantic_core import to_jsonable_python
 
 from replication.gate.gate import Gate
-from replication.integrations._common import Asking, AskOptions, as_declared
-from replication.schema.permits import PermitPendingError, PermitRefusedError
+from replication.integrations._common import AskOptions, ToolFilter, as_declared
+from replication.schema.permits import PermitDeniedError, PermitPendingError
 
 
 class GateCapability(AbstractCapability[Any]):
@@ -26,7 +26,7 @@ class GateCapability(AbstractCapability[Any]):
 
     def __init__(self, gate: Gate, agent: str, **options: Unpack[AskOptions]) -> None:
         self._gate = gate
-        self._asking = Asking(**options)
+        self._asking = ToolFilter(**options)
         self._agent = agent
 
     async def before_model_request(self, ctx: Any, request_context: Any) -> Any:
@@ -38,7 +38,8 @@ class GateCapability(AbstractCapability[Any]):
         """Before a tool call."""
         self._gate.require(self._agent)
         if monitors := self._asking.monitors_for(call.tool_name):
-            tool, wait = call.tool_name, self._asking.wait or ctx.tool_call_approved
+            tool = call.tool_name
+            wait = self._asking.wait or ctx.tool_call_approved
             try:
                 shown = to_jsonable_python(args)  # validated, as the tool gets them
                 if shown == call.args_as_dict():  # or not: those for an MCP server are converted there
@@ -48,6 +49,6 @@ class GateCapability(AbstractCapability[Any]):
                 )
             except PermitPendingError as pending:
                 raise ApprovalRequired({"proposal_id": pending.proposal_id}) from pending
-            except PermitRefusedError as error:
+            except PermitDeniedError as error:
                 raise ToolFailed(str(error)) from error
         return args

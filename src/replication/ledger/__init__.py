@@ -4,13 +4,13 @@
 
 * `rulebook`: what each command may do, and what each entry changes. *Change a voting rule here, and in `verify.replay`
   as well.* Its `Effects` say what a block has done.
-* `execution`: executes a block, and chooses what goes into one. `commands` reads what members send. `application` is
+* `execution`: executes a block, and chooses what goes into one. `commands` reads what voters send. `application` is
   all this as `ordering` sees it.
-* `store`: one SQLite file a node, with the record and what the member has promised. `audit` checks it while the node
+* `store`: one SQLite file a node, with the record and what the voter has promised. `audit` checks it while the node
   works.
 * `disclosures`: the text of evidence, which can be erased. `retention` says when, and fetches what is missing.
-* `people`: what devices may change, and how a member follows its people.
-* `answers`: the log of what this member has answered to requests for permits, in a file of its own.
+* `approvers`: what devices may change, and how a voter follows its approvers.
+* `answers`: the log of what this voter has answered to requests for permits, in a file of its own.
 * `proofs`: certificates of decisions, and exports of the record.
 * `list_files`: the signed list as the files that are published.
 

@@ -15,7 +15,7 @@ from msgspec import Raw
 
 from replication._util.codec import MalformedError, decode
 from replication._util.limits import MAX_EVIDENCE_BYTES
-from replication.consensus.approval import MEMBERSHIP, PERMIT
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.families import AGENT_FORM, is_agent, is_family
@@ -36,6 +36,7 @@ from replication.schema.records import (
     Inline,
     Leaf,
     NewView,
+    Proposal,
     Receipt,
     Rejoin,
     Relay,
@@ -43,8 +44,7 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedProposal,
-    SignedVote,
+    Vote,
 )
 
 _ENVELOPE_BYTES: Final = 1024
@@ -79,7 +79,7 @@ def check_content(command: Command) -> None:
             raise CommandError("a batch has another length than it says")
         # Judging a change costs as much as several signatures, and is done again whenever the batch is looked at.
         if sum(map(_is_change, body.proposals)) > MAX_OPEN_CHANGES:
-            raise CommandError(f"a batch holds at most {MAX_OPEN_CHANGES} changes of members or rules")
+            raise CommandError(f"a batch holds at most {MAX_OPEN_CHANGES} changes of voters or rules")
         if command.size > MAX_COMMAND_BYTES:
             raise CommandError(f"a batch has at most {MAX_COMMAND_BYTES} bytes with its evidence, not {command.size}")
         for proposal in body.proposals:
@@ -95,7 +95,8 @@ def check_content(command: Command) -> None:
 
 def fitting(leaves: Iterable[Leaf]) -> int:
     """How many of these proposals or votes fit into one command, at least one."""
-    size, changes = _ENVELOPE_BYTES, 0
+    size = _ENVELOPE_BYTES
+    changes = 0
     for count, leaf in enumerate(leaves):
         size += leaf.length + 2  # a comma for the item, and one for its attachment
         changes += _is_change(leaf)
@@ -105,10 +106,10 @@ def fitting(leaves: Iterable[Leaf]) -> int:
 
 
 def _is_change(leaf: Leaf) -> bool:
-    return isinstance(leaf, SignedProposal) and leaf.action == MEMBERSHIP
+    return isinstance(leaf, Proposal) and leaf.action == GOVERNANCE
 
 
-def check_proposal(proposal: SignedProposal, proposer: str) -> None:
+def check_proposal(proposal: Proposal, proposer: str) -> None:
     """Raise CommandError unless a proposal is well-formed and its proposer is who signed it."""
     if proposal.proposer != proposer:
         raise CommandError(f"{proposer} has signed a proposal of {proposal.proposer}")
@@ -124,9 +125,9 @@ def check_proposal(proposal: SignedProposal, proposer: str) -> None:
         raise CommandError(f"target must be * or {AGENT_FORM}, not {proposal.target!r:.80}")
     if proposal.seen and proposal.action != RELEASE:
         raise CommandError(f"only a release can have seen, but the action is {proposal.action}")
-    if proposal.action == MEMBERSHIP:  # §16: execution reads it, and never sees an attachment
+    if proposal.action == GOVERNANCE:  # §16: execution reads it, and never sees an attachment
         if not isinstance(proposal.evidence, Inline):
-            raise CommandError("a change of members or rules has to stand in its proposal")
+            raise CommandError("a change of voters or rules has to stand in its proposal")
         _check_text(bytes(proposal.evidence.text))
     elif isinstance(proposal.evidence, Inline) and proposal.evidence != NO_EVIDENCE:
         raise CommandError("evidence has to be signed by a salted digest, so that it can be erased")
@@ -134,7 +135,7 @@ def check_proposal(proposal: SignedProposal, proposer: str) -> None:
 
 def split_evidence(action: str, text: bytes, salt: str) -> tuple[SaltedDigest | Inline, Disclosure | None]:
     """What a proposal of this action signs of its evidence (canonical JSON), and what is attached to it."""
-    if action == MEMBERSHIP or text == b"{}":
+    if action == GOVERNANCE or text == b"{}":
         return Inline(Raw(text)), None
     disclosure = Disclosure(Raw(text), salt)
     return disclosure.salted, disclosure
@@ -178,7 +179,7 @@ def _check_text(evidence: bytes) -> None:
         raise CommandError("evidence must be a JSON object")
 
 
-def check_votes(votes: Iterable[SignedVote]) -> None:
+def check_votes(votes: Iterable[Vote]) -> None:
     """Raise CommandError unless each vote has a known value, and no two are on the same proposal."""
     seen = set()
     for vote in votes:
@@ -189,7 +190,7 @@ def check_votes(votes: Iterable[SignedVote]) -> None:
 
 def check_author(command: Command, epoch: Epoch, cluster: str, keys_since: Mapping[str, int]) -> None:
     """Check that a command is for this epoch, and signed by who may say this in it. `keys_since` names the epoch from
-    which on a member has its key, if that is not the first.
+    which on a voter has its key, if that is not the first.
 
     Raises EpochOverError for another epoch, CommandError for anything else.
     """
@@ -200,7 +201,8 @@ def check_author(command: Command, epoch: Epoch, cluster: str, keys_since: Mappi
     if command.epoch != epoch.number:
         raise EpochOverError(f"the command is for epoch {command.epoch}, and this is {epoch.number}; sign it again")
     signed = body if isinstance(body, Signed) else body.statement
-    record, signer = signed.record, signed.signer
+    record = signed.record
+    signer = signed.signer
     key = epoch.reporter_key(signer) if isinstance(record, Receipt) else epoch.key(signer)
     newcomer = epoch.newcomer(signer) if isinstance(record, Rejoin) else None
     if newcomer is not None:
@@ -214,10 +216,11 @@ def check_author(command: Command, epoch: Epoch, cluster: str, keys_since: Mappi
 
 
 def check_evidence(evidence: Equivocation, epoch: Epoch, cluster: str, keys_since: Mapping[str, int]) -> None:
-    """Raise CommandError unless two statements of one member contradict each other (§12). They may be of any epoch
+    """Raise CommandError unless two statements of one voter contradict each other (§12). They may be of any epoch
     since it has its present key, so that a rejoin does not escape blame.
     """
-    accused, key = evidence.accused, epoch.key(evidence.accused)
+    accused = evidence.accused
+    key = epoch.key(evidence.accused)
     halves = (evidence.first, evidence.second)
     if key is None or not contradict(*halves):
         raise CommandError(f"what is shown against {accused!r:.80} does not prove that it has contradicted itself")
@@ -268,4 +271,4 @@ class Admission:
 
 
 _MOST_BYTES: Final = 32 * 1024 * 1024
-"""Size of the cache: several times what correct members have under way."""
+"""Size of the cache: several times what correct voters have under way."""

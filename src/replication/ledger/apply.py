@@ -12,14 +12,14 @@ from msgspec import structs
 
 from replication._util.codec import decode, digest_of
 from replication._util.limits import number_of
-from replication.consensus.approval import MEMBERSHIP, PERMIT, PERSON
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE, SELF_EXECUTING
 from replication.consensus.model import Decision, VoteValue
 from replication.crypto.merkle import merkle_root
-from replication.ledger import devices as people
+from replication.ledger import devices as approvers
 from replication.ledger.governance import _REMOVAL, _change_in, _subjects, flaw_of_change
 from replication.ledger.quotas import BYTES_A_VOTE, _charge
-from replication.ledger.state import _OF_MEMBERS, Finished, Open, Recorded, Reported, State
+from replication.ledger.state import _OF_VOTERS, Finished, Open, Recorded, Reported, State
 from replication.ledger.validate import deadline_of
 from replication.schema.epochs import (
     Approvable,
@@ -27,35 +27,36 @@ from replication.schema.epochs import (
     apply_change,
 )
 from replication.schema.records import (
-    AnswerRoot,
     Approval,
     Batch,
     Cast,
     Change,
     CountedApproval,
-    Enrol,
+    EnrollApprover,
     Entry,
     Equivocation,
     Header,
     InclusionProof,
     NewView,
+    Proposal,
     Receipt,
     Rejoin,
     Relay,
     Signed,
-    SignedProposal,
     Statement,
     Tally,
-    change_of_people,
+    VerdictRoot,
+    change_of_approvers,
 )
-from replication.schema.status_list import Due, Hold, Person
+from replication.schema.status_list import Approver, Hold, PendingAction
 
 # --------------------------------------------------------------------------------------------- what an entry changes
 
 
-def evolve(state: State, entry: Entry) -> None:
+def apply_entry(state: State, entry: Entry) -> None:
     """Apply an entry to the draft of its block, and note it in `state.effects`. The entry is not checked."""
-    state.size, state.head = entry.sequence + 1, entry.hash
+    state.size = entry.sequence + 1
+    state.head = entry.hash
     data = entry.data
     if isinstance(data, InclusionProof):
         _open(state, entry, data)
@@ -96,7 +97,7 @@ def follow(state: State, header: Header, entries: Sequence[Entry]) -> State:
     for entry in entries:
         if (entry.sequence, entry.prev_hash) != (draft.size, draft.head):
             raise ValueError(f"entry {entry.sequence} of block {header.height} does not follow the one before")
-        evolve(draft, entry)
+        apply_entry(draft, entry)
     root = merkle_root([bytes.fromhex(entry.hash) for entry in entries]).hex()
     if (header.size, header.head, header.entries) != (draft.size, draft.head, root):
         raise ValueError(f"the entries of block {header.height} are not those that its header names")
@@ -110,7 +111,7 @@ def _evolve_signed(state: State, entry: Entry, signed: Signed) -> None:
         state.effects.views.append(record.view)
     elif isinstance(record, Receipt):
         if record.outcome == "succeeded":
-            state.listing = state.listing.without(Due, entry.proposal_id)
+            state.listing = state.listing.without(PendingAction, entry.proposal_id)
         # §17.3: a success of the usual size is free. Failures are not: there can be many.
         _charge(state, signed.signer, 2 * len(entry.line) - BYTES_A_VOTE * (record.outcome == "succeeded"))
         finished = state.finished(record.proposal)
@@ -122,7 +123,7 @@ def _evolve_signed(state: State, entry: Entry, signed: Signed) -> None:
             state.results[record.proposal] = structs.replace(
                 finished, receipts=(*finished.receipts, report), status=status
             )
-    elif isinstance(record, AnswerRoot):
+    elif isinstance(record, VerdictRoot):
         state.answered[signed.signer] = record.first + record.size, entry.sequence
         _charge(state, signed.signer, 2 * len(entry.line) + BYTES_A_VOTE)  # it may have a block to itself
     elif isinstance(record, Rejoin):
@@ -132,36 +133,40 @@ def _evolve_signed(state: State, entry: Entry, signed: Signed) -> None:
 
 
 def _evolve_statement(state: State, entry: Entry, statement: Statement) -> None:
-    said, name = statement.record, statement.record.person
+    said = statement.record
+    name = statement.record.approver
     if isinstance(said, Approval):
         item = state.writable(said.proposal)
         item.count_approvals({**item.approvals, name: CountedApproval(said.value, entry.sequence, statement.key)})
         state.touched[said.proposal] = None
-        _charge(state, PERSON + name, 2 * len(entry.line) + BYTES_A_VOTE)  # the person pays, not who relays it
+        _charge(state, APPROVER + name, 2 * len(entry.line) + BYTES_A_VOTE)  # the approver pays, not who relays it
     else:
-        _set_person(state, name, people.with_change(state.people[name], statement.key, said, entry.sequence))
+        _set_approver(state, name, approvers.with_change(state.approvers[name], statement.key, said, entry.sequence))
 
 
-def _set_person(state: State, name: str, person: Person | None) -> None:
-    """Put a person on the list, or take them off. A device that goes takes its words on open proposals with it."""
-    state.people = {other: one for other, one in state.people.items() if other != name}
-    if person is None:
-        state.listing = state.listing.without(Person, name)
+def _set_approver(state: State, name: str, approver: Approver | None) -> None:
+    """Put an approver on the list, or take them off. A device that goes takes its words on open proposals with it."""
+    state.approvers = {other: one for other, one in state.approvers.items() if other != name}
+    if approver is None:
+        state.listing = state.listing.without(Approver, name)
     else:
-        state.people[name], state.listing = person, state.listing.with_item(person)
+        state.approvers[name], state.listing = approver, state.listing.with_item(approver)
     for digest, item in state.open.items():
-        if name in item.approvals and (person is None or person.device(item.approvals[name].key) is None):
-            # This settles nothing, so it touches nothing: the person is outstanding again.
+        if name in item.approvals and (approver is None or approver.device(item.approvals[name].key) is None):
+            # This settles nothing, so it touches nothing: the approver is outstanding again.
             state.writable(digest).count_approvals({who: one for who, one in item.approvals.items() if who != name})
 
 
 def _open(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
-    proposal, batch = proof.item, cast("Batch", proof.signed.record)
+    proposal = proof.item
+    batch = cast("Batch", proof.signed.record)
     # The whole batch is in the block, however little of it takes effect.
-    whole, state.batch = 0 if batch.root == state.batch else 2 * batch.length, batch.root
+    whole = 0 if batch.root == state.batch else 2 * batch.length
+    state.batch = batch.root
     _charge(state, proposal.proposer, whole + state.epoch.n * BYTES_A_VOTE)
     state.proposals = number_of(entry.proposal_id)
-    digest, epoch = proposal.digest, state.epoch
+    digest = proposal.digest
+    epoch = state.epoch
     rules = state.rules_of(batch.epoch)
     item = Open(
         proposal=proposal,
@@ -186,17 +191,19 @@ def _open(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
     state.requests[proposal.request_id] = (*state.requests.get(proposal.request_id, ()), digest)
 
 
-def _count_open(state: State, proposal: SignedProposal, change: int) -> None:
-    proposer, agent = proposal.proposer, proposal.target
+def _count_open(state: State, proposal: Proposal, change: int) -> None:
+    proposer = proposal.proposer
+    agent = proposal.target
     if proposal.action == PERMIT:
         state.waiting += Counter(dict.fromkeys([(proposer, ""), (proposer, agent), ("", agent)], change))
-        state.waiting_for += Counter({(proposer, proposal.asked_by): change})
+        state.waiting_for += Counter({(proposer, proposal.requested_by): change})
     else:
-        state.shares[proposer, proposal.action == MEMBERSHIP] += change
+        state.shares[proposer, proposal.action == GOVERNANCE] += change
 
 
 def _lock(state: State, item: Open) -> None:
-    proposal, key = item.proposal, (item.proposal.proposer, item.proposal.target)
+    proposal = item.proposal
+    key = (item.proposal.proposer, item.proposal.target)
     if state.epoch.rules.approval.lock_targets and proposal.target and proposal.action != PERMIT:
         state.locks[key] = (*state.locks.get(key, ()), item.id)
 
@@ -212,17 +219,19 @@ def _finish(state: State, entry: Entry, tally: Tally) -> None:
     state.effects.decided.append(tally)
     if finished.status == "executed":
         state.effects.executed.append(tally.proposal)
-    if finished.decision is Decision.APPROVED and proposal.action != MEMBERSHIP:
+    if finished.decision is Decision.APPROVED and proposal.action != GOVERNANCE:
         _apply_approval(state, proposal, entry)
-    is_change = proposal.action == MEMBERSHIP and finished.decision is Decision.APPROVED
-    if is_change and (change := change_of_people(proposal)) is not None:
-        devices = (people.listed(change.device),) if isinstance(change, Enrol) else ()
-        _set_person(state, change.person, Person(change.person, devices, entry.sequence, 0) if devices else None)
+    is_change = proposal.action == GOVERNANCE and finished.decision is Decision.APPROVED
+    if is_change and (change := change_of_approvers(proposal)) is not None:
+        devices = (approvers.listed(change.device),) if isinstance(change, EnrollApprover) else ()
+        _set_approver(
+            state, change.approver, Approver(change.approver, devices, entry.sequence, 0) if devices else None
+        )
         state.changed_subjects |= item.subjects
     # §17.7: judged again, since the epoch may have changed while the proposal was open.
     elif is_change and state.approved is None and not flaw_of_change(state, proposal):
         state.approved = (_change_in(proposal).decode(), finished)
-        # An executor's removal competes with those of other executors only: no member may void its own by it.
+        # An executor's removal competes with those of other executors only: no voter may void its own by it.
         executors = {one.id for one in state.epoch.executors}
         is_of_executor = _REMOVAL in item.subjects and not executors.isdisjoint(item.subjects)
         state.changed_subjects |= executors if is_of_executor else item.subjects
@@ -233,9 +242,10 @@ def _remove_from(index: dict[Any, tuple[str, ...]], key: object, value: str) -> 
         index[key] = others
 
 
-def _apply_approval(state: State, proposal: SignedProposal, tally: Entry) -> None:
+def _apply_approval(state: State, proposal: Proposal, tally: Entry) -> None:
     """Change the status list for an approved proposal, whose tally is in the entry `tally` (§17.6)."""
-    action, target = proposal.action, proposal.target
+    action = proposal.action
+    target = proposal.target
     decision = action, target, tally.proposal_id, proposal.digest, tally.sequence, tally.time_ms
     if action == RELEASE:
         state.released[target] = max(proposal.seen, state.released.get(target, 0))
@@ -252,23 +262,24 @@ def _apply_approval(state: State, proposal: SignedProposal, tally: Entry) -> Non
         state.listing = state.listing.with_item(hold)
     # Executors find their work on the signed list, so that no single voter can hide or invent any.
     if action not in SELF_EXECUTING:
-        state.listing = state.listing.with_item(Due(*decision))
+        state.listing = state.listing.with_item(PendingAction(*decision))
 
 
 def _end_hold(state: State, hold: Hold) -> None:
     """Remove a hold and its due item: an executor that was away must not terminate an agent that has been released."""
-    state.listing = state.listing.without(Hold, hold.target, hold.slot).without(Due, hold.proposal_id)
+    state.listing = state.listing.without(Hold, hold.target, hold.slot).without(PendingAction, hold.proposal_id)
 
 
 def _begin_epoch(state: State, change: Approvable | Join) -> None:
     """Apply a change, so that the next block is the first of a new epoch (§10, §17.7)."""
-    old, new = state.epoch, apply_change(state.epoch, change, state.genesis.nonce)
-    kept = {member.id for member in new.members if old.key(member.id) == member.public_key}
-    # Executors and people have allowances too, which no rejoin may renew.
-    staying = {*kept, *(one.id for one in new.executors), *(PERSON + name for name in state.people)}
-    for name in _OF_MEMBERS:
+    old = state.epoch
+    new = apply_change(state.epoch, change, state.genesis.nonce)
+    kept = {voter.id for voter in new.voters if old.key(voter.id) == voter.public_key}
+    # Executors and approvers have allowances too, which no rejoin may renew.
+    staying = {*kept, *(one.id for one in new.executors), *(APPROVER + name for name in state.approvers)}
+    for name in _OF_VOTERS:
         setattr(state, name, {who: value for who, value in getattr(state, name).items() if who in staying})
-    state.keys_since |= {member.id: new.number for member in new.members if member.id not in kept}
+    state.keys_since |= {voter.id: new.number for voter in new.voters if voter.id not in kept}
     if isinstance(change, Join):
         state.incarnations[change.id], state.rejoined_ms[change.id] = change.incarnation, state.time_ms
     if new.rules != old.rules:

@@ -1,4 +1,4 @@
-"""People and their devices: which statements are well-formed, what they change, and how a member follows them.
+"""Approvers and their devices: which statements are well-formed, what they change, and how a voter follows them.
 
 A *place* is whoever can use a key beside its owner. For a key in a browser that is the host which serves the console,
 since every script of that origin can sign with it. A key in a file has no such host, and is a place of its own.
@@ -10,14 +10,14 @@ from typing import Final
 
 from replication.crypto.keys import KeyRefusedError, admit_public_key
 from replication.schema.records import AddDevice, Device, DeviceSigned, RemoveDevice
-from replication.schema.status_list import ListedDevice, Person
+from replication.schema.status_list import Approver, ListedDevice
 
 MAX_DEVICES: Final = 8
 MAX_PLACES: Final = 4
-"""Devices of a person, and places of a device. They bound the person's item on the list, which every gate fetches."""
+"""Devices of an approver, and places of a device. They bound the approver's item on the list, which every gate fetches."""
 
 MAX_ADDITIONS: Final = 32
-"""Devices that a person may add between two enrolments. With that, all that one can change alone is finite."""
+"""Devices that an approver may add between two enrollments. With that, all that one can change alone is finite."""
 
 
 def flaw_of_statement(statement: DeviceSigned, cluster: str) -> str:
@@ -26,10 +26,10 @@ def flaw_of_statement(statement: DeviceSigned, cluster: str) -> str:
     """
     record = statement.record
     if record.cluster != cluster or not statement.verifies():
-        return f"the signature of {record.person}'s device does not verify for this cluster"
+        return f"the signature of {record.approver}'s device does not verify for this cluster"
     if isinstance(record, AddDevice):
-        if record.device.record.person != record.person:
-            return f"{record.person} cannot add a device of {record.device.record.person}"
+        if record.device.record.approver != record.approver:
+            return f"{record.approver} cannot add a device of {record.device.record.approver}"
         return flaw_of_statement(record.device, cluster)
     if isinstance(record, Device):
         try:
@@ -47,32 +47,34 @@ def listed(claim: DeviceSigned[Device], sponsor: ListedDevice | None = None) -> 
     return ListedDevice(claim.key, claim.record.label, tuple(sorted({claim.record.place, *inherited} - {""})))
 
 
-def is_made(person: Person, change: AddDevice | RemoveDevice) -> bool:
-    """Whether a person's devices are as the change asks."""
+def is_made(approver: Approver, change: AddDevice | RemoveDevice) -> bool:
+    """Whether an approver's devices are as the change asks."""
     if isinstance(change, AddDevice):
-        return person.device(change.device.key) is not None
-    return person.device(change.key) is None
+        return approver.device(change.device.key) is not None
+    return approver.device(change.key) is None
 
 
-def with_change(person: Person, signer: bytes, change: AddDevice | RemoveDevice, sequence: int) -> Person:
-    """A person after a change that their device `signer` has signed, in the entry with this sequence number."""
+def with_change(approver: Approver, signer: bytes, change: AddDevice | RemoveDevice, sequence: int) -> Approver:
+    """An approver after a change that their device `signer` has signed, in the entry with this sequence number."""
     if isinstance(change, AddDevice):
-        devices = (*person.devices, listed(change.device, person.device(signer)))
-        return Person(person.name, devices, sequence, person.added + 1)
-    return Person(person.name, tuple(one for one in person.devices if one.key != change.key), sequence, person.added)
+        devices = (*approver.devices, listed(change.device, approver.device(signer)))
+        return Approver(approver.name, devices, sequence, approver.added + 1)
+    return Approver(
+        approver.name, tuple(one for one in approver.devices if one.key != change.key), sequence, approver.added
+    )
 
 
-def flaw_of_devices(person: Person) -> str:
-    """Why the list cannot have a person like this; "" if it can."""
-    if not person.devices:
-        return "the last device is replaced or removed by a proposal: acp people enrol, or acp people dismiss"
-    if len(person.devices) > MAX_DEVICES:
-        return f"a person has at most {MAX_DEVICES} devices; remove one first"
-    if len({one.label for one in person.devices}) < len(person.devices):
-        return f"{person.name} has a device with this label; choose another"
-    if person.added > MAX_ADDITIONS or any(len(one.places) > MAX_PLACES for one in person.devices):
+def flaw_of_devices(approver: Approver) -> str:
+    """Why the list cannot have an approver like this; "" if it can."""
+    if not approver.devices:
+        return "the last device is replaced or removed by a proposal: acp approvers enroll, or acp approvers dismiss"
+    if len(approver.devices) > MAX_DEVICES:
+        return f"an approver has at most {MAX_DEVICES} devices; remove one first"
+    if len({one.label for one in approver.devices}) < len(approver.devices):
+        return f"{approver.name} has a device with this label; choose another"
+    if approver.added > MAX_ADDITIONS or any(len(one.places) > MAX_PLACES for one in approver.devices):
         return (
-            f"a person adds at most {MAX_ADDITIONS} devices, through at most {MAX_PLACES} consoles in a row; have the "
-            "new one enrolled by a proposal: acp people enrol"
+            f"an approver adds at most {MAX_ADDITIONS} devices, through at most {MAX_PLACES} consoles in a row; have the "
+            "new one enrolled by a proposal: acp approvers enroll"
         )
     return ""

@@ -36,18 +36,18 @@ class Reason(StrEnum):
     ALREADY_EXECUTED = "ALREADY_EXECUTED"
     TOO_MANY_RECEIPTS = "TOO_MANY_RECEIPTS"
     VIEW_RECORDED = "VIEW_RECORDED"
-    MEMBERSHIP_REFUSED = "MEMBERSHIP_REFUSED"
+    GOVERNANCE_REFUSED = "GOVERNANCE_REFUSED"
     REJOIN_REFUSED = "REJOIN_REFUSED"
     UNKNOWN_DEVICE = "UNKNOWN_DEVICE"
     DEVICE_REFUSED = "DEVICE_REFUSED"
-    ANSWERS_OUT_OF_ORDER = "ANSWERS_OUT_OF_ORDER"
+    VERDICTS_OUT_OF_ORDER = "VERDICTS_OUT_OF_ORDER"
     UNFORESEEN = "UNFORESEEN"
 
 
 class Outcome(Struct, frozen=True):
     """What became of a command, or of one item of it.
 
-    `reason` is empty for what took effect, else a `Reason`; `message` says the same for a person. `proposal_id` is
+    `reason` is empty for what took effect, else a `Reason`; `message` says the same for an approver. `proposal_id` is
     empty, and `entry` -1, where there is none.
     """
 
@@ -58,7 +58,7 @@ class Outcome(Struct, frozen=True):
     entry: int = -1
 
 
-class Ruling(Struct, frozen=True):
+class CheckResult(Struct, frozen=True):
     """What the rules say about one item in a given state.
 
     `outcome` is None if it would take effect. `final` means that it need not be judged again, and may be dropped.
@@ -80,35 +80,35 @@ class Ruling(Struct, frozen=True):
         return self.final and self.contradicts is None
 
 
-TAKES_EFFECT: Final = Ruling()
+TAKES_EFFECT: Final = CheckResult()
 
 
 def refused(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> Outcome:
-    """The outcome of an item that has no effect. `message` tells a person what happened, why, and what to do."""
+    """The outcome of an item that has no effect. `message` tells an approver what happened, why, and what to do."""
     return Outcome(False, reason.value, message, proposal_id, entry)
 
 
-def _final(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> Ruling:
+def _final(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> CheckResult:
     """A refusal that waiting does not change."""
-    return Ruling(refused(reason, message, proposal_id, entry), final=True)
+    return CheckResult(refused(reason, message, proposal_id, entry), final=True)
 
 
-def _repeated(what: str, proposal_id: str, entry: int) -> Ruling:
+def _repeated(what: str, proposal_id: str, entry: int) -> CheckResult:
     message = f"{what} is on record already"
-    return Ruling(Outcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
+    return CheckResult(Outcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
 
 
-def _later(reason: Reason, message: str, proposal_id: str = "") -> Ruling:
+def _later(reason: Reason, message: str, proposal_id: str = "") -> CheckResult:
     """A refusal that a later block may lift."""
-    return Ruling(refused(reason, message, proposal_id))
+    return CheckResult(refused(reason, message, proposal_id))
 
 
-def _unknown(digest: str) -> Ruling:
+def _unknown(digest: str) -> CheckResult:
     # §8: not final, since a vote can overtake its proposal.
     return _later(Reason.UNKNOWN_PROPOSAL, f"no proposal {digest} is on record; it may still come")
 
 
-FORESEEN_BY_NOBODY: Final = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
+DETERMINISTIC_ERRORS: Final = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
 """Exceptions that a bug in the rules would raise on every node alike, and that become refusals (§17.1). Those that
 depend on the machine, such as MemoryError, must not: nodes would disagree about the block.
 """

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from replication._util.limits import number_of
-from replication.consensus.approval import MEMBERSHIP, PERSON
+from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.families import lineage
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, SELF_EXECUTING
 from replication.consensus.model import VOTE_VALUES, Decision, VoteValue
@@ -24,17 +24,17 @@ from replication.schema.records import (
     Cast,
     CountedApproval,
     Entry,
+    Proposal,
     SignedBallot,
-    SignedProposal,
-    SignedVote,
     Tally,
-    change_of_people,
+    Vote,
+    change_of_approvers,
 )
-from replication.schema.status_list import EMPTY, Hold, Listing, Person
+from replication.schema.status_list import EMPTY, Approver, Hold, StatusList
 from replication.schema.voting_rules import Rules
 
 CLUSTER: Final = "cluster"
-"""The actor of entries that no member has signed, such as tallies."""
+"""The actor of entries that no voter has signed, such as tallies."""
 
 
 # ---------------------------------------------------------------------------------------------------------- the state
@@ -48,7 +48,7 @@ class Recorded(Struct, frozen=True):
     entry: int
 
     @property
-    def vote(self) -> SignedVote:
+    def vote(self) -> Vote:
         return self.ballot.votes[self.index]
 
 
@@ -58,7 +58,7 @@ class Open:
     the newest vote of each voter, and `poll` the running count.
     """
 
-    proposal: SignedProposal
+    proposal: Proposal
     id: str
     number: int
     entry: int
@@ -74,7 +74,7 @@ class Open:
     """The block time after which it is tallied in any case, and the cause of that tally: see `deadline_of`."""
     votes: dict[str, Recorded] = field(default_factory=dict)
     approvals: Mapping[str, CountedApproval] = field(default_factory=dict)
-    """What people have said, by name. Copies share it; `count_approvals` replaces it."""
+    """What approvers have said, by name. Copies share it; `count_approvals` replaces it."""
 
     def copy(self) -> Open:
         """An independent copy with the same votes; O(votes)."""
@@ -89,9 +89,9 @@ class Open:
         self.poll.cast(voter, VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value])
 
     def count_approvals(self, approvals: Mapping[str, CountedApproval]) -> None:
-        """Count these words of people, in place of all earlier ones."""
+        """Count these words of approvers, in place of all earlier ones."""
         self.approvals = approvals
-        self.poll.people = {PERSON + name: VOTE_VALUES[one.value] for name, one in approvals.items()}
+        self.poll.approvers = {APPROVER + name: VOTE_VALUES[one.value] for name, one in approvals.items()}
 
 
 class HoldSummary(Struct, frozen=True):
@@ -103,7 +103,7 @@ class HoldSummary(Struct, frozen=True):
     proposer: str
     pending: bool
 
-    def is_ended_by(self, release: SignedProposal) -> bool:
+    def is_ended_by(self, release: Proposal) -> bool:
         """Return whether the approval of this release would end the hold."""
         return self.target == release.target and number_of(self.proposal_id) <= release.seen
 
@@ -149,9 +149,9 @@ class Finished(Struct, frozen=True):
         return number_of(self.id)
 
     @classmethod
-    def by(cls, proposal: SignedProposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> Finished:
+    def by(cls, proposal: Proposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> Finished:
         """A proposal right after its tally, which is in `entry`. `proposed` is the sequence number of its own entry."""
-        is_self_executing = proposal.action in SELF_EXECUTING or change_of_people(proposal) is not None
+        is_self_executing = proposal.action in SELF_EXECUTING or change_of_approvers(proposal) is not None
         is_executed = tally.decision == Decision.APPROVED and is_self_executing
         return cls(
             id=entry.proposal_id,
@@ -182,7 +182,7 @@ class History(Protocol):
         ...
 
     def requested(self, request_id: str) -> list[str]:
-        """Digests of the finished proposals that members made under a request id."""
+        """Digests of the finished proposals that voters made under a request id."""
         ...
 
 
@@ -200,7 +200,7 @@ class EmptyHistory:
 
 @dataclass(slots=True)
 class Effects:
-    """What a block has done, in the order of its entries. `evolve` fills it in; the store, the voter and the metrics
+    """What a block has done, in the order of its entries. `apply_entry` fills it in; the store, the voter and the metrics
     read it, and do not interpret entries themselves.
     """
 
@@ -213,13 +213,13 @@ class Effects:
     executed: list[str] = field(default_factory=list)
     """Digests of the proposals whose status has become executed."""
     accused: list[str] = field(default_factory=list)
-    """Members that were proven faulty."""
+    """Voters that were proven faulty."""
     views: list[int] = field(default_factory=list)
     """Views whose coordinator was put on record."""
 
 
-_OF_MEMBERS: Final = ("faulty", "incarnations", "rejoined_ms", "keys_since", "grown_ms", "answered")
-"""The fields of `State` that are keyed by member. Their values end when the member leaves or changes its key
+_OF_VOTERS: Final = ("faulty", "incarnations", "rejoined_ms", "keys_since", "quota_used_until_ms", "answered")
+"""The fields of `State` that are keyed by voter. Their values end when the voter leaves or changes its key
 (§17.7).
 """
 
@@ -249,35 +249,35 @@ class State:
     recorded_view: int = 0
     """Highest view of this epoch whose coordinator is on record."""
     faulty: dict[str, int] = field(default_factory=dict)
-    """Members that are proven faulty, each with the entry that proves it."""
+    """Voters that are proven faulty, each with the entry that proves it."""
     incarnations: dict[str, str] = field(default_factory=dict)
-    """Nonces of the disks of members that have rejoined."""
+    """Nonces of the disks of voters that have rejoined."""
     rejoined_ms: dict[str, int] = field(default_factory=dict)
-    """Block time of each member's last rejoin."""
+    """Block time of each voter's last rejoin."""
     keys_since: dict[str, int] = field(default_factory=dict)
-    """The epoch from which on each member has its key, where that is not the first."""
-    grown_ms: dict[str, int] = field(default_factory=dict)
-    """Block time up to which each member has used up what it may add to the record."""
+    """The epoch from which on each voter has its key, where that is not the first."""
+    quota_used_until_ms: dict[str, int] = field(default_factory=dict)
+    """Block time up to which each voter has used up what it may add to the record."""
     answered: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """For each member, the number after its last answer on record, and the entry with that root."""
+    """For each voter, the number after its last answer on record, and the entry with that root."""
     waiting: Counter[tuple[str, str]] = field(default_factory=Counter)
     """Open proposals to permit a call, by proposer and agent; "" stands for any."""
     waiting_for: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The same, by proposer and guard."""
+    """The same, by proposer and enforcer."""
     batch: str = ""
     """Root of the batch from which the last proposal of this block came."""
-    listing: Listing = EMPTY
+    listing: StatusList = EMPTY
     """The status list: holds, approvers, and the decisions that await an executor."""
     former_rules: tuple[tuple[int, Rules], ...] = ()
     """Replaced rules that open proposals may still have, oldest first, each with its last epoch."""
-    people: dict[str, Person] = field(default_factory=dict)
-    """The people of the list by name: a start replays blocks before it has the list. Replaced, never changed."""
+    approvers: dict[str, Approver] = field(default_factory=dict)
+    """The approvers of the list by name: a start replays blocks before it has the list. Replaced, never changed."""
     open: dict[str, Open] = field(default_factory=dict)
     """Undecided proposals by digest."""
     due: list[tuple[int, int, str]] = field(default_factory=list)
     """Deadline, number and digest of each open proposal, sorted."""
     shares: Counter[tuple[str, bool]] = field(default_factory=Counter)
-    """How many proposals each member has open, of changes (True) and of all else."""
+    """How many proposals each voter has open, of changes (True) and of all else."""
     locks: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
     """Ids of open proposals by proposer and target, while the rules lock targets. Several are older than that rule."""
     proposed_holds: dict[str, tuple[str, ...]] = field(default_factory=dict)
@@ -301,15 +301,19 @@ class State:
     def at(self, time_ms: int) -> State:
         """A read-only view for judging commands as the next block would at `time_ms`. Cheaper than `draft`."""
         found = copy(self)
-        found.height, found.time_ms, found.approved = self.height + 1, time_ms, None
-        found.changed_subjects, found.released = frozenset(), {}
+        found.height = self.height + 1
+        found.time_ms = time_ms
+        found.approved = None
+        found.changed_subjects = frozenset()
+        found.released = {}
         return found
 
     def draft(self, time_ms: int) -> State:
-        """A state for the next block, to be changed by `evolve`."""
+        """A state for the next block, to be changed by `apply_entry`."""
         draft = copy(self)
-        draft.height, draft.time_ms = self.height + 1, time_ms
-        for name in (*_OF_MEMBERS, *_OF_OPEN_PROPOSALS):
+        draft.height = self.height + 1
+        draft.time_ms = time_ms
+        for name in (*_OF_VOTERS, *_OF_OPEN_PROPOSALS):
             setattr(draft, name, copy(getattr(self, name)))
         for finished in self.results.values():  # the store knows them by now
             left = tuple(digest for digest in draft.requests.pop(finished.request_id, ()) if digest in self.open)
@@ -317,8 +321,9 @@ class State:
                 draft.requests[finished.request_id] = left
         draft.results, draft.approved, draft.own = {}, None, set()
         draft.batch, draft.effects = "", Effects()
-        draft.changed_subjects, draft.released = frozenset(), {}
-        # §17.7: with other members or weights, the votes that are there may settle any open proposal.
+        draft.changed_subjects = frozenset()
+        draft.released = {}
+        # §17.7: with other voters or weights, the votes that are there may settle any open proposal.
         draft.touched = dict.fromkeys(self.open) if self.begins_epoch else {}
         return draft
 
@@ -345,7 +350,7 @@ class State:
         return self.open.get(digest) or self.finished(digest)
 
     def requested(self, request_id: str) -> list[Open | Finished]:
-        """The proposals that members made under a request id."""
+        """The proposals that voters made under a request id."""
         digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))
         return [known for digest in digests if (known := self.known(digest)) is not None]
 
@@ -381,9 +386,9 @@ class State:
 
     def must_wait(self, item: Open) -> bool:
         """Whether the votes of this block may not decide a proposal: the block has voided it, or it is a membership
-        proposal and the block has approved a change of the epoch, whose members then decide it (§17.7).
+        proposal and the block has approved a change of the epoch, whose voters then decide it (§17.7).
         """
-        return (self.approved is not None and item.proposal.action == MEMBERSHIP) or self.voided(item) is not None
+        return (self.approved is not None and item.proposal.action == GOVERNANCE) or self.voided(item) is not None
 
     def voided(self, item: Open) -> str | None:
         """Return the cause for which this block ends an open proposal without a decision, or None if it does not.

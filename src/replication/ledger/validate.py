@@ -1,7 +1,7 @@
 """The rule book: what a command does to the record, and what an entry of the record does to the state.
 
     rulings(state, command)   for each item of a command: would it take effect now, and if not, why
-    evolve(state, entry)      what an entry changes, and nothing else does
+    apply_entry(state, entry)      what an entry changes, and nothing else does
 
 Execution, start-up, selection and answers to clients all use these two. Both are deterministic: the only time is that
 of the block. `replication.verify` implements the same rules independently, so change them in both places.
@@ -15,17 +15,17 @@ from typing import Final
 
 from replication._util.codec import digest_of
 from replication._util.limits import MAX_INTEGER, id_of
-from replication.consensus.approval import MEMBERSHIP, PERMIT, PERSON
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import devices
 from replication.ledger.governance import flaw_of_change
-from replication.ledger.quotas import DAY_MS, _is_overdrawn, grown_ms
+from replication.ledger.quotas import DAY_MS, _is_overdrawn, quota_used_until_ms
 from replication.ledger.results import (
-    FORESEEN_BY_NOBODY,
+    DETERMINISTIC_ERRORS,
     TAKES_EFFECT,
+    CheckResult,
     Reason,
-    Ruling,
     _final,
     _later,
     _repeated,
@@ -37,11 +37,11 @@ from replication.ledger.state import Finished, Open, Recorded, State, is_withdra
 from replication.ordering.application import Command
 from replication.schema.records import (
     AddDevice,
-    AnswerRoot,
     Approval,
     Close,
     Equivocation,
     NewView,
+    Proposal,
     Receipt,
     Rejoin,
     Relay,
@@ -49,11 +49,11 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedProposal,
-    SignedVote,
     Statement,
+    VerdictRoot,
+    Vote,
 )
-from replication.schema.status_list import MAX_RESTRICTIONS, Person
+from replication.schema.status_list import MAX_RESTRICTIONS, Approver
 from replication.schema.voting_rules import LONGEST_LIFE_MS, Rules
 
 MAX_PROPOSAL_AGE_MS: Final = 600_000
@@ -65,16 +65,16 @@ MAX_PROPOSAL_AHEAD_MS: Final = 60_000
 """By how much the proposer's clock may be ahead of the block's time."""
 
 MAX_OPEN_CHANGES: Final = 4
-"""Open membership proposals that each member may have, in addition to its share of other proposals (§17.3)."""
+"""Open membership proposals that each voter may have, in addition to its share of other proposals (§17.3)."""
 
 MAX_OPEN_PERMITS: Final = 64
-"""Open proposals to permit a call that each member may have, beside its share of the table."""
+"""Open proposals to permit a call that each voter may have, beside its share of the table."""
 
-MAX_PERMITS_OF_GUARD: Final = 16
-"""Of those, for one guard (`asked_by`). A rule and not a check of the API, which cannot count what is under way."""
+MAX_PERMITS_OF_ENFORCER: Final = 16
+"""Of those, for one enforcer (`requested_by`). A rule and not a check of the API, which cannot count what is under way."""
 
 MAX_WAITING_CALLS: Final = 3
-"""Calls of one agent that wait for people at a time."""
+"""Calls of one agent that wait for approvers at a time."""
 
 MAX_DEVICE_REQUEST_LIFE_MS: Final = 3_600_000
 """How far in the future a device request may expire. It keeps a wrong clock from creating a long-lived request."""
@@ -86,12 +86,12 @@ MAX_RECEIPTS: Final = 8
 """Receipts of one executor on one decision. Beyond this, only its first success is taken (§17.6)."""
 
 REJOIN_INTERVAL_MS: Final = 60_000
-"""Block time between two rejoins of a member. Each ends an epoch and voids what was signed in it, so that a faulty
-member that asks again and again would stop the cluster.
+"""Block time between two rejoins of a voter. Each ends an epoch and voids what was signed in it, so that a faulty
+voter that asks again and again would stop the cluster.
 """
 
 
-def deadline_of(proposal: SignedProposal, proposed_ms: int, rules: Rules) -> tuple[int, str]:
+def deadline_of(proposal: Proposal, proposed_ms: int, rules: Rules) -> tuple[int, str]:
     """Return the block time at which voting on a proposal ends, and the cause: "window" or "expired" (§17.5).
 
     When a window closes, the votes that are present decide. A proposer could use a short window to exclude the slower
@@ -104,7 +104,7 @@ def deadline_of(proposal: SignedProposal, proposed_ms: int, rules: Rules) -> tup
     return proposed_ms + proposal.window_ms, "window" if is_full_window else "expired"
 
 
-def rule_spent(state: State, batch: SignedBatch) -> list[Ruling]:
+def rule_spent(state: State, batch: SignedBatch) -> list[CheckResult]:
     """The rulings on a batch that has taken effect before; empty for any other. What was refused then stays so (§17.2):
     its client was told, and anybody could have the batch ordered again for each of these, at its proposer's expense.
     """
@@ -116,17 +116,17 @@ def rule_spent(state: State, batch: SignedBatch) -> list[Ruling]:
     return [one if one.final else spent for one in found]
 
 
-def rule_proposal(state: State, proposal: SignedProposal) -> Ruling:
+def rule_proposal(state: State, proposal: Proposal) -> CheckResult:
     """Whether a new proposal would be taken now."""
     for other in state.requested(proposal.request_id):
         said = other.proposal if isinstance(other, Open) else other
         is_own = said.proposer == proposal.proposer
-        # §17.2: another member's withdrawn proposal does not count, or copying a request and closing the copy would
+        # §17.2: another voter's withdrawn proposal does not count, or copying a request and closing the copy would
         # veto it.
         if said.content == proposal.content and (is_own or not is_withdrawn(other)):
             # A client whose node went away asks another one, while the first may still have its proposal under way.
             return _repeated("a proposal with this request id and content", other.id, other.entry)
-        # §17.2: ids clash only within one proposer, so that no member can use up the ids of another.
+        # §17.2: ids clash only within one proposer, so that no voter can use up the ids of another.
         if is_own:
             message = f"{said.proposer} has used this request id for {other.id}, which has other content"
             return _final(Reason.REQUEST_ID_REUSED, message, other.id)
@@ -140,7 +140,7 @@ def rule_proposal(state: State, proposal: SignedProposal) -> Ruling:
     return refusal or (_rule_permit if proposal.action == PERMIT else _rule_place)(state, proposal)
 
 
-def _rule_age(state: State, proposal: SignedProposal) -> Ruling | None:
+def _rule_age(state: State, proposal: Proposal) -> CheckResult | None:
     age_ms = state.time_ms - proposal.created_ms
     # §17.2: voters remember an early vote as long as its proposal can come. This bound lets them forget it.
     if age_ms > MAX_PROPOSAL_AGE_MS:
@@ -152,11 +152,11 @@ def _rule_age(state: State, proposal: SignedProposal) -> Ruling | None:
     # §17.2: a date in the future would evade that bound.
     if age_ms < -MAX_PROPOSAL_AHEAD_MS:
         message = f"the proposal comes from {-age_ms // 1000} s in the future: check the clock of {proposal.proposer}"
-        return Ruling(refused(Reason.PROPOSAL_TOO_NEW, message))
+        return CheckResult(refused(Reason.PROPOSAL_TOO_NEW, message))
     return None
 
 
-def _rule_seen(state: State, proposal: SignedProposal) -> Ruling | None:
+def _rule_seen(state: State, proposal: Proposal) -> CheckResult | None:
     """§17.6: a release must not end a hold that is proposed after its voters have looked."""
     if proposal.seen <= state.proposals:
         return None
@@ -167,7 +167,7 @@ def _rule_seen(state: State, proposal: SignedProposal) -> Ruling | None:
     return _later(Reason.SEEN_TOO_HIGH, message)
 
 
-def _rule_restrictions(state: State, proposal: SignedProposal) -> Ruling | None:
+def _rule_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
     """§17.6: restrictions accumulate, so their number is limited. Open ones count, so that an approval always fits."""
     if proposal.action != "restrict":
         return None
@@ -184,77 +184,83 @@ def _rule_restrictions(state: State, proposal: SignedProposal) -> Ruling | None:
     return _later(Reason.TOO_MANY_RESTRICTIONS, message)
 
 
-def _rule_place(state: State, proposal: SignedProposal) -> Ruling:
+def _rule_place(state: State, proposal: Proposal) -> CheckResult:
     """Whether the proposer has room for this proposal (§17.3)."""
-    proposer, rules, is_change = proposal.proposer, state.epoch.rules, proposal.action == MEMBERSHIP
-    # §17.7: members are not asked to vote on a change that cannot be made.
+    proposer = proposal.proposer
+    rules = state.epoch.rules
+    is_change = proposal.action == GOVERNANCE
+    # §17.7: voters are not asked to vote on a change that cannot be made.
     if is_change and (flaw := flaw_of_change(state, proposal)):
-        return Ruling(refused(Reason.MEMBERSHIP_REFUSED, flaw))
-    # §17.3: a share for each member, so that none can crowd out another. Changes are counted apart, so that a member
+        return CheckResult(refused(Reason.GOVERNANCE_REFUSED, flaw))
+    # §17.3: a share for each voter, so that none can crowd out another. Changes are counted apart, so that a voter
     # with a full share can still propose to raise it, or to remove somebody.
     limit = MAX_OPEN_CHANGES if is_change else rules.share(state.epoch.n)
     if state.shares[proposer, is_change] >= limit:
         message = f"{proposer} has {limit} proposals open, its whole share; try again when one is decided"
-        return Ruling(refused(Reason.TOO_MANY_PROPOSALS, message))
-    # §17.3: no member can fill the disks of all. It may use a day's allowance at once.
+        return CheckResult(refused(Reason.TOO_MANY_PROPOSALS, message))
+    # §17.3: no voter can fill the disks of all. It may use a day's allowance at once.
     days = 2 if is_change else 1  # a change may be what raises the allowance
-    ahead_ms = grown_ms(state, proposal) - state.time_ms - days * DAY_MS
+    ahead_ms = quota_used_until_ms(state, proposal) - state.time_ms - days * DAY_MS
     if ahead_ms > 0:
         message = (
             f"{proposer} has put as much on record as it may within a day. There is room for this in "
-            f"{ahead_ms // 60_000 + 1} minutes; the rule record_mib_per_day says how much all members may"
+            f"{ahead_ms // 60_000 + 1} minutes; the rule audit_log_mib_per_day says how much all voters may"
         )
-        return Ruling(refused(Reason.RECORD_GROWS_TOO_FAST, message))
-    # §17.3: the lock is per proposer, or one member could shield an agent by keeping a proposal about it open.
+        return CheckResult(refused(Reason.RECORD_GROWS_TOO_FAST, message))
+    # §17.3: the lock is per proposer, or one voter could shield an agent by keeping a proposal about it open.
     if held := state.locks.get((proposer, proposal.target)):
-        message = f"{held[0]} of {proposer} on the same target is open, and the rules allow a member one at a time"
-        return Ruling(refused(Reason.TARGET_LOCKED, message, held[0]))
+        message = f"{held[0]} of {proposer} on the same target is open, and the rules allow a voter one at a time"
+        return CheckResult(refused(Reason.TARGET_LOCKED, message, held[0]))
     return TAKES_EFFECT
 
 
-def _rule_permit(state: State, proposal: SignedProposal) -> Ruling:
-    """Calls that wait for people have places of their own, lock no target, and leave their proposer half of its growth:
+def _rule_permit(state: State, proposal: Proposal) -> CheckResult:
+    """Calls that wait for approvers have places of their own, lock no target, and leave their proposer half of its growth:
     otherwise an agent could keep the monitors from proposing its quarantine.
     """
-    proposer, agent = proposal.proposer, proposal.target
-    of_one = MAX_WAITING_CALLS - (state.epoch.n > 1)  # no single member can take all places of an agent
+    proposer = proposal.proposer
+    agent = proposal.target
+    of_one = MAX_WAITING_CALLS - (state.epoch.n > 1)  # no single voter can take all places of an agent
     if state.waiting["", agent] >= MAX_WAITING_CALLS or state.waiting[proposer, agent] >= of_one:
-        return _later(Reason.TOO_MANY_PROPOSALS, "too many calls of this agent wait for people already")
+        return _later(Reason.TOO_MANY_PROPOSALS, "too many calls of this agent wait for approvers already")
     if state.waiting[proposer, ""] >= MAX_OPEN_PERMITS:
-        return _later(Reason.TOO_MANY_PROPOSALS, f"{MAX_OPEN_PERMITS} calls wait for people through {proposer} already")
-    if proposal.asked_by and state.waiting_for[proposer, proposal.asked_by] >= MAX_PERMITS_OF_GUARD:
-        return _later(Reason.TOO_MANY_PROPOSALS, f"too many calls of {proposal.asked_by} wait for people")
-    if grown_ms(state, proposal) > state.time_ms + DAY_MS // 2:
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{proposer} keeps the rest of record_mib_per_day for decisions")
+        return _later(
+            Reason.TOO_MANY_PROPOSALS, f"{MAX_OPEN_PERMITS} calls wait for approvers through {proposer} already"
+        )
+    if proposal.requested_by and state.waiting_for[proposer, proposal.requested_by] >= MAX_PERMITS_OF_ENFORCER:
+        return _later(Reason.TOO_MANY_PROPOSALS, f"too many calls of {proposal.requested_by} wait for approvers")
+    if quota_used_until_ms(state, proposal) > state.time_ms + DAY_MS // 2:
+        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{proposer} keeps the rest of audit_log_mib_per_day for decisions")
     return TAKES_EFFECT
 
 
-def gets_early_votes(proposal: SignedProposal) -> bool:
+def gets_early_votes(proposal: Proposal) -> bool:
     """Return whether voters may vote on a proposal before it is committed (§8).
 
     The effect of a release or a membership change depends on its position in the audit log, which voters must know.
     """
-    return proposal.action not in (MEMBERSHIP, RELEASE)
+    return proposal.action not in (GOVERNANCE, RELEASE)
 
 
-def rule_ballot(state: State, ballot: SignedBallot) -> list[Ruling]:
+def rule_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
     """Return for each vote of a ballot whether it would count now."""
     return [rule_vote(state, ballot, index) for index in range(len(ballot.votes))]
 
 
-def rule_vote(state: State, ballot: SignedBallot, index: int) -> Ruling:
+def rule_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
     """Whether vote `index` of a ballot would count now."""
-    vote, voter = ballot.votes[index], ballot.signer
+    vote = ballot.votes[index]
+    voter = ballot.signer
     if (refusal := rule_early_vote(state, vote)) is not None:
         return refusal
-    # §17.3: proposals stop at two days, so proposing alone does not cost a member its vote.
+    # §17.3: proposals stop at two days, so proposing alone does not cost a voter its vote.
     if _is_overdrawn(state, voter):
         return _later(Reason.RECORD_GROWS_TOO_FAST, f"{voter} fills the record with votes that do not count")
     item = state.open.get(vote.proposal)
     if item is None:
         return _rule_late_vote(state, voter, vote)
     rules = state.rules_of(item.epoch)
-    # §17.4: checked here and not only by the API, so that it binds faulty members too.
+    # §17.4: checked here and not only by the API, so that it binds faulty voters too.
     if vote.value != "abstain" and not vote.reason and rules.approval.needs_reason(item.proposal.action):
         message = f"a vote on {item.id} needs a reason: the rules of this cluster ask for one"
         return _final(Reason.REASON_REQUIRED, message, item.id)
@@ -274,7 +280,7 @@ def rule_vote(state: State, ballot: SignedBallot, index: int) -> Ruling:
     return _final(Reason.ALREADY_VOTED, f"{voter} has voted on {item.id}, and a vote is final in this cluster", item.id)
 
 
-def rule_early_vote(state: State, vote: SignedVote) -> Ruling | None:
+def rule_early_vote(state: State, vote: Vote) -> CheckResult | None:
     """Return the refusal of an early vote that cannot count in this block, or None (§17.4).
 
     A faulty voter must not collect early votes and use them later, for example to undo a release. The height alone
@@ -287,21 +293,21 @@ def rule_early_vote(state: State, vote: SignedVote) -> Ruling | None:
     if vote.height == state.height and not is_too_old:
         return None
     message = f"this early vote counts only in block {vote.height}, and for {life_ms // 1000} s"
-    return Ruling(refused(Reason.EARLY_VOTE_MISSED, message), final=is_too_old or vote.height < state.height)
+    return CheckResult(refused(Reason.EARLY_VOTE_MISSED, message), final=is_too_old or vote.height < state.height)
 
 
-def _rule_other_vote(state: State, item: Open, last: Recorded, vote: SignedVote) -> Ruling:
+def _rule_other_vote(state: State, item: Open, last: Recorded, vote: Vote) -> CheckResult:
     """Judge a vote that differs from the voter's recorded one, and has no higher revision."""
     voter = last.ballot.signer
     message = f"{voter} has voted {last.vote.value} on {item.id} already"
-    # §12: only within one epoch. A correct member that lost its disk may vote differently after its rejoin.
+    # §12: only within one epoch. A correct voter that lost its disk may vote differently after its rejoin.
     both = vote.slot == last.vote.slot and last.ballot.record.epoch == state.epoch.number
     is_news = both and voter not in state.faulty
     outcome = refused(Reason.ALREADY_VOTED, message, item.id, last.entry)
-    return Ruling(outcome, final=True, contradicts=last if is_news else None)
+    return CheckResult(outcome, final=True, contradicts=last if is_news else None)
 
 
-def _rule_late_vote(state: State, voter: str, vote: SignedVote) -> Ruling:
+def _rule_late_vote(state: State, voter: str, vote: Vote) -> CheckResult:
     """Judge a vote on a proposal that is not open."""
     finished = state.finished(vote.proposal)
     if finished is None:
@@ -315,7 +321,7 @@ def _rule_late_vote(state: State, voter: str, vote: SignedVote) -> Ruling:
     return _not_open(finished)
 
 
-def _not_open(finished: Finished) -> Ruling:
+def _not_open(finished: Finished) -> CheckResult:
     if finished.status == "expired":
         message = f"{finished.id} has expired undecided; make a new proposal"
         return _final(Reason.PROPOSAL_EXPIRED, message, finished.id, finished.tally)
@@ -327,7 +333,7 @@ def _not_open(finished: Finished) -> Ruling:
     return _final(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
 
 
-def rule_record(state: State, signed: Signed) -> Ruling:
+def rule_record(state: State, signed: Signed) -> CheckResult:
     """Whether a command of one record would take effect now."""
     record = signed.record
     match record:
@@ -339,8 +345,8 @@ def rule_record(state: State, signed: Signed) -> Ruling:
             return rule_statement(state, record.statement)
         case Rejoin():
             return _rule_rejoin(state, signed.signer, record)
-        case AnswerRoot():
-            return _rule_answers(state, signed.signer, record)
+        case VerdictRoot():
+            return _rule_verdicts(state, signed.signer, record)
         case NewView():
             # §6: each view is recorded once, and an old NEWVIEW cannot be replayed.
             if record.view <= state.recorded_view:
@@ -349,39 +355,48 @@ def rule_record(state: State, signed: Signed) -> Ruling:
     raise TypeError(f"a {type(record).__name__} is not ordered by itself")
 
 
-def rule_statement(state: State, statement: Statement) -> Ruling:
+def rule_statement(state: State, statement: Statement) -> CheckResult:
     """Whether what a device has signed would take effect now. Its signature is checked at admission (§17.8)."""
-    said, person = statement.record, state.people.get(statement.record.person)
+    said = statement.record
+    approver = state.approvers.get(statement.record.approver)
     # Before the signer is looked up, since a device may have removed itself.
-    if person and not isinstance(said, Approval) and said.sequence < person.sequence and devices.is_made(person, said):
-        return _repeated("this change of devices", "", person.sequence)
-    if person is None or person.device(statement.key) is None:
-        return _later(Reason.UNKNOWN_DEVICE, f"this key is no enrolled device of {said.person}; see acp people list")
+    if (
+        approver
+        and not isinstance(said, Approval)
+        and said.sequence < approver.sequence
+        and devices.is_made(approver, said)
+    ):
+        return _repeated("this change of devices", "", approver.sequence)
+    if approver is None or approver.device(statement.key) is None:
+        return _later(
+            Reason.UNKNOWN_DEVICE, f"this key is no enrolled device of {said.approver}; see acp approvers list"
+        )
     if isinstance(said, Approval):
         return _rule_approval(state, said)
-    return _rule_devices(state, person, statement.key, said)
+    return _rule_devices(state, approver, statement.key, said)
 
 
-def _rule_approval(state: State, approval: Approval) -> Ruling:
-    known, name = state.known(approval.proposal), approval.person
+def _rule_approval(state: State, approval: Approval) -> CheckResult:
+    known = state.known(approval.proposal)
+    name = approval.approver
     if known is None:
         return _unknown(approval.proposal)
     first = known.approvals.get(name)
     if first is not None and first.value == approval.value:
         return _repeated(f"this word of {name}", known.id, first.entry)
     if first is not None:
-        message = f"{name} has said {first.value} on {known.id}, and a person's first word is final"
+        message = f"{name} has said {first.value} on {known.id}, and an approver's first word is final"
         return _final(Reason.ALREADY_VOTED, message, known.id, first.entry)
     if isinstance(known, Finished):
         return _not_open(known)
     if not approval.reason and known.poll.terms.needs_reason:
         return _final(Reason.REASON_REQUIRED, f"the rules of this cluster ask for a reason on {known.id}", known.id)
-    if state.grown_ms.get(PERSON + name, 0) > state.time_ms + DAY_MS:
+    if state.quota_used_until_ms.get(APPROVER + name, 0) > state.time_ms + DAY_MS:
         return _later(Reason.RECORD_GROWS_TOO_FAST, f"{name} has put as much on record as one may in a day", known.id)
     return TAKES_EFFECT
 
 
-def _rule_devices(state: State, person: Person, signer: bytes, change: AddDevice | RemoveDevice) -> Ruling:
+def _rule_devices(state: State, approver: Approver, signer: bytes, change: AddDevice | RemoveDevice) -> CheckResult:
     left_ms = change.expires_ms - state.time_ms
     if left_ms < 0:
         message = f"the request expired {-left_ms // 1000} s ago. Make a new one; in the console, reload the page"
@@ -392,26 +407,28 @@ def _rule_devices(state: State, person: Person, signer: bytes, change: AddDevice
             "Check the clock of the host that made it"
         )
         return _later(Reason.DEVICE_REFUSED, message)
-    if change.sequence != person.sequence:  # else anybody could bring a stolen device back, by replaying its addition
-        return _later(Reason.DEVICE_REFUSED, f"the devices of {person.name} have changed; look at them and sign again")
-    if devices.is_made(person, change):
+    if change.sequence != approver.sequence:  # else anybody could bring a stolen device back, by replaying its addition
+        return _later(
+            Reason.DEVICE_REFUSED, f"the devices of {approver.name} have changed; look at them and sign again"
+        )
+    if devices.is_made(approver, change):
         return _final(Reason.DEVICE_REFUSED, "this would change nothing: it is so already")
-    flaw = devices.flaw_of_devices(devices.with_change(person, signer, change, person.sequence))
+    flaw = devices.flaw_of_devices(devices.with_change(approver, signer, change, approver.sequence))
     return _final(Reason.DEVICE_REFUSED, flaw) if flaw else TAKES_EFFECT
 
 
-def rule_evidence(state: State, evidence: Equivocation) -> Ruling:
-    """Whether a proof of equivocation would be recorded: once for each member and key (§12)."""
+def rule_evidence(state: State, evidence: Equivocation) -> CheckResult:
+    """Whether a proof of equivocation would be recorded: once for each voter and key (§12)."""
     known = state.faulty.get(evidence.accused)
     return TAKES_EFFECT if known is None else _repeated(f"evidence against {evidence.accused}", "", known)
 
 
-def _rule_close(state: State, closer: str, record: Close) -> Ruling:
+def _rule_close(state: State, closer: str, record: Close) -> CheckResult:
     known = state.known(record.proposal)
     if known is None:
         return _unknown(record.proposal)
     proposer = known.proposal.proposer if isinstance(known, Open) else known.proposer
-    # §17.5: closing can void a proposal, so it would give every other member a veto.
+    # §17.5: closing can void a proposal, so it would give every other voter a veto.
     if proposer != closer:
         return _final(Reason.NOT_PROPOSER, f"only {proposer}, who proposed {known.id}, may close it", known.id)
     if isinstance(known, Finished):
@@ -422,25 +439,25 @@ def _rule_close(state: State, closer: str, record: Close) -> Ruling:
     return TAKES_EFFECT
 
 
-def _rule_receipt(state: State, executor: str, record: Receipt) -> Ruling:
+def _rule_receipt(state: State, executor: str, record: Receipt) -> CheckResult:
     known = state.known(record.proposal)
     if known is None:
         return _unknown(record.proposal)
     if isinstance(known, Open):
-        outcome = refused(Reason.NOT_APPROVED, f"{known.id} is not decided, so it authorises nothing yet", known.id)
+        outcome = refused(Reason.NOT_APPROVED, f"{known.id} is not decided, so it authorizes nothing yet", known.id)
         # Whatever comes of it is decided later than this block, and so later than the receipt says.
         is_early = record.executed_ms <= state.time_ms
-        return Ruling(outcome, final=is_early)
-    # §17.6: the record never shows as executed what was not authorised.
+        return CheckResult(outcome, final=is_early)
+    # §17.6: the record never shows as executed what was not authorized.
     if known.decision is not Decision.APPROVED:
-        return _final(Reason.NOT_APPROVED, f"{known.id} is {known.decision.value}, so it authorises nothing", known.id)
+        return _final(Reason.NOT_APPROVED, f"{known.id} is {known.decision.value}, so it authorizes nothing", known.id)
     # §17.7: a receipt could claim a change that was approved and could not be made.
-    if known.action == MEMBERSHIP:
+    if known.action == GOVERNANCE:
         return _final(Reason.ALREADY_EXECUTED, f"{known.id} needs no receipt: the record makes the change", known.id)
     # §17.6: an approval does not cover what was done before it.
     if record.executed_ms < known.decided_ms:
         message = (
-            f"{known.id} was approved at {known.decided_ms} ms, so it did not authorise what was done at "
+            f"{known.id} was approved at {known.decided_ms} ms, so it did not authorize what was done at "
             f"{record.executed_ms} ms; if that is not when it was done, set the clock of {executor}"
         )
         return _final(Reason.NOT_APPROVED, message, known.id)
@@ -460,45 +477,45 @@ def _rule_receipt(state: State, executor: str, record: Receipt) -> Ruling:
     return TAKES_EFFECT
 
 
-def _rule_answers(state: State, member: str, record: AnswerRoot) -> Ruling:
-    """Numbers only rise, so that each names at most one answer of a member."""
-    end, entry = state.answered.get(member, (0, -1))
+def _rule_verdicts(state: State, voter: str, record: VerdictRoot) -> CheckResult:
+    """Numbers only rise, so that each names at most one answer of a voter."""
+    end, entry = state.answered.get(voter, (0, -1))
     if record.first + record.size == end:
         return _repeated("this root", "", entry)
     if record.first < end or record.first + record.size > MAX_INTEGER:
-        return _final(Reason.ANSWERS_OUT_OF_ORDER, f"the answers of {member} on record reach up to number {end}")
-    if state.grown_ms.get(member, 0) > state.time_ms + 2 * DAY_MS:
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{member} has put as much on record as it may")
+        return _final(Reason.VERDICTS_OUT_OF_ORDER, f"the answers of {voter} on record reach up to number {end}")
+    if state.quota_used_until_ms.get(voter, 0) > state.time_ms + 2 * DAY_MS:
+        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{voter} has put as much on record as it may")
     return TAKES_EFFECT
 
 
-def _rule_rejoin(state: State, member: str, record: Rejoin) -> Ruling:
-    # §9: the member asks until it hears that it is in, which must not end another epoch.
-    if state.incarnations.get(member) == record.incarnation:
-        return _repeated(f"the rejoin of {member}", "", -1)
+def _rule_rejoin(state: State, voter: str, record: Rejoin) -> CheckResult:
+    # §9: the voter asks until it hears that it is in, which must not end another epoch.
+    if state.incarnations.get(voter) == record.incarnation:
+        return _repeated(f"the rejoin of {voter}", "", -1)
     # §17.7: a block ends at most one epoch.
     if state.approved is not None or state.base_height == state.height:
         return _later(Reason.EPOCH_OVER, "this block changes the epoch already; ask again in the new one")
-    # §17.7: a member that is proven faulty may not go on ending epochs.
-    if member in state.faulty:
-        message = f"{member} is proven faulty; it comes back only when the members approve of a new key"
-        return _final(Reason.REJOIN_REFUSED, message, "", state.faulty[member])
-    # §9: each rejoin voids all that is under way, so without a pause one member could stop the cluster.
-    last_ms = state.rejoined_ms.get(member)
+    # §17.7: a voter that is proven faulty may not go on ending epochs.
+    if voter in state.faulty:
+        message = f"{voter} is proven faulty; it comes back only when the voters approve of a new key"
+        return _final(Reason.REJOIN_REFUSED, message, "", state.faulty[voter])
+    # §9: each rejoin voids all that is under way, so without a pause one voter could stop the cluster.
+    last_ms = state.rejoined_ms.get(voter)
     if last_ms is not None and state.time_ms < last_ms + REJOIN_INTERVAL_MS:
-        return _later(Reason.REJOIN_REFUSED, f"{member} rejoins at most every {REJOIN_INTERVAL_MS // 1000} s")
+        return _later(Reason.REJOIN_REFUSED, f"{voter} rejoins at most every {REJOIN_INTERVAL_MS // 1000} s")
     return TAKES_EFFECT
 
 
-def rulings(state: State, command: Command) -> list[Ruling]:
+def rulings(state: State, command: Command) -> list[CheckResult]:
     """The ruling on each item of an admitted command. Changes nothing, and raises only for failures of this host."""
     try:
         return _rulings(state, command)
-    except FORESEEN_BY_NOBODY as error:
+    except DETERMINISTIC_ERRORS as error:
         return [_final(Reason.UNFORESEEN, unforeseen(error))] * command.count
 
 
-def _rulings(state: State, command: Command) -> list[Ruling]:
+def _rulings(state: State, command: Command) -> list[CheckResult]:
     body = command.body
     if isinstance(body, Equivocation):
         return [rule_evidence(state, body)]

@@ -1,20 +1,20 @@
-"""A node's home: where each file is, and the checks that come before a node may start on it.
+"""A node's node directory: where each file is, and the checks that come before a node may start on it.
 
     config.toml          configuration (`config`)
     genesis.json         the cluster's genesis file
-    keys/signing.pem     the member's Ed25519 key, 0600
+    keys/signing.pem     the voter's Ed25519 key, 0600
     tls/node.crt, tls/node.key (0600), tls/ca.crt, and tls/refused once a certificate is refused
-    data/                0700: ledger.db (made with the home: it has what the member has signed) and lock
+    data/                0700: ledger.db (made with the node directory: it has what the voter has signed) and lock
     node.pid, node.log   of the running process
     policy.cel.toml      rules of a cel policy; config.toml may name another file
     notify.toml          whom `acp notify` tells, if anybody: 0600
 
-A founding member's key must match the genesis file. A later member has `joins` in its config.toml, and only follows
+A founding voter's key must match the genesis file. A later voter has `joins` in its config.toml, and only follows
 until the record admits it.
 
 These files control the node's votes and trust, so they must belong to its user or root and be writable by no one else.
 
-Two processes on one home could sign conflicting statements with one key. So an open home is locked (flock on
+Two processes on one node directory could sign conflicting statements with one key. So an open node_dir is locked (flock on
 data/lock). The kernel releases the lock when the process ends, so there are no stale locks to remove.
 """
 
@@ -49,16 +49,16 @@ from replication.node.config import NodeConfig, read_config
 from replication.schema.genesis import Genesis, load_genesis
 
 
-class HomeError(OperatorError, reason="HOME_INVALID"):
-    """A node cannot start on this home."""
+class NodeDirectoryError(OperatorError, reason="NODE_DIR_INVALID"):
+    """A node cannot start on this node directory."""
 
 
-class HomeInUseError(HomeError, reason="HOME_IN_USE"):
-    """Another process runs on this home."""
+class NodeDirectoryInUseError(NodeDirectoryError, reason="NODE_DIR_IN_USE"):
+    """Another process runs on this node directory."""
 
 
-class NodeHome:
-    """The paths inside a node's home. Touches no file."""
+class NodeDirectory:
+    """The paths inside a node's node directory. Touches no file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -92,147 +92,149 @@ class TransportFiles:
 
 
 @dataclass(frozen=True, slots=True)
-class HomeAccess:
-    """The parts of a home needed to call its node with its own certificate; no signing key."""
+class NodeDirAccess:
+    """The parts of a node directory needed to call its node with its own certificate; no signing key."""
 
-    home: NodeHome
+    node_dir: NodeDirectory
     config: NodeConfig
     genesis: Genesis
     tls: TransportFiles
 
 
 @dataclass(frozen=True, slots=True)
-class CheckedHome(HomeAccess):
-    """The contents of a home that passed all checks."""
+class CheckedNodeDirectory(NodeDirAccess):
+    """The contents of a node directory that passed all checks."""
 
     signing_key: SigningKey
 
 
-def check_home(path: str | os.PathLike[str]) -> CheckedHome:
-    """Read and validate a home. Changes nothing, and works while a node runs on it.
+def check_node_dir(path: str | os.PathLike[str]) -> CheckedNodeDirectory:
+    """Read and validate a node directory. Changes nothing, and works while a node runs on it.
 
     Raises:
-        HomeError: the directory or a file is missing, the id is not a member, or the key is not the one of
-            the genesis file (member and key are not compared for a home that `joins`).
+        NodeDirectoryError: the directory or a file is missing, the id is not a voter, or the key is not the one of
+            the genesis file (voter and key are not compared for a node directory that `joins`).
         ConfigError, GenesisError, KeyFileError, CertificateError: a file is not what it must be, or other
             users can change it.
     """
-    home = NodeHome(Path(path))
-    config, genesis = _read(home, home.required, home.lock)
-    signing_key = SigningKey.load(home.signing_key)
+    node_dir = NodeDirectory(Path(path))
+    config, genesis = _read(node_dir, node_dir.required, node_dir.lock)
+    signing_key = SigningKey.load(node_dir.signing_key)
     if not config.joins:
-        _require_member(home, config, genesis, signing_key)
-    return CheckedHome(home, config, genesis, read_transport(home, genesis, config.id), signing_key)
+        _require_voter(node_dir, config, genesis, signing_key)
+    return CheckedNodeDirectory(node_dir, config, genesis, read_transport(node_dir, genesis, config.id), signing_key)
 
 
-def check_access(path: str | os.PathLike[str]) -> HomeAccess:
-    """As `check_home`, but `keys` and `data` are not looked at: the services beside a node are shut out of them."""
-    home = NodeHome(Path(path))
-    config, genesis = _read(home, [file for file in home.required if file != home.signing_key])
-    return HomeAccess(home, config, genesis, read_transport(home, genesis, config.id))
+def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
+    """As `check_node_dir`, but `keys` and `data` are not looked at: the services beside a node are shut out of them."""
+    node_dir = NodeDirectory(Path(path))
+    config, genesis = _read(node_dir, [file for file in node_dir.required if file != node_dir.signing_key])
+    return NodeDirAccess(node_dir, config, genesis, read_transport(node_dir, genesis, config.id))
 
 
-def _read(home: NodeHome, required: Sequence[Path], *guarded: Path) -> tuple[NodeConfig, Genesis]:
-    """Check the presence and permissions of a home's files; return its configuration and genesis file."""
-    _require_files(home, required)
-    config = read_config(home.config)
-    policy = () if config.policy.file is None else (home.path / config.policy.file,)
-    if not is_loopback(split_address(config.listen)[0]):  # local trial clusters may live in any folder
-        require_safe_way(home.path)
-    require_guarded(home.path, home.config, home.genesis, home.tls_authority, *guarded, *policy)
-    return config, load_genesis(home.genesis)
+def _read(node_dir: NodeDirectory, required: Sequence[Path], *guarded: Path) -> tuple[NodeConfig, Genesis]:
+    """Check the presence and permissions of a node directory's files; return its configuration and genesis file."""
+    _require_files(node_dir, required)
+    config = read_config(node_dir.config)
+    policy = () if config.policy.file is None else (node_dir.path / config.policy.file,)
+    if not is_loopback(split_address(config.listen)[0]):  # local trial clusters may live in any directory
+        require_safe_way(node_dir.path)
+    require_guarded(node_dir.path, node_dir.config, node_dir.genesis, node_dir.tls_authority, *guarded, *policy)
+    return config, load_genesis(node_dir.genesis)
 
 
 @contextlib.contextmanager
-def open_home(path: str | os.PathLike[str]) -> Iterator[CheckedHome]:
-    """Check a home, make its data directory, and hold its lock. For the process that runs the node.
+def open_node_dir(path: str | os.PathLike[str]) -> Iterator[CheckedNodeDirectory]:
+    """Check a node directory, make its data directory, and hold its lock. For the process that runs the node.
 
     Raises:
-        HomeInUseError: another process has it open.
-        OperatorError: as `check_home`, or the data directory cannot be made or used.
+        NodeDirectoryInUseError: another process has it open.
+        OperatorError: as `check_node_dir`, or the data directory cannot be made or used.
     """
-    checked = check_home(path)
-    home, owner = checked.home, os.getpid()
-    lock = _take_lock(home)
+    checked = check_node_dir(path)
+    node_dir = checked.node_dir
+    owner = os.getpid()
+    lock = _take_lock(node_dir)
     try:
-        write_file(home.pid, f"{owner}\n".encode(), HomeError)
+        write_file(node_dir.pid, f"{owner}\n".encode(), NodeDirectoryError)
         yield checked
     finally:
         if os.getpid() == owner:  # in a child made by fork it would unlock for its parent
-            if read_pid(home.pid) == owner:
+            if read_pid(node_dir.pid) == owner:
                 with contextlib.suppress(OSError):  # a pid file that stays names a process that is gone
-                    home.pid.unlink()
+                    node_dir.pid.unlink()
             # Closing alone would leave the lock to a child that still has a copy of the descriptor.
             fcntl.flock(lock, fcntl.LOCK_UN)
         os.close(lock)
 
 
-def read_transport(home: NodeHome, genesis: Genesis, member_id: str) -> TransportFiles:
-    """Read and validate a home's TLS files. Raises HomeError, CertificateError, KeyFileError."""
+def read_transport(node_dir: NodeDirectory, genesis: Genesis, voter_id: str) -> TransportFiles:
+    """Read and validate a node directory's TLS files. Raises NodeDirectoryError, CertificateError, KeyFileError."""
     now = dt.datetime.now(dt.UTC)
-    bundle = read_file(home.tls_authority, MAX_PEM_BYTES, HomeError)
-    with naming(home.tls_authority):
+    bundle = read_file(node_dir.tls_authority, MAX_PEM_BYTES, NodeDirectoryError)
+    with naming(node_dir.tls_authority):
         authorities = pki.check_authorities(bundle)
-    certificate, key = read_file(home.tls_certificate, MAX_PEM_BYTES, HomeError), read_private(home.tls_key)
-    with naming(home.tls_certificate):
-        pki.check_certificate(
-            certificate, authorities, now, cluster=genesis.cluster, roles=(Role.NODE,), name=member_id
-        )
-    with naming(home.tls_key):
+    certificate = read_file(node_dir.tls_certificate, MAX_PEM_BYTES, NodeDirectoryError)
+    key = read_private(node_dir.tls_key)
+    with naming(node_dir.tls_certificate):
+        pki.check_certificate(certificate, authorities, now, cluster=genesis.cluster, roles=(Role.NODE,), name=voter_id)
+    with naming(node_dir.tls_key):
         pki.require_key_pair(certificate, key)
-    return TransportFiles(certificate, key, authorities, read_refused(home.refused))
+    return TransportFiles(certificate, key, authorities, read_refused(node_dir.refused))
 
 
-def _require_files(home: NodeHome, required: Sequence[Path]) -> None:
-    if not home.path.is_dir():
-        raise HomeError(
-            f"there is no directory {home.path}. Give the home of one node; `acp init` makes the homes of a cluster."
+def _require_files(node_dir: NodeDirectory, required: Sequence[Path]) -> None:
+    if not node_dir.path.is_dir():
+        raise NodeDirectoryError(
+            f"there is no directory {node_dir.path}. Give the node directory of one node; `acp init` makes the node directories of a cluster."
         )
     try:
         missing = [path for path in required if not path.exists()]
     except OSError as error:
-        raise HomeError(f"{error.filename} cannot be looked at: {error.strerror}. Check the owner.") from error
+        raise NodeDirectoryError(f"{error.filename} cannot be looked at: {error.strerror}. Check the owner.") from error
     if missing:
-        raise HomeError(f"{missing[0]} is missing. A node's home needs it; copy it from where the cluster was made.")
-
-
-def _require_member(home: NodeHome, config: NodeConfig, genesis: Genesis, signing_key: SigningKey) -> None:
-    """Raise HomeError unless the genesis file lists this member with this key."""
-    member = genesis.epoch.get(config.id)
-    if member is None:
-        raise HomeError(
-            f"{home.config}: id {config.id} is not a member of the cluster in {home.genesis}, whose members "
-            f"are {', '.join(genesis.epoch.ids)}. Correct the id, or bring the genesis file of the right "
-            "cluster. (A home for a member that is to be added is made by `acp enrol`.)"
+        raise NodeDirectoryError(
+            f"{missing[0]} is missing. A node's node directory needs it; copy it from where the cluster was made."
         )
-    if signing_key.public_key != member.public_key:
-        raise HomeError(
-            f"{home.signing_key} has the public key {signing_key.public_key.hex()}, but {home.genesis} has "
-            f"{member.public_key.hex()} for {member.id}. Put the key of {member.id} there, or set the id it "
+
+
+def _require_voter(node_dir: NodeDirectory, config: NodeConfig, genesis: Genesis, signing_key: SigningKey) -> None:
+    """Raise NodeDirectoryError unless the genesis file lists this voter with this key."""
+    voter = genesis.epoch.get(config.id)
+    if voter is None:
+        raise NodeDirectoryError(
+            f"{node_dir.config}: id {config.id} is not a voter of the cluster in {node_dir.genesis}, whose voters "
+            f"are {', '.join(genesis.epoch.ids)}. Correct the id, or bring the genesis file of the right "
+            "cluster. (A node_dir for a voter that is to be added is made by `acp enroll`.)"
+        )
+    if signing_key.public_key != voter.public_key:
+        raise NodeDirectoryError(
+            f"{node_dir.signing_key} has the public key {signing_key.public_key.hex()}, but {node_dir.genesis} has "
+            f"{voter.public_key.hex()} for {voter.id}. Put the key of {voter.id} there, or set the id it "
             "is for."
         )
 
 
-def _take_lock(home: NodeHome) -> int:
+def _take_lock(node_dir: NodeDirectory) -> int:
     try:
-        home.data.mkdir(mode=0o700, exist_ok=True)
-        lock = os.open(home.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        node_dir.data.mkdir(mode=0o700, exist_ok=True)
+        lock = os.open(node_dir.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        raise HomeError(f"{error.filename} cannot be opened: {error.strerror}. Check the owner.") from error
+        raise NodeDirectoryError(f"{error.filename} cannot be opened: {error.strerror}. Check the owner.") from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         os.close(lock)
-        pid = read_pid(home.pid)
+        pid = read_pid(node_dir.pid)
         process = f"process {pid}" if pid is not None else "another process"
-        raise HomeInUseError(
-            f"{home.path} is in use by {process}. Two processes with one key could contradict each other; "
-            "stop that one first, or give this one its own home."
+        raise NodeDirectoryInUseError(
+            f"{node_dir.path} is in use by {process}. Two processes with one key could contradict each other; "
+            "stop that one first, or give this one its own node directory."
         ) from None
     except OSError as error:
         os.close(lock)
-        raise HomeError(
-            f"{home.lock} cannot be locked: {error.strerror}. The home must be on a file system with locks."
+        raise NodeDirectoryError(
+            f"{node_dir.lock} cannot be locked: {error.strerror}. The node_dir must be on a file system with locks."
         ) from error
     return lock
 
@@ -276,10 +278,11 @@ def refuse(file: Path, own_certificate: Path, which: str) -> str:
         words = [fingerprint(certificate).hex(), identity.role.value, identity.name]
     refused = _listed(words[0], repr(which))
     if not own_certificate.is_file():
-        raise OperatorError(f"there is no {own_certificate}: give the home of a node")
+        raise OperatorError(f"there is no {own_certificate}: give the node directory of a node")
     if refused == fingerprint(own_certificate.read_bytes()):
         raise OperatorError(f"{which} is the certificate that the node uses. Renew it first (acp certs renew).")
-    line, known = " ".join((refused.hex(), *words[1:])), read_refused(file)
+    line = " ".join((refused.hex(), *words[1:]))
+    known = read_refused(file)
     if refused not in known:
         before = as_written(file.read_bytes()) + b"\n" if known else b""  # somebody may have edited it
         write_file(file, before + f"{line}\n".encode())

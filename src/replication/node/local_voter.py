@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from replication._util.codec import MalformedError, Part, decode, encode
 from replication._util.limits import PROTOCOL_VERSION
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.crypto.keys import Signer
 from replication.ledger.admission import fitting, read_command
@@ -36,15 +36,15 @@ from replication.ledger.results import Outcome, Reason, refused
 from replication.ledger.state import Open
 from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS, gets_early_votes, rule_vote
 from replication.ordering.application import Command
-from replication.ordering.limits import MAX_PENDING_PER_MEMBER
-from replication.policy.approvers import PeoplePolicy
-from replication.schema.epochs import Amend
-from replication.schema.records import Inline, SignedBallot, SignedBatch, SignedProposal, SignedVote
+from replication.ordering.limits import MAX_PENDING_PER_VOTER
+from replication.policy.approvers import ApproverPolicy
+from replication.schema.epochs import UpdateRules
+from replication.schema.records import Inline, Proposal, SignedBallot, SignedBatch, Vote
 
 MAX_EARLY_VOTES: Final = 512
-"""On proposals of one member that are not on record: more than honest load needs at once."""
+"""On proposals of one voter that are not on record: more than honest load needs at once."""
 
-MAX_EARLY_VOTES_IN_ALL: Final = MAX_PENDING_PER_MEMBER // 4
+MAX_EARLY_VOTES_IN_ALL: Final = MAX_PENDING_PER_VOTER // 4
 """On those of all: they must leave room for votes that count."""
 
 REQUESTS_KEPT: Final = 16
@@ -57,7 +57,7 @@ PURGE_MS: Final = 10_000
 class _Said(Part, frozen=True):
     """As it is on disk. `made_ms` is when the proposer says that it made the proposal."""
 
-    vote: SignedVote
+    vote: Vote
     made_ms: int
     requests: tuple[str, ...] = ()
 
@@ -74,38 +74,38 @@ class _Position:
     made_ms: int
     is_open: bool = False
     agenda_height: int = 0
-    vote: SignedVote | None = None
+    vote: Vote | None = None
     requests: tuple[str, ...] = ()
 
 
-class Voter:
+class LocalVoter:
     """See the module. `writes` collects what has to be on disk before anything is sent; times are in milliseconds."""
 
     def __init__(
         self,
-        member: str,
+        voter: str,
         key: Signer,
         application: VotingApplication,
         *,
         has_policy: bool,
-        follows: PeoplePolicy | None = None,
+        follows: ApproverPolicy | None = None,
     ) -> None:
         self.writes: dict[str, bytes | None] = {}
-        self.questions: list[SignedProposal] = []
+        self.questions: list[Proposal] = []
         """Proposals that the policy has to be asked about."""
-        self._member = member
+        self._voter = voter
         self._key = key
         self._application = application
         self._has_policy = has_policy
         self.follows = follows
         self._known: dict[str, _Position] = {}
-        self._unsent_early: dict[str, SignedVote] = {}
-        self._unsent_ordinary: dict[str, SignedVote] = {}
+        self._unsent_early: dict[str, Vote] = {}
+        self._unsent_ordinary: dict[str, Vote] = {}
         """Votes that wait for a ballot, by the digest of their proposal."""
         self.unanswered: set[str] = set()
         """Digests of the proposals that the policy is still thinking about."""
         self._early: Counter[str] = Counter()
-        self._ballots: dict[str, tuple[SignedVote, ...]] = {}
+        self._ballots: dict[str, tuple[Vote, ...]] = {}
         """The votes of each ballot that is in flight, by the ballot's digest."""
         self._purged_ms = 0
 
@@ -160,14 +160,14 @@ class Voter:
         return finished
 
     def _follow(self, digests: Iterable[str]) -> None:
-        """Vote on those of these proposals on which this member's people have made up their minds, on record."""
+        """Vote on those of these proposals on which this voter's approvers have made up their minds, on record."""
         state = self._application.state
         if self.follows is None:
             return
         for digest in digests:
             item = state.open.get(digest)
-            if item is not None and self._member not in item.votes:
-                choice = self.follows.vote(item.proposal.action, item.approvals, state.people, state.epoch)
+            if item is not None and self._voter not in item.votes:
+                choice = self.follows.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
                 if choice is not None:
                     self.chosen(digest, *choice, state.time_ms)
 
@@ -176,23 +176,24 @@ class Voter:
         return digest in self.unanswered
 
     def chosen(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
-        """The policy has made up its mind, unless the proposal is finished or a person was faster."""
-        position, item = self._known.get(digest), self._application.state.open.get(digest)
+        """The policy has made up its mind, unless the proposal is finished or an approver was faster."""
+        position = self._known.get(digest)
+        item = self._application.state.open.get(digest)
         self.unanswered.discard(digest)
         if position is None or position.vote is not None:
             return
         # For a proposal that needs an upgrade, the policy is asked again when the next release starts.
-        if item is not None and (self._member in item.votes or _needs_upgrade(item.proposal)):
+        if item is not None and (self._voter in item.votes or _needs_upgrade(item.proposal)):
             return
         # The rules may ask for a reason, and a vote without one would be void for good.
         reason = reason or "by its policy"
         height = 0 if position.is_open else position.agenda_height
         # The date of an early vote limits its life, so the proposer must have no influence on it.
         voted_ms = now_ms if height else max(now_ms, position.made_ms)
-        self._say(SignedVote(digest, value.value, reason, 0, voted_ms, height=height))
+        self._say(Vote(digest, value.value, reason, 0, voted_ms, height=height))
 
     def cast(
-        self, digest: str, value: VoteValue, reason: str, now_ms: int, request: str = "", asked_by: str = ""
+        self, digest: str, value: VoteValue, reason: str, now_ms: int, request: str = "", requested_by: str = ""
     ) -> Outcome | None:
         """Say something by hand on a proposal: the outcome if it is clear, else None, and the vote is on its way.
         A repetition of the last vote is no new vote; nor is a `request` that comes again, though another vote was cast
@@ -201,11 +202,11 @@ class Voter:
         state = self._application.state
         item = state.open.get(digest)
         if item is None:
-            return rule_vote(state, self._ballot((SignedVote(digest, value.value, reason, 0, now_ms),)), 0).outcome
+            return rule_vote(state, self._ballot((Vote(digest, value.value, reason, 0, now_ms),)), 0).outcome
         if value is VoteValue.APPROVE and _needs_upgrade(item.proposal):
-            message = f"{self._member} knows no protocol version above {PROTOCOL_VERSION}: upgrade it, then vote"
-            return refused(Reason.MEMBERSHIP_REFUSED, message, item.id)
-        recorded = item.votes.get(self._member)
+            message = f"{self._voter} knows no protocol version above {PROTOCOL_VERSION}: upgrade it, then vote"
+            return refused(Reason.GOVERNANCE_REFUSED, message, item.id)
+        recorded = item.votes.get(self._voter)
         position = self._known.setdefault(
             digest, _Position(item.proposal.proposer, item.proposal.created_ms, is_open=True)
         )
@@ -214,10 +215,10 @@ class Voter:
         if last is not None and (is_again or (last.value, last.reason) == (value.value, reason)):
             return None if recorded is None or recorded.vote != last else Outcome(True, "", "", item.id, recorded.entry)
         if last is not None and (recorded is None or recorded.vote != last):
-            return refused(Reason.ALREADY_VOTED, f"{self._member} is voting {last.value} on {item.id} already", item.id)
+            return refused(Reason.ALREADY_VOTED, f"{self._voter} is voting {last.value} on {item.id} already", item.id)
         revision = 0 if recorded is None else recorded.vote.revision + 1
-        vote = SignedVote(digest, value.value, reason, revision, max(now_ms, position.made_ms), asked_by)
-        # Ruled on before it is said: what was said once is what this member has cast.
+        vote = Vote(digest, value.value, reason, revision, max(now_ms, position.made_ms), requested_by)
+        # Ruled on before it is said: what was said once is what this voter has cast.
         ruling = rule_vote(state, self._ballot((vote,)), 0)
         if ruling.outcome is None:
             position.requests = (*position.requests, request)[-REQUESTS_KEPT:]
@@ -296,15 +297,15 @@ class Voter:
 
     # --------------------------------------------------------------------------------------------------------- means
 
-    def _ballot(self, votes: tuple[SignedVote, ...]) -> SignedBallot:
+    def _ballot(self, votes: tuple[Vote, ...]) -> SignedBallot:
         state = self._application.state
-        return SignedBallot.by(self._member, self._key, state.genesis.cluster, state.epoch.number, votes)
+        return SignedBallot.by(self._voter, self._key, state.genesis.cluster, state.epoch.number, votes)
 
-    def _ask(self, proposal: SignedProposal) -> None:
+    def _ask(self, proposal: Proposal) -> None:
         self.questions.append(proposal)
         self.unanswered.add(proposal.digest)
 
-    def _say(self, vote: SignedVote) -> None:
+    def _say(self, vote: Vote) -> None:
         digest = vote.proposal
         self.unanswered.discard(digest)
         position = self._known[digest]
@@ -312,11 +313,11 @@ class Voter:
         self.writes[f"vote {digest}"] = encode(_Said(vote, position.made_ms, position.requests))
         self._queue(vote)
 
-    def _queue(self, vote: SignedVote) -> None:
+    def _queue(self, vote: Vote) -> None:
         if self._can_still_count(vote):
             (self._unsent_early if vote.height else self._unsent_ordinary)[vote.proposal] = vote
 
-    def _can_still_count(self, vote: SignedVote) -> bool:
+    def _can_still_count(self, vote: Vote) -> bool:
         """Return whether this is the voter's current vote, and a later block can still record it."""
         position = self._known.get(vote.proposal)
         if position is None or position.vote != vote:
@@ -329,7 +330,7 @@ class Voter:
         position = self._known.get(digest)
         if position is None:
             position = self._known[digest] = _Position(item.proposal.proposer, item.proposal.created_ms)
-            if self._has_policy and self._member not in item.votes:
+            if self._has_policy and self._voter not in item.votes:
                 self._ask(item.proposal)
         elif not position.is_open:
             self._end_early(position)
@@ -347,15 +348,15 @@ class Voter:
             if self._has_policy:
                 self._ask(item.proposal)
         # Revisions are counted for each key, so after a key change the voter starts again at 0.
-        elif vote.height or (vote.revision and self._member not in item.votes):
+        elif vote.height or (vote.revision and self._voter not in item.votes):
             self._say(replace(vote, height=0, revision=0))
         else:
             self._queue(vote)
 
-    def _is_recorded(self, vote: SignedVote) -> bool:
-        """Whether the record has this of this member on an open proposal, or something newer."""
+    def _is_recorded(self, vote: Vote) -> bool:
+        """Whether the record has this of this voter on an open proposal, or something newer."""
         item = self._application.state.open.get(vote.proposal)
-        recorded = None if item is None else item.votes.get(self._member)
+        recorded = None if item is None else item.votes.get(self._voter)
         return recorded is not None and recorded.vote.revision >= vote.revision
 
     def _forget(self, digest: str) -> None:
@@ -379,13 +380,13 @@ class Voter:
             del self._early[position.proposer]
 
 
-def _needs_upgrade(proposal: SignedProposal) -> bool:
-    """Whether it asks for a protocol version that this release does not know. No member approves that, whoever tells it
+def _needs_upgrade(proposal: Proposal) -> bool:
+    """Whether it asks for a protocol version that this release does not know. No voter approves that, whoever tells it
     to: a version that a quorum does not run would stop the cluster, and nobody could vote it away (§10).
     """
-    if proposal.action != MEMBERSHIP or not isinstance(proposal.evidence, Inline):
+    if proposal.action != GOVERNANCE or not isinstance(proposal.evidence, Inline):
         return False
     try:
-        return decode(bytes(proposal.evidence.text), Amend).rules.protocol_version > PROTOCOL_VERSION
+        return decode(bytes(proposal.evidence.text), UpdateRules).rules.protocol_version > PROTOCOL_VERSION
     except MalformedError:
         return False  # another kind of change

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from replication._util.ratelimit import FairQueue
-from replication.policy.engine import Choice, Incident, report
+from replication.policy.engine import PolicyInput, PolicyResult, report
 from replication.policy.worker import PolicyProcess
 
 RULES_AT_ONCE: Final = 8
@@ -28,13 +28,13 @@ class PolicyQueue:
         self,
         policy: PolicyProcess,
         wanted: Callable[[str], bool],
-        answered: Callable[[str, Choice | None], None],
+        answered: Callable[[str, PolicyResult | None], None],
     ) -> None:
         self._policy = policy
         self._wanted = wanted
         self._answered = answered
         self._at_once = RULES_AT_ONCE
-        self._waiting: FairQueue[str, tuple[str, Incident]] = FairQueue()
+        self._waiting: FairQueue[str, tuple[str, PolicyInput]] = FairQueue()
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -42,7 +42,7 @@ class PolicyQueue:
         """CPU time that the policy has used."""
         return self._policy.cpu_seconds
 
-    def ask(self, key: str, incident: Incident) -> None:
+    def ask(self, key: str, incident: PolicyInput) -> None:
         """Queue an incident."""
         self._waiting.add(incident.proposer, (key, incident))
         if self._task is None or self._task.done():
@@ -58,17 +58,17 @@ class PolicyQueue:
         clock = asyncio.get_running_loop().time
         while asked := self._next():
             began = clock()
-            judgements = await self._policy.judge([incident for _, (_, incident) in asked])
-            self._waiting.put_back(asked[len(judgements) :])
-            for (proposer, (key, incident)), judgement in zip(asked, judgements, strict=False):
-                self._waiting.charge(proposer, (clock() - began) / len(judgements))
-                report(self._policy.name, incident, judgement)
-                self._answered(key, judgement.choice)
+            judgments = await self._policy.judge([incident for _, (_, incident) in asked])
+            self._waiting.put_back(asked[len(judgments) :])
+            for (proposer, (key, incident)), judgment in zip(asked, judgments, strict=False):
+                self._waiting.charge(proposer, (clock() - began) / len(judgments))
+                report(self._policy.name, incident, judgment)
+                self._answered(key, judgment.choice)
             is_quick = clock() - began <= QUICK_SECONDS
             self._at_once = min(2 * self._at_once, MOST_AT_ONCE) if is_quick else RULES_AT_ONCE
 
-    def _next(self) -> list[tuple[str, tuple[str, Incident]]]:
-        found: list[tuple[str, tuple[str, Incident]]] = []
+    def _next(self) -> list[tuple[str, tuple[str, PolicyInput]]]:
+        found: list[tuple[str, tuple[str, PolicyInput]]] = []
         while (
             len(found) < (self._at_once if self._policy.kind == "cel" else 1)
             and (item := self._waiting.take()) is not None

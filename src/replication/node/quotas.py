@@ -13,7 +13,7 @@ streams            `STREAMS`                                       TOO_MANY_STRE
 requests           `RECEIVED_AT_ONCE`, `RECEIVE_SECONDS`           they wait on the line (`access`)
 answers            `UNREAD_BYTES`                                  its next reads wait (`Readers`)
 time               who has cost least is next, for `READING_NS`    its next reads wait (`Readers`)
-writes             `WRITES_UNDER_WAY`, `WRITES_REMEMBERED`         TOO_MANY_PENDING (`service.Retries`)
+writes             `WRITES_UNDER_WAY`, `WRITES_REMEMBERED`         TOO_MANY_PENDING (`service.IdempotencyCache`)
 time in handlers   `SHARE`, `REQUEST_BYTES`                        its next calls wait (`HandlerTime`)
 refusals           `REFUSALS_PER_SECOND`                           they come late (`access`)
 lines in the log   `LINES_PER_SECOND`                              they are left out (`counters`)
@@ -21,13 +21,13 @@ computations       in turn, one of each caller                     they wait (`A
 policies           whose proposals have cost least are next        they wait (`policy_queue`)
 =================  ==============================================  =========================================
 
-Members have, besides, shares of each other's nodes: `Inbox`, `peer_service` and `ordering.limits`.
+Voters have, besides, shares of each other's nodes: `Inbox`, `peer_service` and `ordering.limits`.
 
 The largest answers, in bytes: a page of ListEntries, ListProposals, ListEpochs and GetHistory and a message
 of ExportChain `PAGE_BYTES`, unless a single item is longer (256 KiB at most); a page of FetchBlocks
 `peers.FETCH_BYTES`, unless a single block is longer; GetProposal and all calls that write 64 KiB of evidence
 and 1.5 KiB for each vote and receipt; GetCertificate twice that, and the signatures of a quorum for each
-epoch; Watch one entry a message. All others are bounded by the number of members: 80 KiB for a hundred.
+epoch; Watch one entry a message. All others are bounded by the number of voters: 80 KiB for a hundred.
 """
 
 from __future__ import annotations
@@ -52,17 +52,17 @@ T = TypeVar("T")
 @dataclass(frozen=True, slots=True)
 class Share:
     """A concurrency quota. Each client is guaranteed `sure`, and gets up to `each` while all clients together use fewer
-    than `total`. Members have a separate quota, `of_member`, so that clients cannot cut them off.
+    than `total`. Voters have a separate quota, `of_voter`, so that clients cannot cut them off.
     """
 
     each: int
     sure: int
     total: int
-    of_member: int
+    of_voter: int
 
 
-CALLS: Final = Share(each=512, sure=16, total=2048, of_member=64)
-"""Concurrent calls. Each holds a task and up to 128 KiB until its response is read. A member's quota also covers
+CALLS: Final = Share(each=512, sure=16, total=2048, of_voter=64)
+"""Concurrent calls. Each holds a task and up to 128 KiB until its response is read. A voter's quota also covers
 operators on the node's host, who use its certificate.
 """
 
@@ -72,7 +72,7 @@ DROPPED_BURST: Final = 1000
 calls count until they finish, so the burst must exceed `CALLS.each`.
 """
 
-STREAMS: Final = Share(each=8, sure=2, total=128, of_member=8)
+STREAMS: Final = Share(each=8, sure=2, total=128, of_voter=8)
 """Concurrent response streams (watches, exports). Each buffers a message or two; a watcher is sent every entry."""
 
 RECEIVED_AT_ONCE: Final = 4
@@ -108,7 +108,7 @@ WRITES_UNDER_WAY: Final = 1024
 """Pending writes per caller and kind. They outlive a cancelled call, so `CALLS` does not bound them."""
 
 WRITE_BYTES_UNDER_WAY: Final = 4 * 1024 * 1024
-"""The same in bytes: a quarter of a member's pool (`ordering.limits`), so that one operator cannot fill it."""
+"""The same in bytes: a quarter of a voter's pool (`ordering.limits`), so that one operator cannot fill it."""
 
 WRITES_REMEMBERED: Final = 512
 """Results cached by request id, per caller and kind; about 300 bytes each."""
@@ -152,21 +152,21 @@ def for_all(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 # ---------------------------------------------------------------------------------------------------- messages of peers
 
 MAX_BYTES_PER_PEER: Final = 8 * 1024 * 1024
-"""Queue limit per peer, beyond which its stream waits. Under a gigabyte in all with a hundred members."""
+"""Queue limit per peer, beyond which its stream waits. Under a gigabyte in all with a hundred voters."""
 
 LEAST_BYTES: Final = 4 * 1024
 """Minimum size charged for a message, which limits a peer's queue to 2,048 messages."""
 
 SHARE: Final = 0.25
-"""Fraction of this node's time that one member's messages may take. A busy honest member needs a tenth."""
+"""Fraction of this node's time that one voter's messages may take. A busy honest voter needs a tenth."""
 
 BURST_MS: Final = 250
-"""Processing time that a member may use at once before it is paused."""
+"""Processing time that a voter may use at once before it is paused."""
 
 LONGEST_REST_SECONDS: Final = 10.0
 
 WASTED: Final = 10
-"""Cost multiplier for invalid messages, which correct members hardly ever send."""
+"""Cost multiplier for invalid messages, which correct voters hardly ever send."""
 
 
 USUAL_BATCH_MS: Final = 5.0
@@ -179,7 +179,7 @@ _LANES: Final = {
     " batches": b'"type":"signedbatch"},"type":"offer"}',
     " overdue batches": b'"type":"signedbatch"},"overdue":true,"type":"offer"}',
 }
-"""Messages that wait apart from their sender's others, by how their canonical JSON ends. A correct member sends dear
+"""Messages that wait apart from their sender's others, by how their canonical JSON ends. A correct voter sends dear
 batches for its clients, and passes on those of a faulty one: its acknowledgements and ballots must not pause for that.
 """
 
@@ -298,7 +298,7 @@ def _has_room(caller: Account) -> bool:
 
 
 class HandlerTime:
-    """Holds each caller to `SHARE` of the event loop's CPU time, as `Inbox` holds members."""
+    """Holds each caller to `SHARE` of the event loop's CPU time, as `Inbox` holds voters."""
 
     def __init__(self) -> None:
         self._pacer = RateLimiter(1000 * SHARE, BURST_MS, LONGEST_REST_SECONDS)
@@ -313,7 +313,8 @@ class HandlerTime:
     @coroutine
     def charged(self, work: Awaitable[T], free_ms: float) -> Generator[Any, None, T]:
         """Await `work`, and charge the current caller what each of its steps takes beyond `free_ms`."""
-        name, steps = CALLER.get().name, work.__await__()
+        name = CALLER.get().name
+        steps = work.__await__()
         thrown: BaseException | None = None
         while True:
             began_ns = thread_time_ns()

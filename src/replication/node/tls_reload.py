@@ -1,6 +1,6 @@
 """Reloads a node's transport certificate and trusted authorities without a restart.
 
-The home's tls/ folder is polled, and read again after SIGHUP even if it seems unchanged. New files are validated as at
+The node_dir's tls/ directory is polled, and read again after SIGHUP even if it seems unchanged. New files are validated as at
 start-up. Valid ones are used for all later handshakes, and connections to peers are reopened; invalid ones are logged
 and ignored. `access` checks every call against the current files, also on old connections.
 """
@@ -22,7 +22,7 @@ import grpc
 from replication._util.ratelimit import RateLimiter
 from replication.crypto.pki import authority_of, expiry
 from replication.errors import OperatorError
-from replication.node.directory import CheckedHome, read_transport
+from replication.node.directory import CheckedNodeDirectory, read_transport
 
 LOOK_SECONDS: Final = 2.0
 """Polling interval; each poll costs four calls of stat(2)."""
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 class CertificateReloader:
     """The certificate that the node presents. `files` always holds the latest valid set."""
 
-    def __init__(self, checked: CheckedHome) -> None:
+    def __init__(self, checked: CheckedNodeDirectory) -> None:
         self._checked = checked
         self.files = checked.tls
         self._shown = self.files
@@ -88,14 +88,15 @@ class CertificateReloader:
             return False
         self._seen = signature
         try:
-            files = read_transport(self._checked.home, self._checked.genesis, self._checked.config.id)
+            files = read_transport(self._checked.node_dir, self._checked.genesis, self._checked.config.id)
         except OperatorError as error:
             # A renewal takes two renames, between which key and certificate do not match; the next poll succeeds.
             _log.warning("the transport certificate is not renewed, the one before stays: %s", error)
             return False
         if files == self.files:
             return False
-        before, self.files = self.files, files
+        before = self.files
+        self.files = files
         if files.authorities != before.authorities:
             _log.info("authorities that are trusted from now on: %d", files.authorities.count(b"BEGIN"))
         if files.refused != before.refused:
@@ -105,9 +106,12 @@ class CertificateReloader:
         return (files.certificate, files.authorities) != (before.certificate, before.authorities)
 
     def _warn(self) -> None:
-        end, home = expiry(self.files.certificate), self._checked.home.path
+        end = expiry(self.files.certificate)
+        node_dir = self._checked.node_dir.path
         if end - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.try_acquire("", time.monotonic()):
-            _log.warning("the transport certificate ends at %s. Renew it: acp certs renew %s", end.isoformat(), home)
+            _log.warning(
+                "the transport certificate ends at %s. Renew it: acp certs renew %s", end.isoformat(), node_dir
+            )
 
     def _new_server_configuration(self) -> grpc.ServerCertificateConfiguration | None:
         """Called by gRPC in a thread of its own, at each handshake. None: as before.
@@ -128,6 +132,6 @@ class CertificateReloader:
 
     def _signature(self) -> list[tuple[str, int, int]]:
         """Name, inode and modification time of each file in tls/, to detect changes."""
-        with contextlib.suppress(OSError), os.scandir(self._checked.home.tls_key.parent) as files:
+        with contextlib.suppress(OSError), os.scandir(self._checked.node_dir.tls_key.parent) as files:
             return sorted((file.name, file.inode(), file.stat().st_mtime_ns) for file in files)
         return []  # a file was being replaced; the next poll sees it

@@ -39,7 +39,7 @@ class _Source:
     rests_until_ms: int = 0
 
 
-class Sources:
+class BlockSync:
     """The peers that may have blocks. The caller asks one at a time, and says what came of it.
 
     `now_ms` is the time of any steady clock, `peers` those who can be asked now, and `height` that of the last

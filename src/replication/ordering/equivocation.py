@@ -1,6 +1,6 @@
-"""Blame: the first statement of every member at every position, and what contradicts it.
+"""Blame: the first statement of every voter at every position, and what contradicts it.
 
-A star hides equivocation, since no follower sees what the coordinator told another. So each member keeps the *first*
+A star hides equivocation, since no follower sees what the coordinator told another. So each voter keeps the *first*
 statement it verified for each position, wherever it came from (a message, a certificate, a timeout), and never replaces
 it: the first of two contradicting statements is half of the evidence.
 """
@@ -19,27 +19,28 @@ from replication.schema.records import (
     Propose,
     Signed,
     SignedBallot,
-    SignedVote,
     Timeout,
+    Vote,
 )
 
-_KEPT_PER_MEMBER: Final = 192
-"""Positions remembered of a member: three kinds at the last heights, with room for some views."""
+_KEPT_PER_VOTER: Final = 192
+"""Positions remembered of a voter: three kinds at the last heights, with room for some views."""
 
-_VOTES_PER_MEMBER: Final = 1024
-"""Votes remembered of a member: four full ballots."""
+_VOTES_PER_VOTER: Final = 1024
+"""Votes remembered of a voter: four full ballots."""
 
 
-def contradict(first: Signed | InclusionProof[SignedVote], second: Signed | InclusionProof[SignedVote]) -> bool:
-    """Whether one member signed, in one epoch, two things that no correct member signs both.
+def contradict(first: Signed | InclusionProof[Vote], second: Signed | InclusionProof[Vote]) -> bool:
+    """Whether one voter signed, in one epoch, two things that no correct voter signs both.
 
     Two blocks at one position of one kind; two different timeouts of one view; a hidden lock: a COMMIT, and a timeout
     of the same or a later view whose report is lower than what the COMMIT promised to carry; or two different votes on
-    one proposal in one `SignedVote.slot`.
+    one proposal in one `Vote.slot`.
     """
     if isinstance(first, InclusionProof) or isinstance(second, InclusionProof):
         return isinstance(first, InclusionProof) and isinstance(second, InclusionProof) and _vote_twice(first, second)
-    one, other = first.record, second.record
+    one = first.record
+    other = second.record
     if (first.signer, one.epoch) != (second.signer, other.epoch):
         return False
     if isinstance(one, Timeout) and isinstance(other, Timeout):
@@ -51,8 +52,9 @@ def contradict(first: Signed | InclusionProof[SignedVote], second: Signed | Incl
     return isinstance(one, Commit) and isinstance(other, Timeout) and _hides_lock(one, other)
 
 
-def _vote_twice(first: InclusionProof[SignedVote], second: InclusionProof[SignedVote]) -> bool:
-    one, other = first.item, second.item
+def _vote_twice(first: InclusionProof[Vote], second: InclusionProof[Vote]) -> bool:
+    one = first.item
+    other = second.item
     same_signer = (first.signed.signer, first.signed.record.epoch) == (second.signed.signer, second.signed.record.epoch)
     return same_signer and one.slot == other.slot and one != other
 
@@ -62,8 +64,8 @@ def _hides_lock(commit: Commit, timeout: Timeout) -> bool:
     return timeout.view >= commit.view and (timeout.height, lock_view) < (commit.height - 1, commit.view)
 
 
-class FirstStatements:
-    """The first verified statement of each member at each position, in bounded memory."""
+class EquivocationDetector:
+    """The first verified statement of each voter at each position, in bounded memory."""
 
     def __init__(self) -> None:
         self._kept: dict[str, dict[tuple[str, int, int], Signed]] = {}
@@ -72,11 +74,12 @@ class FirstStatements:
 
     def record(self, item: Signed, view: int, height: int) -> Equivocation | None:
         """Remember a *verified* statement; return evidence the first time that its signer contradicts itself.
-        `view` and `height` are those of this member now.
+        `view` and `height` are those of this voter now.
         """
-        signer, kept = item.signer, self._kept.setdefault(item.signer, {})
+        signer = item.signer
+        kept = self._kept.setdefault(item.signer, {})
         first = kept.setdefault(_slot(item.record), item)
-        if len(kept) > _KEPT_PER_MEMBER:
+        if len(kept) > _KEPT_PER_VOTER:
             self._forget_far(signer, view, height)
         if signer in self._blamed:
             return None
@@ -93,16 +96,17 @@ class FirstStatements:
         return None
 
     def _forget_far(self, signer: str, view: int, height: int) -> None:
-        """Forget the third of a member's statements that is farthest from the present, but never its newest. If the
+        """Forget the third of a voter's statements that is farthest from the present, but never its newest. If the
         oldest went, it could push one out with others about far views, and then contradict it.
         """
-        kept, newest = self._kept[signer], {_slot(item.record) for item in self.newest(signer)}
+        kept = self._kept[signer]
+        newest = {_slot(item.record) for item in self.newest(signer)}
         nearest_first = sorted(kept, key=lambda slot: abs(slot[1] - view) + abs((slot[2] or height) - height))
-        for slot in set(nearest_first[2 * _KEPT_PER_MEMBER // 3 :]) - newest:
+        for slot in set(nearest_first[2 * _KEPT_PER_VOTER // 3 :]) - newest:
             del kept[slot]
 
     def newest(self, signer: str) -> tuple[Signed[Any], ...]:
-        """The newest PREPARE, COMMIT and TIMEOUT that are known of a member."""
+        """The newest PREPARE, COMMIT and TIMEOUT that are known of a voter."""
         newest: dict[str, tuple[tuple[int, int], Signed[Any]]] = {}
         for (kind, view, height), item in self._kept.get(signer, {}).items():
             if kind != "propose" and (kind not in newest or (view, height) > newest[kind][0]):
@@ -111,7 +115,7 @@ class FirstStatements:
 
 
 class FirstVotes:
-    """The first vote of each member in each slot, among its newest ballots of one epoch.
+    """The first vote of each voter in each slot, among its newest ballots of one epoch.
 
     Execution finds two votes only if both are ordered while their proposal is open, which their voter can avoid.
     """
@@ -124,7 +128,8 @@ class FirstVotes:
     def record(self, ballot: SignedBallot) -> Equivocation | None:
         """Remember a *verified* ballot; return evidence if one of its votes contradicts an earlier one."""
         voter = ballot.signer
-        kept, ballots = self._kept[voter], self._ballots[voter]
+        kept = self._kept[voter]
+        ballots = self._ballots[voter]
         new = {}
         for index, vote in enumerate(ballot.votes):
             first = kept.get(vote.slot)
@@ -136,7 +141,7 @@ class FirstVotes:
             kept |= new
             ballots.append(ballot)
             self._counts[voter] += len(ballot.votes)
-        while self._counts[voter] > _VOTES_PER_MEMBER:
+        while self._counts[voter] > _VOTES_PER_VOTER:
             oldest = ballots.popleft()
             self._counts[voter] -= len(oldest.votes)
             for vote in oldest.votes:

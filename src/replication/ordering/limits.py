@@ -1,6 +1,6 @@
 """Bounds of the ordering protocol, each with its reason.
 
-They bound memory and work per message against a faulty member; they are checked before any signature is.
+They bound memory and work per message against a faulty voter; they are checked before any signature is.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ MAX_BODIES: Final = 16
 after so many later views is fetched from whoever shows the certificate.
 """
 
-MAX_PENDING_PER_MEMBER: Final = 8192
-"""Proposals, votes and other commands of one member that may wait; a member that floods fills only its own share."""
+MAX_PENDING_PER_VOTER: Final = 8192
+"""Proposals, votes and other commands of one voter that may wait; a voter that floods fills only its own share."""
 
-MAX_PENDING_BYTES_PER_MEMBER: Final = 16 * 1024 * 1024
+MAX_PENDING_BYTES_PER_VOTER: Final = 16 * 1024 * 1024
 """The same in bytes."""
 
-MAX_FILED_PER_MEMBER: Final = 2048
-"""Votes and other items of one member that wait for something to come: as many as honest voters have."""
+MAX_FILED_PER_VOTER: Final = 2048
+"""Votes and other items of one voter that wait for something to come: as many as honest voters have."""
 
 PENDING_LIFETIME_MS: Final = 30_000
 """A command that cannot be executed yet (a vote on a proposal not seen) is dropped after this time, or later where
@@ -38,6 +38,6 @@ blocks take long. Its voter votes again as long as the proposal is open.
 """
 
 MAX_ANSWERED: Final = 512
-"""Nodes that are remembered for having told a member what it has signed, with those that are no members yet:
+"""Nodes that are remembered for having told a voter what it has signed, with those that are no voters yet:
 some times as many as a cluster has.
 """

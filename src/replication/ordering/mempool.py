@@ -18,14 +18,14 @@ from replication.errors import CallerError
 from replication.ordering.application import Command
 from replication.ordering.limits import (
     MAX_BLOCK_BYTES,
-    MAX_FILED_PER_MEMBER,
-    MAX_PENDING_BYTES_PER_MEMBER,
-    MAX_PENDING_PER_MEMBER,
+    MAX_FILED_PER_VOTER,
+    MAX_PENDING_BYTES_PER_VOTER,
+    MAX_PENDING_PER_VOTER,
 )
 
 _FRONT_COMMANDS: Final = 64
 _FRONT_ITEMS: Final = 1024
-"""How much of one author is looked at, beside one batch: more than a correct member sends for one block."""
+"""How much of one author is looked at, beside one batch: more than a correct voter sends for one block."""
 
 _ANY_BLOCK: Final = ""
 """What a command waits for that is about nothing: whatever is committed next."""
@@ -39,7 +39,7 @@ class PoolFullError(CallerError, reason="TOO_MANY_PENDING"):
 class _Pending:
     """A waiting command.
 
-    `own`: it is this member's, who keeps it until it is committed. `is_filed`: it could not be ordered when that was
+    `own`: it is this voter's, who keeps it until it is committed. `is_filed`: it could not be ordered when that was
     last looked at. `sent_ms`: when it was last sent to the coordinator. `shown_ms`: when it was shown to all because it
     is overdue; None in a new view. `held_by`, `is_urged`: see `CommandPool.hold`. `first_held_ms`: when
     the coordinator's timer for it first started.
@@ -88,7 +88,7 @@ class _AuthorQueue:
 class CommandPool:
     """Waiting commands by digest, in order of arrival.
 
-    The coordinator is *held to* some of them: one's own, and those that another member showed as overdue.
+    The coordinator is *held to* some of them: one's own, and those that another voter showed as overdue.
     For each the pool knows since when, so that a coordinator always has its full time.
     """
 
@@ -114,7 +114,7 @@ class CommandPool:
             share = self._shares[command.author, False]
             raise PoolFullError(
                 f"{command.author} has {share.count} items ({share.size} bytes) waiting to be ordered; "
-                f"the limits are {MAX_PENDING_PER_MEMBER} and {MAX_PENDING_BYTES_PER_MEMBER}. Try later."
+                f"the limits are {MAX_PENDING_PER_VOTER} and {MAX_PENDING_BYTES_PER_VOTER}. Try later."
             )
         entry = known or _Pending(command, own, now_ms, now_ms)
         entry.own = entry.own or own
@@ -131,8 +131,8 @@ class CommandPool:
     def has_room(self, command: Command) -> bool:
         """Whether it fits into its author's share."""
         share = self._shares[command.author, False]
-        has_room = share.count + command.count <= MAX_PENDING_PER_MEMBER
-        return has_room and share.size + command.size <= MAX_PENDING_BYTES_PER_MEMBER
+        has_room = share.count + command.count <= MAX_PENDING_PER_VOTER
+        return has_room and share.size + command.size <= MAX_PENDING_BYTES_PER_VOTER
 
     def make_room(self, command: Command) -> None:
         """Let a command in whose author's share is full: others hold the coordinator to it, and it can be ordered now.
@@ -153,7 +153,7 @@ class CommandPool:
         return self._front()
 
     def _front(self) -> list[Command]:
-        """The front of each author's backlog, oldest first, after what the coordinator is held to: otherwise a member
+        """The front of each author's backlog, oldest first, after what the coordinator is held to: otherwise a voter
         could queue much, show the last of it as overdue, and have a correct coordinator suspected.
         """
         held = [self._pending[digest].command for digest in self._held if digest in self._ready]
@@ -177,7 +177,7 @@ class CommandPool:
             self._take_out(entry)
             self._put(entry, is_filed=True)
             share = self._shares[command.author, True]
-            while share.count > MAX_FILED_PER_MEMBER:
+            while share.count > MAX_FILED_PER_VOTER:
                 oldest = next((digest for digest in share.others if not self._pending[digest].own), None)
                 if oldest is None:
                     break
@@ -195,7 +195,8 @@ class CommandPool:
                 self._put(entry, is_filed=False)
 
     def _put(self, entry: _Pending, *, is_filed: bool) -> None:
-        command, entry.is_filed = entry.command, is_filed
+        command = entry.command
+        entry.is_filed = is_filed
         self._shares[command.author, is_filed].add(command)
         if is_filed:
             for subject in command.about or (_ANY_BLOCK,):
@@ -254,8 +255,8 @@ class CommandPool:
 
     def hold(self, digest: str, now_ms: int, by: str = "", *, is_urged: bool = False) -> bool:
         """Hold the coordinator to a waiting command from now on; False if it is held to it already, or to another one
-        of the same member: of what others send, one at a time shows whether it works, and always finds room there.
-        The coordinator itself takes one `by` each member, since each may hold it to another.
+        of the same voter: of what others send, one at a time shows whether it works, and always finds room there.
+        The coordinator itself takes one `by` each voter, since each may hold it to another.
 
         What `is_urged` was shown by its author, and displaces what was not: otherwise a coordinator could keep that
         place filled with other commands of its victim.
@@ -272,7 +273,9 @@ class CommandPool:
             if rival.own or rival.is_urged or not is_urged:
                 return False
             del self._held[rival.command.digest]
-        self._held[digest], entry.held_by, entry.is_urged = now_ms, by, is_urged
+        self._held[digest] = now_ms
+        entry.held_by = by
+        entry.is_urged = is_urged
         entry.first_held_ms = now_ms
         return True
 
@@ -284,7 +287,8 @@ class CommandPool:
             entry = self._pending[digest]
             if entry.is_filed or (now_ms - since_ms >= late_ms and not could_order(entry.command)):
                 del self._held[digest]
-                self._held[digest], entry.shown_ms = now_ms, None
+                self._held[digest] = now_ms
+                entry.shown_ms = None
 
     def excuse_crowded_out(
         self, ordered: Sequence[Command], voters: int, now_ms: int, entered_ms: int, busy_timeout_ms: int
@@ -337,7 +341,7 @@ class CommandPool:
         return due
 
     def take_overdue(self, now_ms: int, late_ms: int) -> list[Command]:
-        """What to show to all members: of each author the ready command to which the coordinator has been held longest,
+        """What to show to all voters: of each author the ready command to which the coordinator has been held longest,
         if that is `late_ms`. It is shown again after twice that time: messages get lost.
 
         The others hold the coordinator to one at a time. If newer ones were shown too, it could see to it that the

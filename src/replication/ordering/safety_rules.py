@@ -1,7 +1,7 @@
 """The only place that signs statements, and what it remembers.
 
-A correct member never signs two conflicting statements (PBFT's one vote a view and sequence number). Whatever
-constrains what it may sign later is in `SignedState`, which is on disk before the statement leaves. After a restart the
+A correct voter never signs two conflicting statements (PBFT's one vote a view and sequence number). Whatever
+constrains what it may sign later is in `SafetyState`, which is on disk before the statement leaves. After a restart the
 same state is loaded again: a repeated request gets the stored statement, a conflicting one raises.
 """
 
@@ -18,14 +18,14 @@ from replication.ordering.messages import TimeoutCertificate, TimeoutMessage
 from replication.schema.records import Commit, NewView, Prepare, Propose, QuorumCertificate, Signed, Suspect, Timeout
 
 Statement = Propose | Prepare | Commit
-"""What a member signs once at a (view, height), in ever higher positions."""
+"""What a voter signs once at a (view, height), in ever higher positions."""
 
 S = TypeVar("S", bound=Statement)
 U = TypeVar("U", Suspect, NewView)
 
 
-class SignedState(Form, frozen=True, tag="signstate"):
-    """What a member has promised in one epoch, under one incarnation of its disk.
+class SafetyState(Form, frozen=True, tag="signstate"):
+    """What a voter has promised in one epoch, under one incarnation of its disk.
 
     `propose`, `prepare` and `commit` are the last statements of each kind; `lock` the prepare certificate it is locked
     on (void once its height is committed); `timeout` the TIMEOUT of the highest view it gave up, as it was sent;
@@ -54,7 +54,7 @@ class SignedState(Form, frozen=True, tag="signstate"):
 
     @cached
     def rests_on(self) -> int:
-        """Height up to which this member had committed when it signed this: a record that ends below was rolled
+        """Height up to which this voter had committed when it signed this: a record that ends below was rolled
         back.
         """
         heights = [item.record.height - 1 for item in (*self.statements, self.lock) if item is not None]
@@ -68,22 +68,22 @@ def position_of(record: Statement) -> tuple[int, int]:
     return record.view, record.height
 
 
-class GuardedSigner:
+class SafetyRules:
     """Signs each position once. `state` must be durable before what it returned is sent.
 
-    A silent signer signs nothing: this member follows the log, but may not speak.
+    A silent signer signs nothing: this voter follows the log, but may not speak.
     """
 
-    def __init__(self, member: str, cluster: str, key: Signer, state: SignedState) -> None:
-        self._member = member
+    def __init__(self, voter: str, cluster: str, key: Signer, state: SafetyState) -> None:
+        self._voter = voter
         self._cluster = cluster
         self._key = key
         self.state = state
-        self.why_silent = ""
+        self.signing_disabled_reason = ""
 
     def silence(self, reason: str) -> None:
         """Sign nothing from now on, until `begin_epoch` says otherwise. The first reason is kept."""
-        self.why_silent = self.why_silent or reason
+        self.signing_disabled_reason = self.signing_disabled_reason or reason
 
     def last(self, kind: type[S]) -> Signed[S] | None:
         """The last statement of a kind."""
@@ -92,7 +92,7 @@ class GuardedSigner:
 
     def may_sign(self, record: Statement) -> bool:
         """Whether `sign` would succeed: the position is new, or this very statement was the last one."""
-        if self.why_silent or record.epoch != self.state.epoch:
+        if self.signing_disabled_reason or record.epoch != self.state.epoch:
             return False
         last = self.last(type(record))
         if last is not None and last.record == record:
@@ -112,11 +112,11 @@ class GuardedSigner:
         last = self.last(type(record))
         if not self.may_sign(record):
             raise InvariantError(
-                f"refusing to sign {record!r:.300}: {self.why_silent or last}, view {self.state.given_up} was given up"
+                f"refusing to sign {record!r:.300}: {self.signing_disabled_reason or last}, view {self.state.given_up} was given up"
             )
         if last is not None and last.record == record:
             return last
-        signed = Signed.by(self._member, self._key, record)
+        signed = Signed.by(self._voter, self._key, record)
         self._change(**{name_of(type(record)): signed})
         return signed
 
@@ -125,7 +125,8 @@ class GuardedSigner:
 
         A lock only ever rises: one of an earlier view, of a height below, or of another epoch changes nothing.
         """
-        new, held = certificate.record, self.state.lock
+        new = certificate.record
+        held = self.state.lock
         if new.epoch != self.state.epoch:
             return
         if held is None or (new.height, new.view) > (held.record.height, held.record.view):
@@ -136,11 +137,11 @@ class GuardedSigner:
         last = self.state.timeout
         if last is not None and (last.timeout.record.epoch, last.view) == (record.epoch, record.view):
             return last
-        if self.why_silent or record.epoch != self.state.epoch or record.view < self.state.given_up:
+        if self.signing_disabled_reason or record.epoch != self.state.epoch or record.view < self.state.given_up:
             raise InvariantError(
-                f"refusing to time out of view {record.view}: {self.why_silent or self.state.given_up}"
+                f"refusing to time out of view {record.view}: {self.signing_disabled_reason or self.state.given_up}"
             )
-        report = TimeoutMessage(Signed.by(self._member, self._key, record), **proofs)
+        report = TimeoutMessage(Signed.by(self._voter, self._key, record), **proofs)
         self._change(timeout=report)
         return report
 
@@ -148,7 +149,7 @@ class GuardedSigner:
         """Sign what binds to nothing, so that nothing has to be remembered: a complaint; or the opening of a view,
         which another certificate may open as well.
         """
-        return Signed.by(self._member, self._key, record)
+        return Signed.by(self._voter, self._key, record)
 
     def enter(self, justification: TimeoutCertificate | None) -> None:
         """Remember the certificate by which the view was entered."""
@@ -160,8 +161,8 @@ class GuardedSigner:
         holds: then it is the record that was behind.
         """
         if epoch > self.state.epoch:
-            self.state = SignedState(epoch, self.state.incarnation)
-        self.why_silent = ""
+            self.state = SafetyState(epoch, self.state.incarnation)
+        self.signing_disabled_reason = ""
 
     def _change(self, **changes: object) -> None:
         self.state = msgspec.structs.replace(self.state, **changes)

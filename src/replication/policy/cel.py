@@ -137,7 +137,8 @@ def _operands(tokens: list[str]) -> list[tuple[int, int]]:
         return []
     for sign in "|&":  # each operator is two tokens
         if places := [place for place, token in outer.items() if token == sign][::2]:
-            firsts, ends = (0, *(place + 2 for place in places)), (*places, len(tokens))
+            firsts = (0, *(place + 2 for place in places))
+            ends = (*places, len(tokens))
             return [(first, end - 1) for first, end in zip(firsts, ends, strict=True)]
     is_group = list(outer.values()) in ([")"], ["!", ")"])
     return [(len(outer), len(tokens) - 2)] if is_group else []
@@ -171,7 +172,8 @@ def calculates_with_raw_evidence(source: str) -> bool:
     """
     tokens = _tokens(source)
     number = rf"\b(?:{'|'.join(('evidence', *_bound(tokens)))})(?: \. \w+| \[[^\]]*\])*"
-    before, after = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()", rf'{number} [-+*/%] (?!")'
+    before = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()"
+    after = rf'{number} [-+*/%] (?!")'
     return re.search(f"{before}|{after}", " ".join(tokens)) is not None
 
 

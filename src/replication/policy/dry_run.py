@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from replication.policy.engine import Diagnostic, Incident, Judgement
+from replication.policy.engine import Diagnostic, Judgment, PolicyInput
 
 NO_VOTE: Final = "none"
 """How the absence of a vote is written, as in a rule."""
@@ -23,7 +23,7 @@ class TrialCase:
     """
 
     name: str
-    incident: Incident
+    incident: PolicyInput
     expected: str | None = None
     voted: str | None = None
     decision: str | None = None
@@ -34,12 +34,12 @@ class TrialResult:
     """What the policy said in one case."""
 
     case: TrialCase
-    judgement: Judgement
+    judgment: Judgment
 
     @property
     def vote(self) -> str:
         """The vote, or `NO_VOTE`."""
-        return self.judgement.choice.value.value if self.judgement.choice is not None else NO_VOTE
+        return self.judgment.choice.value.value if self.judgment.choice is not None else NO_VOTE
 
     @property
     def is_unmet(self) -> bool:
@@ -58,7 +58,7 @@ class TrialResult:
     @property
     def errors(self) -> tuple[Diagnostic, ...]:
         """What the policy's author should look at: not the keys that the evidence merely does not have."""
-        return tuple(found for found in self.judgement.diagnostics if not found.missing)
+        return tuple(found for found in self.judgment.diagnostics if not found.missing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +87,10 @@ class Trial:
         return sum(bool(finding.errors) for finding in self.findings)
 
 
-def try_policy(judge: Callable[[Incident], Judgement], cases: Iterable[TrialCase], rules: Sequence[str]) -> Trial:
+def try_policy(judge: Callable[[PolicyInput], Judgment], cases: Iterable[TrialCase], rules: Sequence[str]) -> Trial:
     """Put each case to `judge`. `rules` are those of the policy, empty for one that has none."""
     findings = [TrialResult(case, judge(case.incident)) for case in cases]
-    used = {finding.judgement.rule for finding in findings}
+    used = {finding.judgment.rule for finding in findings}
     unused = tuple(number for number in range(1, len(rules) + 1) if number not in used)
     findings.sort(key=lambda finding: (not finding.is_unmet, not finding.differs))
     return Trial(tuple(findings), unused)

@@ -1,6 +1,6 @@
 """Voter policies: what a node's voter says about a proposal without being asked.
 
-A policy sees an `Incident` and gives back a `Choice`, or None to leave the vote to a person. Policies fail
+A policy sees an `PolicyInput` and gives back a `PolicyResult`, or None to leave the vote to an approver. Policies fail
 closed: whatever goes wrong inside one, the result is never an approval that the policy would not have given
 had it worked.
 
@@ -57,8 +57,8 @@ class EndedHold(TypedDict):
 
 
 @dataclass(frozen=True, slots=True)
-class Incident:
-    """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the member being asked.
+class PolicyInput:
+    """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the voter being asked.
 
     `ends` lists the holds that a release would end, and is empty for other actions. It comes from the audit log,
     whereas the evidence is only the proposer's claim.
@@ -77,7 +77,7 @@ class Incident:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class PolicyResult:
     """A vote to cast, with the reason that goes into the record."""
 
     value: VoteValue
@@ -107,17 +107,17 @@ class Diagnostic:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class Judgment:
     """A policy's result. `rule` is the number of the deciding rule, None for the default."""
 
-    choice: Choice | None
+    choice: PolicyResult | None
     rule: int | None = None
     diagnostics: tuple[Diagnostic, ...] = ()
 
 
-def undecided(problem: str) -> Judgement:
-    """The judgement of a policy that failed as a whole: no vote."""
-    return Judgement(None, diagnostics=(Diagnostic(None, problem),))
+def undecided(problem: str) -> Judgment:
+    """The judgment of a policy that failed as a whole: no vote."""
+    return Judgment(None, diagnostics=(Diagnostic(None, problem),))
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,8 +137,8 @@ class _RuleVote:
             raise ValueError("reason must say why; it goes into the record with the vote")
 
     @property
-    def choice(self) -> Choice | None:
-        return None if self.vote == "none" else Choice(VoteValue(self.vote), self.reason, self.hold_seconds)
+    def choice(self) -> PolicyResult | None:
+        return None if self.vote == "none" else PolicyResult(VoteValue(self.vote), self.reason, self.hold_seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,14 +157,14 @@ class CelPolicy:
     default, else nobody votes.
 
     A rule that cannot be evaluated does not match and is reported. If the rule was one that would have
-    withheld approval, no later rule may approve either: the evidence that broke a guard must not profit from
+    withheld approval, no later rule may approve either: the evidence that broke an enforcer must not profit from
     it. A key that the evidence does not have is no such error: rules for other kinds of evidence fail on it
     as a matter of course. Inside a loop it is one, since it may hide others (`Expression.is_broken`).
     """
 
     kind: Final = "cel"
 
-    def __init__(self, rules: tuple[tuple[Expression, Choice | None], ...], default: Choice | None) -> None:
+    def __init__(self, rules: tuple[tuple[Expression, PolicyResult | None], ...], default: PolicyResult | None) -> None:
         # Not at the top, since it slows every node's start. Not in `judge`, where it would use up the CPU time limit.
         import cel
 
@@ -179,7 +179,7 @@ class CelPolicy:
         selects = all(when.keys is not None for when in conditions)
         self._keys = {key for when in conditions for key in when.keys or ()} if selects else None
 
-    def judge(self, incident: Incident) -> Judgement:
+    def judge(self, incident: PolicyInput) -> Judgment:
         """Evaluate the rules in order; see the class."""
         # Handing a value to the engine takes longer than evaluating a rule, so it gets only those that are read.
         values = {name: getattr(incident, name) for name in self._variables}
@@ -190,50 +190,52 @@ class CelPolicy:
         except Exception as error:
             return undecided(f"evidence is not fit for rules: {short_text(error)}")
         diagnostics: list[Diagnostic] = []
-        failed_guards: list[tuple[int, Expression]] = []
-        rule, chosen = None, self._default
+        failed_enforcers: list[tuple[int, Expression]] = []
+        rule = None
+        chosen = self._default
         for number, (when, choice) in enumerate(self._rules, 1):
             matches, problem = _evaluate(number, when, context)
             if matches:
-                rule, chosen = number, choice
+                rule = number
+                chosen = choice
                 break
             if problem is not None:
                 diagnostics.append(problem)
                 if not _approves(choice):
-                    failed_guards.append((number, when))
-        for number, when in failed_guards:
+                    failed_enforcers.append((number, when))
+        for number, when in failed_enforcers:
             if _approves(chosen) and when.is_broken(context):
                 message = f"approval withheld, because rule {number} before it could not be evaluated"
                 diagnostics.append(Diagnostic(rule, message))
                 chosen = None
-        return Judgement(chosen, rule, tuple(diagnostics))
+        return Judgment(chosen, rule, tuple(diagnostics))
 
 
-def _approves(choice: Choice | None) -> bool:
+def _approves(choice: PolicyResult | None) -> bool:
     return choice is not None and choice.value is VoteValue.APPROVE
 
 
 class PythonPolicy:
     """Calls the operator's own code with the incident.
 
-    The callable returns a `Choice`, a `VoteValue`, "approve", "reject", "abstain" or "none", a pair of such a word
+    The callable returns a `PolicyResult`, a `VoteValue`, "approve", "reject", "abstain" or "none", a pair of such a word
     and a reason, or None. An exception, any other result, or an exit it asks for means that nobody votes.
     """
 
     kind: Final = "python"
     rules: Final = ()
 
-    def __init__(self, function: Callable[[Incident], object]) -> None:
+    def __init__(self, function: Callable[[PolicyInput], object]) -> None:
         self._function = function
 
-    def judge(self, incident: Incident) -> Judgement:
+    def judge(self, incident: PolicyInput) -> Judgment:
         """Call the policy; see the class."""
         try:
             result = self._function(incident)
         except BaseException as error:  # also SystemExit: the next incident would have to wait for a new process
             return undecided(f"raised {type(error).__name__}: {short_text(error)}")
         try:
-            return Judgement(_choice_of(result))
+            return Judgment(_choice_of(result))
         except ValueError as error:
             return undecided(str(error))
 
@@ -280,8 +282,11 @@ def parse_cel_policy(text: str, origin: str) -> CelPolicy:
     if len(found.rule) > MAX_RULES:
         raise PolicyError(f"{origin} has {len(found.rule)} rules; at most {MAX_RULES} are allowed")
     if not found.rule and found.default is None:
-        raise PolicyError(f'{origin} has no rules and no default. To leave all votes to people, use kind = "manual".')
-    default, rules = None, []
+        raise PolicyError(
+            f'{origin} has no rules and no default. To leave all votes to approvers, use kind = "manual".'
+        )
+    default = None
+    rules = []
     place = "default"
     try:
         if found.default is not None:
@@ -313,19 +318,19 @@ def _evaluate(number: int, when: Expression, context: cel.Context) -> tuple[bool
     return result, None
 
 
-def _choice_of(result: object) -> Choice | None:
+def _choice_of(result: object) -> PolicyResult | None:
     match result:
         case tuple((str(vote), str(why))) if vote in _VOTES:
-            return None if vote == "none" else Choice(VoteValue(vote), shortened(why))
-    if isinstance(result, Choice):
+            return None if vote == "none" else PolicyResult(VoteValue(vote), shortened(why))
+    if isinstance(result, PolicyResult):
         value: object = result.value  # the operator's code need not keep to the types
         reason: object = result.reason
         if isinstance(value, VoteValue) and isinstance(reason, str):
-            return Choice(value, shortened(reason), result.hold_seconds)
+            return PolicyResult(value, shortened(reason), result.hold_seconds)
     if result is None or (isinstance(result, str) and result == "none"):
         return None
     if isinstance(result, str) and result in _VOTES:  # a VoteValue is such a string too
-        return Choice(VoteValue(result))
+        return PolicyResult(VoteValue(result))
     if inspect.iscoroutine(result):
         result.close()
     raise ValueError(
@@ -334,9 +339,9 @@ def _choice_of(result: object) -> Choice | None:
     )
 
 
-def report(origin: str, incident: Incident, judgement: Judgement) -> None:
-    """Log a judgement's errors in at most one line, however many rules hostile evidence has broken."""
-    errors = [diagnostic for diagnostic in judgement.diagnostics if not diagnostic.missing]
+def report(origin: str, incident: PolicyInput, judgment: Judgment) -> None:
+    """Log a judgment's errors in at most one line, however many rules hostile evidence has broken."""
+    errors = [diagnostic for diagnostic in judgment.diagnostics if not diagnostic.missing]
     if errors:
         _log.warning(
             "policy %s on %s of %s proposed by %s: %s%s",

@@ -6,7 +6,7 @@ the next incident, so a Python policy loses its in-memory state.
 
 The way to the child and back costs more than most rules do. `InlineRules` spare it where the cost is known to be small.
 
-Parent and child exchange JSON lines: the policy and its load result, then lists of incidents and of judgements.
+Parent and child exchange JSON lines: the policy and its load result, then lists of incidents and of judgments.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from msgspec.json import Decoder, encode
 
 from replication.policy.engine import (
     CelPolicy,
-    Incident,
-    Judgement,
+    Judgment,
     PolicyError,
+    PolicyInput,
     load_python_policy,
     parse_cel_policy,
     read_rules,
@@ -51,7 +51,7 @@ END_SECONDS: Final = 0.5
 """Grace period before the child is killed."""
 
 TELL_SECONDS: Final = 0.01
-"""Judgements made within this time are sent in one line."""
+"""Judgments made within this time are sent in one line."""
 
 MAX_LINE_BYTES: Final = 4 * 1024 * 1024
 
@@ -59,8 +59,8 @@ INLINE_RULE_CHARACTERS: Final = 4096
 INLINE_INCIDENT_BYTES: Final = 2048
 """The most that `InlineRules` take: of all conditions together, and of one incident."""
 
-_read_incident: Final = Decoder(Incident).decode
-_read_incidents: Final = Decoder(list[Incident]).decode
+_read_incident: Final = Decoder(PolicyInput).decode
+_read_incidents: Final = Decoder(list[PolicyInput]).decode
 
 
 class InlineRules:
@@ -69,29 +69,29 @@ class InlineRules:
     def __init__(self, policy: CelPolicy) -> None:
         self._policy = policy
 
-    def judge(self, incident: Incident) -> Judgement | None:
+    def judge(self, incident: PolicyInput) -> Judgment | None:
         """What the child would say; None if the incident is so large that the child has to be asked."""
         line = encode(incident)  # read as the child reads it, so that both judge the same values
         return self._policy.judge(_read_incident(line)) if len(line) <= INLINE_INCIDENT_BYTES else None
 
 
 class PolicyProcess:
-    """The policy of a node's configuration; a relative file is looked up in `home`, and read once.
+    """The policy of a node's configuration; a relative file is looked up in `node_dir`, and read once.
 
     Raises:
         PolicyError: the file cannot be read.
     """
 
-    def __init__(self, settings: PolicySettings, home: Path, *, think_seconds: float = THINK_SECONDS) -> None:
+    def __init__(self, settings: PolicySettings, node_dir: Path, *, timeout_seconds: float = THINK_SECONDS) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
         """The condition of each CEL rule, in order; set by `start`. Empty for a Python policy."""
-        file = home / (settings.file or "")
+        file = node_dir / (settings.file or "")
         self.name = settings.entry or str(file)
-        self._source: dict[str, Any] = {"entry": settings.entry, "file": str(file), "seconds": think_seconds}
+        self._source: dict[str, Any] = {"entry": settings.entry, "file": str(file), "seconds": timeout_seconds}
         if settings.entry is None:
             self._source["text"] = read_rules(file)
-        self._think_seconds = think_seconds
+        self._think_seconds = timeout_seconds
         self._process: asyncio.subprocess.Process | None = None
 
     @cached_property
@@ -129,15 +129,16 @@ class PolicyProcess:
             async with asyncio.timeout(LOAD_SECONDS):
                 loaded = await self._read()
         except TimeoutError:
-            loaded, problem = None, f"not imported within {LOAD_SECONDS:g} s"
+            loaded = None
+            problem = f"not imported within {LOAD_SECONDS:g} s"
         if loaded is None or loaded["problem"]:
             await self.end()
             raise PolicyError(f"{self.name}: {problem}" if loaded is None else loaded["problem"])
         self.rules = tuple(loaded["rules"])
 
-    async def judge(self, incidents: Sequence[Incident]) -> list[Judgement]:
-        """Judgements in the order of `incidents`. If one times out or crashes the child, the list ends with it."""
-        found: list[Judgement] = []
+    async def judge(self, incidents: Sequence[PolicyInput]) -> list[Judgment]:
+        """Judgments in the order of `incidents`. If one times out or crashes the child, the list ends with it."""
+        found: list[Judgment] = []
         try:
             await self.start()
             found, problem = await self._ask(incidents)
@@ -153,9 +154,9 @@ class PolicyProcess:
             problem = str(error)
         return [*found, undecided(problem)] if problem else found
 
-    async def _ask(self, incidents: Sequence[Incident]) -> tuple[list[Judgement], str]:
-        """The judgements received, and why the rest is missing ("" if none is)."""
-        found: list[Judgement] = []
+    async def _ask(self, incidents: Sequence[PolicyInput]) -> tuple[list[Judgment], str]:
+        """The judgments received, and why the rest is missing ("" if none is)."""
+        found: list[Judgment] = []
         try:
             self._write(incidents)
             while len(found) < len(incidents):
@@ -163,7 +164,7 @@ class PolicyProcess:
                     answer = await self._read()
                 if answer is None:
                     return found, _ending(await self.end())
-                found += convert(answer, list[Judgement])
+                found += convert(answer, list[Judgment])
         except TimeoutError:
             await self.end()
             return found, f"has not answered within {self._think_seconds:g} s, and was ended"
@@ -184,7 +185,8 @@ class PolicyProcess:
 
     async def end(self) -> int | None:
         """End the process; its exit code."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return None
         if process.stdin is not None:
@@ -210,10 +212,10 @@ class PolicyProcess:
 
 @contextmanager
 def judging(
-    settings: PolicySettings, home: Path, think_seconds: float = THINK_SECONDS
-) -> Iterator[tuple[Callable[[Incident], Judgement], Sequence[str]]]:
+    settings: PolicySettings, node_dir: Path, timeout_seconds: float = THINK_SECONDS
+) -> Iterator[tuple[Callable[[PolicyInput], Judgment], Sequence[str]]]:
     """Yield a blocking function that evaluates the policy, and its rules' conditions. Raises PolicyError."""
-    process = PolicyProcess(settings, home, think_seconds=think_seconds)
+    process = PolicyProcess(settings, node_dir, timeout_seconds=timeout_seconds)
     with asyncio.Runner() as runner:
         runner.run(process.start())
         try:
@@ -233,7 +235,8 @@ def _ending(code: int | None) -> str:
 
 def _serve() -> None:
     """Evaluate incidents until stdin is closed."""
-    questions, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    questions = os.fdopen(os.dup(0), "rb")
+    answers = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # keep the policy's own output out of the protocol
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
@@ -253,19 +256,21 @@ def _serve() -> None:
         return
     say({"problem": "", "rules": policy.rules})
     for line in questions:
-        judgements, told = [], time.monotonic()
+        judgments = []
+        told = time.monotonic()
         for incident in _read_incidents(line):
             # These signals kill the process even inside native code. The second covers a parent that has died.
             signal.setitimer(signal.ITIMER_PROF, RULES_CPU_SECONDS if policy.kind == "cel" else 0)
             signal.setitimer(signal.ITIMER_REAL, 2 * source["seconds"])
-            judgements.append(policy.judge(incident))
+            judgments.append(policy.judge(incident))
             if time.monotonic() - told > TELL_SECONDS:
-                say(judgements)
-                judgements, told = [], time.monotonic()
+                say(judgments)
+                judgments = []
+                told = time.monotonic()
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.setitimer(signal.ITIMER_REAL, 0)
-        if judgements:
-            say(judgements)
+        if judgments:
+            say(judgments)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ from replication._util.limits import MAX_GENESIS_BYTES
 from replication.crypto.pki import check_authority
 from replication.crypto.roles import CertificateError
 from replication.errors import OperatorError, naming
-from replication.schema.epochs import Epoch, ExecutorIdentity, Member, admit
+from replication.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
 from replication.schema.voting_rules import Rules
 
 MAX_NAME_LENGTH: Final = 64
@@ -33,14 +33,14 @@ class GenesisError(OperatorError, reason="GENESIS_REFUSED"):
 
 
 class Founders(Form, frozen=True, tag="genesis-2"):
-    """What the file says. `nonce` are 32 random bytes in hex, for which members have proven that they own their keys;
+    """What the file says. `nonce` are 32 random bytes in hex, for which voters have proven that they own their keys;
     `ca_certificate` the authority for transport certificates, as PEM.
     """
 
     name: str
     created_ms: Number
     nonce: Digest
-    members: tuple[Member, ...]
+    voters: tuple[Voter, ...]
     rules: Rules
     ca_certificate: str
     executors: tuple[ExecutorIdentity, ...] = ()
@@ -61,7 +61,7 @@ class Genesis:
     @cached_property
     def epoch(self) -> Epoch:
         """Epoch 0."""
-        return Epoch(0, self.founders.members, self.founders.rules, self.founders.executors)
+        return Epoch(0, self.founders.voters, self.founders.rules, self.founders.executors)
 
     @property
     def name(self) -> str:
@@ -92,17 +92,17 @@ def parse_genesis(raw: bytes) -> Genesis:
     if raw.endswith(_FIRST_FORMAT):
         raise GenesisError(
             "this cluster was made by an earlier version, in which fewer approvals were enough, so its record does not "
-            "count here. Make the cluster anew, in another folder: acp up or acp init, or acp enrol with its hosts"
+            "count here. Make the cluster anew, in another directory: acp up or acp init, or acp enroll with its hosts"
         )
     try:
         founders = from_file(raw, Founders)
         genesis = Genesis(founders, to_file(founders))
-        for member in founders.members:
-            admit(member, founders.nonce)
+        for voter in founders.voters:
+            admit(voter, founders.nonce)
         for executor in founders.executors:
             admit(executor, founders.nonce)
         founders.rules.require_satisfiable(genesis.epoch.ids)
-        _require_own_names(founders.members)
+        _require_own_names(founders.voters)
         # Not its dates: a record is verified with this file long after the authority has expired.
         check_authority(genesis.ca_certificate)
     except (MalformedError, CertificateError, ValueError) as error:
@@ -112,14 +112,14 @@ def parse_genesis(raw: bytes) -> Genesis:
     return genesis
 
 
-def _require_own_names(members: tuple[Member, ...]) -> None:
-    """Refuse a member whose host name is another member's id: it would mislead operators."""
-    ids = {member.id.lower(): member.id for member in members}
-    for member in members:
-        host = split_address(member.address)[0].lower() if member.address else ""
-        if ids.get(host, member.id) != member.id:
+def _require_own_names(voters: tuple[Voter, ...]) -> None:
+    """Refuse a voter whose host name is another voter's id: it would mislead operators."""
+    ids = {voter.id.lower(): voter.id for voter in voters}
+    for voter in voters:
+        host = split_address(voter.address)[0].lower() if voter.address else ""
+        if ids.get(host, voter.id) != voter.id:
             raise GenesisError(
-                f"{member.id} has the address {member.address}, which bears the name of another member, {ids[host]}"
+                f"{voter.id} has the address {voter.address}, which bears the name of another voter, {ids[host]}"
             )
 
 

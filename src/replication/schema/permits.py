@@ -1,12 +1,12 @@
-"""Permits: the members are asked before a tool call, and a commit quorum of signed "yes" allows it. Pure.
+"""Permits: the voters are asked before a tool call, and a commit quorum of signed "allow" allows it. Pure.
 
 Permits do not conflict with each other, so they need neither an order nor a coordinator (Byzantine quorum systems:
 Malkhi and Reiter 1998; FastPay: Baudet, Danezis and Sonnino 2020). What was signed goes on record afterwards, as in
 Certificate Transparency (RFC 6962). The formats are described in `records.md`. The way of one call:
 
-    agents.permits    a guard makes a `PermitRequest`
-    client.permits    and sends it to all members at once, on one stream each
-    node.permits      each member has it judged (`policy.permits`), logs its answer (`ledger.answers`) and signs it
+    agents.permits    an enforcer makes a `PermitRequest`
+    client.permits    and sends it to all voters at once, on one stream each
+    node.permits      each voter has it judged (`policy.permits`), logs its verdict (`ledger.verdicts`) and signs it
     verify.permits    whoever carries the call out checks the `Permit`; auditors check the logs against the record
 """
 
@@ -37,33 +37,33 @@ from replication.consensus.families import AGENT_FORM, is_agent
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
 from replication.errors import CallerError
-from replication.schema.epochs import MAX_MEMBERS
+from replication.schema.epochs import MAX_VOTERS
 from replication.schema.records import MAX_ITEMS, Leaf, Signature
 
 MAX_REQUEST_BYTES: Final = 60 * 1024
-"""Of one request. It has to fit into the evidence of a proposal, in case people are wanted."""
+"""Of one request. It has to fit into the evidence of a proposal, in case approvers are wanted."""
 
 MAX_BATCH_BYTES: Final = 128 * 1024
-"""Of one message with requests, which a member reads without a break."""
+"""Of one message with requests, which a voter reads without a break."""
 
 MAX_REASON: Final = 200
-"""Characters of the reason in an answer. Each is kept for weeks, and shown to a language model."""
+"""Characters of the reason in an verdict. Each is kept for weeks, and shown to a language model."""
 
 MAX_UNRECORDED_MS: Final = 600_000
-"""A member signs no answers while one that it signed so long ago is not on record."""
+"""A voter signs no verdicts while one that it signed so long ago is not on record."""
 
-AnswerValue = Literal["yes", "no", "people"]
+VerdictValue = Literal["allow", "deny", "review"]
 Tool = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_.:/-]{1,128}\Z")]
 Agent = Annotated[str, Meta(max_length=256)]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
 
 
-class PermitRefusedError(CallerError, reason="PERMIT_REFUSED"):
+class PermitDeniedError(CallerError, reason="PERMIT_DENIED"):
     """The call must not be made. The message has the reasons, and is meant for the agent's model too."""
 
 
-class PermitPendingError(PermitRefusedError, reason="PERMIT_PENDING"):
-    """The call waits for people, as the proposal `proposal_id`. Ask again with the same `call_id`."""
+class PermitPendingError(PermitDeniedError, reason="PERMIT_PENDING"):
+    """The call waits for approvers, as the proposal `proposal_id`. Ask again with the same `call_id`."""
 
     def __init__(self, message: str, proposal_id: str = "") -> None:
         super().__init__(message)
@@ -71,47 +71,47 @@ class PermitPendingError(PermitRefusedError, reason="PERMIT_PENDING"):
 
 
 class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
-    """A guard asks whether an agent may call a tool.
+    """An enforcer asks whether an agent may call a tool.
 
-    `arguments` and `context` (what the guard says of the run) are the canonical JSON of objects. `call_id` tells equal
-    calls apart, and salts the digest. `taker` names who will take the permit; None is the guard itself, at once.
+    `arguments` and `context` (what the enforcer says of the run) are the canonical JSON of objects. `call_id` tells equal
+    calls apart, and salts the digest. `audience` names who will take the permit; None is the enforcer itself, at once.
     """
 
     cluster: Digest
-    guard: Name
+    enforcer: Name
     agent: Agent
     tool: Tool
     arguments: Raw
     context: Raw
     call_id: Name
-    asked_ms: Number
-    taker: Name | None = None
+    requested_ms: Number
+    audience: Name | None = None
 
     @cached
     def digest(self) -> str:
-        """Its leaf hash in hex, which names it in answers."""
+        """Its leaf hash in hex, which names it in verdicts."""
         return self.leaf.hex()
 
     @cached
     def subject(self) -> tuple[str, str, str, str, int]:
-        """What an answer repeats of it."""
-        return self.digest, self.guard, self.agent, self.tool, min(self.asked_ms, 2**47)
+        """What an verdict repeats of it."""
+        return self.digest, self.enforcer, self.agent, self.tool, min(self.requested_ms, 2**47)
 
     @property
     def evidence(self) -> dict[str, Any]:
-        """The call as rules and people see it. It has no time, so that asking again finds the same proposal."""
+        """The call as rules and approvers see it. It has no time, so that asking again finds the same proposal."""
         return {
-            "guard": self.guard,
+            "enforcer": self.enforcer,
             "tool": self.tool,
             "arguments": self.arguments,
             "context": self.context,
             "call_id": self.call_id,
-            "taker": self.taker,
+            "audience": self.audience,
         }
 
     @property
     def call(self) -> str:
-        """A digest of the call: the same whenever it is asked for, and whether rules or people allow it."""
+        """A digest of the call: the same whenever it is asked for, and whether rules or approvers allow it."""
         return digest_of((self.agent, self.evidence))
 
 
@@ -138,35 +138,35 @@ def read_object(raw: bytes) -> dict[str, Any]:
     return value
 
 
-class PermitAnswer(Leaf, frozen=True, tag="permitanswer"):
-    """What one member says to one request: leaf `number` of its log. It repeats what auditors search by."""
+class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
+    """What one voter says to one request: leaf `number` of its log. It repeats what auditors search by."""
 
     number: Number
     request: Digest
-    guard: Name
+    enforcer: Name
     agent: Agent
     tool: Tool
-    asked_ms: Annotated[int, Meta(ge=0, le=2**47)]  # a date that can be printed
-    value: AnswerValue
+    requested_ms: Annotated[int, Meta(ge=0, le=2**47)]  # a date that can be printed
+    value: VerdictValue
     reason: Annotated[str, Meta(max_length=MAX_REASON)] = ""
 
     @classmethod
-    def to(cls, request: PermitRequest, number: int, value: AnswerValue, reason: str) -> PermitAnswer:
-        """The answer to a request. A reason that is too long is cut."""
+    def to(cls, request: PermitRequest, number: int, value: VerdictValue, reason: str) -> PermitVerdict:
+        """The verdict to a request. A reason that is too long is cut."""
         return cls(number, *request.subject, value, reason[:MAX_REASON])
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
         """What it says of its request."""
-        return self.request, self.guard, self.agent, self.tool, self.asked_ms
+        return self.request, self.enforcer, self.agent, self.tool, self.requested_ms
 
     def is_about(self, request: PermitRequest) -> bool:
-        """Whether it answers this request. One that is logged under another agent or tool does not count."""
+        """Whether it verdicts this request. One that is logged under another agent or tool does not count."""
         return self.subject == request.subject
 
 
-class AnswerBatch(Form, frozen=True, tag="answerbatch"):
-    """What a member signs: the RFC 6962 root over the answers of one turn. It names no epoch, since it binds the member
+class VerdictBatch(Form, frozen=True, tag="verdictbatch"):
+    """What a voter signs: the RFC 6962 root over the verdicts of one turn. It names no epoch, since it binds the voter
     to nothing else, and a change of the epoch must not void calls under way.
     """
 
@@ -177,64 +177,64 @@ class AnswerBatch(Form, frozen=True, tag="answerbatch"):
     @property
     def message(self) -> bytes:
         """The bytes that the signature covers."""
-        return signing_input("answerbatch", self)
+        return signing_input("verdictbatch", self)
 
 
-class AnswerProof(Part, frozen=True):
-    """One answer with its path to the signed root of its batch."""
+class VerdictProof(Part, frozen=True):
+    """One verdict with its path to the signed root of its batch."""
 
-    answer: PermitAnswer
+    verdict: PermitVerdict
     index: Number
     size: Number
     path: MerklePath
     signature: Signature
 
     def verifies(self, cluster: str, public_key: bytes) -> bool:
-        """Whether the owner of this key has signed the answer."""
+        """Whether the owner of this key has signed the verdict."""
         try:
-            root = root_from_path(self.answer.line, self.index, self.size, [bytes.fromhex(node) for node in self.path])
+            root = root_from_path(self.verdict.line, self.index, self.size, [bytes.fromhex(node) for node in self.path])
         except ValueError:
             return False
-        return verify(public_key, self.signature, AnswerBatch(cluster, root.hex(), self.size).message)
+        return verify(public_key, self.signature, VerdictBatch(cluster, root.hex(), self.size).message)
 
 
-class SignedAnswers(Form, frozen=True, tag="signedanswers"):
-    """Answers of one member under one signature."""
+class SignedVerdicts(Form, frozen=True, tag="signedverdicts"):
+    """Verdicts of one voter under one signature."""
 
-    answers: Annotated[tuple[PermitAnswer, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
+    verdicts: Annotated[tuple[PermitVerdict, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     signature: Signature
 
     @classmethod
-    def by(cls, key: Signer, cluster: str, answers: tuple[PermitAnswer, ...]) -> SignedAnswers:
+    def by(cls, key: Signer, cluster: str, verdicts: tuple[PermitVerdict, ...]) -> SignedVerdicts:
         """Sign them."""
-        root = Tree([answer.leaf for answer in answers]).root
-        return cls(answers, key.sign(AnswerBatch(cluster, root.hex(), len(answers)).message))
+        root = Tree([verdict.leaf for verdict in verdicts]).root
+        return cls(verdicts, key.sign(VerdictBatch(cluster, root.hex(), len(verdicts)).message))
 
     @cached
     def _tree(self) -> Tree:
-        return Tree([answer.leaf for answer in self.answers])
+        return Tree([verdict.leaf for verdict in self.verdicts])
 
     def verifies(self, cluster: str, public_key: bytes) -> bool:
-        """Whether the owner of this key has signed exactly these answers."""
-        batch = AnswerBatch(cluster, self._tree.root.hex(), len(self.answers))
+        """Whether the owner of this key has signed exactly these verdicts."""
+        batch = VerdictBatch(cluster, self._tree.root.hex(), len(self.verdicts))
         return verify(public_key, self.signature, batch.message)
 
     @cached
     def _paths(self) -> list[tuple[str, ...]]:
         return self._tree.hex_paths()
 
-    def proof(self, index: int) -> AnswerProof:
-        """One answer, without its neighbours."""
-        return AnswerProof(self.answers[index], index, len(self.answers), self._paths[index], self.signature)
+    def proof(self, index: int) -> VerdictProof:
+        """One verdict, without its neighbors."""
+        return VerdictProof(self.verdicts[index], index, len(self.verdicts), self._paths[index], self.signature)
 
 
 class Permit(Form, frozen=True, tag="permit"):
-    """A request with the answers of members, by name. It allows the call if a commit quorum of them is "yes", or if
+    """A request with the verdicts of voters, by name. It allows the call if a commit quorum of them is "allow", or if
     `certificate` is the text of a decision's certificate that approves it.
     """
 
     request: PermitRequest
-    answers: Annotated[dict[Name, AnswerProof], Meta(max_length=MAX_MEMBERS)]
+    verdicts: Annotated[dict[Name, VerdictProof], Meta(max_length=MAX_VOTERS)]
     certificate: str = ""
 
     @property
@@ -244,18 +244,18 @@ class Permit(Form, frozen=True, tag="permit"):
 
     @property
     def text(self) -> str:
-        """Its canonical JSON, one line: for its taker, or for a file that `acp permits --check` reads."""
+        """Its canonical JSON, one line: for its audience, or for a file that `acp permits --check` reads."""
         return encode(self).decode()
 
 
-def refusal(agent: str, tool: str, why: object) -> PermitRefusedError:
+def refusal(agent: str, tool: str, why: object) -> PermitDeniedError:
     """The error for a call that must not be made."""
-    return PermitRefusedError(printable(f"{agent} may not call {tool}: {why}"))
+    return PermitDeniedError(printable(f"{agent} may not call {tool}: {why}"))
 
 
 def reasons_of(said: Mapping[str, str]) -> str:
-    """What members have said, each reason once, behind the names of those who gave it."""
+    """What voters have said, each reason once, behind the names of those who gave it."""
     by_reason: dict[str, list[str]] = {}
-    for member, reason in sorted(said.items()):
-        by_reason.setdefault(reason[: 2 * MAX_REASON], []).append(member)
-    return "; ".join(f"{', '.join(members)}: {reason}" for reason, members in by_reason.items())
+    for voter, reason in sorted(said.items()):
+        by_reason.setdefault(reason[: 2 * MAX_REASON], []).append(voter)
+    return "; ".join(f"{', '.join(voters)}: {reason}" for reason, voters in by_reason.items())

@@ -5,7 +5,7 @@ any other encoding. Hashes are 64 lower-case hex digits, signatures base64, time
 Tags, field names and defaults are part of the format, and `tests/vectors` pins them. Class names are not.
 
 **Signatures.** Ed25519 over DSSE's pre-authentication encoding (github.com/secure-systems-lab/dsse), with the record's
-tag in the payload type. The signer is outside the payload, so equal statements of several members are one record with
+tag in the payload type. The signer is outside the payload, so equal statements of several voters are one record with
 several signatures: `Signed` has one, `QuorumCertificate` a quorum's.
 
 **No unsigned fields.** A signed value carries only what its signature commits to. Otherwise anyone who relays it could
@@ -43,10 +43,10 @@ from replication._util.codec import (
     signing_input,
 )
 from replication._util.limits import MAX_TEXT
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, leaf_hash, root_from_path
-from replication.schema.epochs import MAX_MEMBERS
+from replication.schema.epochs import MAX_VOTERS
 
 MAX_ITEMS: Final = 256
 """Votes of a ballot, proposals of a batch: bounds the work behind one signature."""
@@ -66,8 +66,8 @@ Salt = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
-AskedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
-"""The name in the certificate on whose order a member acts; "" if on its own. Only the member vouches for it."""
+RequestedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
+"""The name in the certificate on whose order a voter acts; "" if on its own. Only the voter vouches for it."""
 
 Place = Annotated[str, Meta(pattern=r"\A(?:https?://[a-z0-9.:_\[\]-]{1,120})?\Z")]
 """The origin (RFC 6454) of the console in which a key was made; "" for a key in a file."""
@@ -137,8 +137,8 @@ class Leaf(Form, frozen=True, tag="leaf"):
         return len(self.line)
 
 
-class SignedProposal(Leaf, frozen=True, tag="proposal"):
-    """A member asks for a decision. `evidence` stands for a JSON object; a window or expiry of 0 is none.
+class Proposal(Leaf, frozen=True, tag="proposal"):
+    """A voter asks for a decision. `evidence` stands for a JSON object; a window or expiry of 0 is none.
 
     `digest` names it in votes, and covers everything it says. Only a release has `seen`: the release ends the holds on
     its target that are numbered up to `seen` (`consensus.holds`).
@@ -152,7 +152,7 @@ class SignedProposal(Leaf, frozen=True, tag="proposal"):
     window_ms: Number
     expiry_ms: Number
     created_ms: Number
-    asked_by: AskedBy = ""
+    requested_by: RequestedBy = ""
     seen: Number = 0
 
     @property
@@ -166,11 +166,11 @@ class SignedProposal(Leaf, frozen=True, tag="proposal"):
 
     @cached
     def content(self) -> str:
-        """Digest of the request without proposer, id and time; equal for a retry at any member."""
+        """Digest of the request without proposer, id and time; equal for a retry at any voter."""
         return digest_of((self.action, self.target, self.evidence, self.window_ms, self.expiry_ms, self.seen))
 
 
-class SignedVote(Leaf, frozen=True, tag="vote"):
+class Vote(Leaf, frozen=True, tag="vote"):
     """One vote on the proposal with digest `proposal`. `revision` counts changes, where the rules allow them.
 
     An early vote has the `height` of its agenda, and counts only in the block at that height. Other votes have 0.
@@ -181,7 +181,7 @@ class SignedVote(Leaf, frozen=True, tag="vote"):
     reason: Text = ""
     revision: Number = 0
     voted_ms: Number = 0
-    asked_by: AskedBy = ""
+    requested_by: RequestedBy = ""
     height: Number = 0
 
     @property
@@ -190,25 +190,25 @@ class SignedVote(Leaf, frozen=True, tag="vote"):
         return self.proposal, self.revision, self.height
 
 
-# ----------------------------------------------------------------------------------------------------- what people sign
+# ----------------------------------------------------------------------------------------------------- what approvers sign
 
 
 class _Personal(Form, frozen=True, tag="personal"):
-    """Base of what a person's device signs. It names no epoch: a person cannot sign again whenever one ends."""
+    """Base of what an approver's device signs. It names no epoch: an approver cannot sign again whenever one ends."""
 
     cluster: Digest
-    person: Name
+    approver: Name
 
 
 class Device(_Personal, frozen=True, tag="device"):
-    """A new key claims to be this person's. It signs the claim itself, as proof of possession."""
+    """A new key claims to be this approver's. It signs the claim itself, as proof of possession."""
 
     label: Name
     place: Place
 
 
 class Approval(_Personal, frozen=True, tag="approval"):
-    """A person's yes or no to the proposal with this digest. `signed_ms` is by the device's clock; no rule reads it."""
+    """An approver's yes or no to the proposal with this digest. `signed_ms` is by the device's clock; no rule reads it."""
 
     proposal: Digest
     value: Literal["approve", "reject"]
@@ -267,33 +267,33 @@ Statement = DeviceSigned[Approval | AddDevice | RemoveDevice]
 """What an enrolled device can put on record."""
 
 
-class Enrol(Form, frozen=True, tag="enrol"):
-    """Evidence of a membership proposal: from now on the person has this device, and no other."""
+class EnrollApprover(Form, frozen=True, tag="enrollapprover"):
+    """Evidence of a membership proposal: from now on the approver has this device, and no other."""
 
     device: DeviceSigned[Device]
 
     @property
-    def person(self) -> str:
-        return self.device.record.person
+    def approver(self) -> str:
+        return self.device.record.approver
 
 
-class Dismiss(Form, frozen=True, tag="dismiss"):
-    """Evidence of a membership proposal: take a person off the list."""
+class RemoveApprover(Form, frozen=True, tag="removeapprover"):
+    """Evidence of a membership proposal: take an approver off the list."""
 
-    person: Name
+    approver: Name
 
 
-def change_of_people(proposal: SignedProposal) -> Enrol | Dismiss | None:
-    """What a membership proposal asks for, if it is about a person. Such a change ends no epoch."""
-    if proposal.action != MEMBERSHIP:
+def change_of_approvers(proposal: Proposal) -> EnrollApprover | RemoveApprover | None:
+    """What a membership proposal asks for, if it is about an approver. Such a change ends no epoch."""
+    if proposal.action != GOVERNANCE:
         return None
     try:
-        return decode(evidence_text(proposal.evidence) or b"", Enrol | Dismiss)  # type: ignore[arg-type]  # a union
+        return decode(evidence_text(proposal.evidence) or b"", EnrollApprover | RemoveApprover)  # type: ignore[arg-type]  # a union
     except MalformedError:
         return None
 
 
-# ------------------------------------------------------------------------------------------ what members sign
+# ------------------------------------------------------------------------------------------ what voters sign
 
 
 class Record(Form, frozen=True, tag="record"):
@@ -322,12 +322,12 @@ class Close(Record, frozen=True, tag="close"):
     """The proposer's request to end a vote before its window closes."""
 
     proposal: Digest
-    asked_by: AskedBy = ""
+    requested_by: RequestedBy = ""
 
 
 class Relay(Record, frozen=True, tag="relay"):
-    """A member brings a person's statement to be ordered. It waits in that member's share, and the member signs it
-    again for a new epoch; so ordering knows nothing of people. The member vouches for nothing in it.
+    """A voter brings an approver's statement to be ordered. It waits in that voter's share, and the voter signs it
+    again for a new epoch; so ordering knows nothing of approvers. The voter vouches for nothing in it.
     """
 
     statement: Statement
@@ -343,14 +343,14 @@ class Receipt(Record, frozen=True, tag="receipt"):
 
 
 class Rejoin(Record, frozen=True, tag="rejoin"):
-    """A member that lost its disk asks to be let back in; `incarnation` names its new disk."""
+    """A voter that lost its disk asks to be let back in; `incarnation` names its new disk."""
 
     incarnation: Digest
 
 
-class AnswerRoot(Record, frozen=True, tag="answerroot"):
-    """The RFC 6962 root over `size` answers of a member to requests for permits, numbered from `first` on.
-    `interrupted`: the member did not stop in good order, so answers after these may be lost.
+class VerdictRoot(Record, frozen=True, tag="verdictroot"):
+    """The RFC 6962 root over `size` answers of a voter to requests for permits, numbered from `first` on.
+    `interrupted`: the voter did not stop in good order, so answers after these may be lost.
     """
 
     first: Number
@@ -408,13 +408,13 @@ class NewView(Record, frozen=True, tag="newview"):
     certificate: Digest
 
 
-class Fresh(Record, frozen=True, tag="fresh"):
+class HeadAttestation(Record, frozen=True, tag="headattestation"):
     """Up to `time_ms`, the signer had signed no COMMIT above this committed block.
 
-    `epoch`, and its digest `members`, are those after the block: they differ from its header's if it ended an epoch.
+    `epoch`, and its digest `voters`, are those after the block: they differ from its header's if it ended an epoch.
     """
 
-    members: Digest
+    voters: Digest
     height: Number
     block: Digest
     time_ms: Number
@@ -423,14 +423,14 @@ class Fresh(Record, frozen=True, tag="fresh"):
 class Header(Form, frozen=True, tag="header"):
     """What a block commits to. The view is not in it: a block that is proposed again keeps its hash.
 
-    `members` is the digest of who is in its epoch, `commands` that of its commands; `entries` is the RFC 6962 root over
+    `voters` is the digest of who is in its epoch, `commands` that of its commands; `entries` is the RFC 6962 root over
     the hashes of its audit entries; `size` and `head` are the length and the last hash of the audit chain after it,
     and `state` is the root of the list after it (`listing`).
     """
 
     cluster: Digest
     epoch: Number
-    members: Digest
+    voters: Digest
     height: Number
     parent: Digest
     time_ms: Number
@@ -474,7 +474,7 @@ Signable = (
     | Close
     | Receipt
     | Relay
-    | AnswerRoot
+    | VerdictRoot
     | Rejoin
     | Propose
     | Prepare
@@ -482,19 +482,19 @@ Signable = (
     | Suspect
     | Timeout
     | NewView
-    | Fresh
+    | HeadAttestation
 )
 
 if TYPE_CHECKING:  # "Signed" alone is of any of these
     R = typing_extensions.TypeVar("R", bound=Signable, default=Signable, covariant=True)
-    Q = typing_extensions.TypeVar("Q", bound=Prepare | Commit | Fresh, default=Prepare | Commit, covariant=True)
-    L = typing_extensions.TypeVar(
-        "L", bound=SignedProposal | SignedVote, default=SignedProposal | SignedVote, covariant=True
+    Q = typing_extensions.TypeVar(
+        "Q", bound=Prepare | Commit | HeadAttestation, default=Prepare | Commit, covariant=True
     )
+    L = typing_extensions.TypeVar("L", bound=Proposal | Vote, default=Proposal | Vote, covariant=True)
 else:
     R = TypeVar("R", bound=Signable)
     Q = TypeVar("Q", bound=Prepare | Commit)  # what is read where no kind is named: never FRESH
-    L = TypeVar("L", bound=SignedProposal | SignedVote)
+    L = TypeVar("L", bound=Proposal | Vote)
 
 S = TypeVar("S", bound=Signable)
 T = TypeVar("T", bound=Prepare | Commit)
@@ -521,7 +521,7 @@ class QuorumCertificate(Form, Generic[Q], frozen=True, tag="quorumcertificate"):
     """A PREPARE, COMMIT or FRESH with the signatures of a commit quorum, by signer. Anyone can verify it."""
 
     record: Q
-    signatures: Annotated[dict[Name, Signature], Meta(min_length=1, max_length=MAX_MEMBERS)]
+    signatures: Annotated[dict[Name, Signature], Meta(min_length=1, max_length=MAX_VOTERS)]
 
     @property
     def statements(self) -> list[Signed[Q]]:
@@ -532,7 +532,8 @@ class QuorumCertificate(Form, Generic[Q], frozen=True, tag="quorumcertificate"):
     def dsse(self) -> dict[str, Any]:
         """This certificate as a DSSE envelope, for other tools."""
         signatures = [{"keyid": name, "sig": b64encode(sig).decode()} for name, sig in self.signatures.items()]
-        payload, kind = b64encode(encode(self.record)).decode(), name_of(type(self.record))
+        payload = b64encode(encode(self.record)).decode()
+        kind = name_of(type(self.record))
         return {"payload": payload, "payloadType": payload_type_of(kind), "signatures": signatures}
 
 
@@ -579,47 +580,45 @@ class _SignedItems(Form, frozen=True, tag="signeditems"):
 
 
 class SignedBatch(_SignedItems, frozen=True, tag="signedbatch"):
-    """Proposals of one member under one signature."""
+    """Proposals of one voter under one signature."""
 
     statement: Signed[Batch]
-    proposals: Annotated[tuple[SignedProposal, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
+    proposals: Annotated[tuple[Proposal, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
 
     @classmethod
-    def by(
-        cls, signer: str, key: Signer, cluster: str, epoch: int, proposals: tuple[SignedProposal, ...]
-    ) -> SignedBatch:
+    def by(cls, signer: str, key: Signer, cluster: str, epoch: int, proposals: tuple[Proposal, ...]) -> SignedBatch:
         """Sign `proposals` as one batch."""
         length = sum(proposal.length for proposal in proposals)
         record = Batch(cluster, epoch, _tree(proposals).root.hex(), len(proposals), length)
         return cls(Signed.by(signer, key, record), proposals)
 
     @property
-    def items(self) -> tuple[SignedProposal, ...]:
+    def items(self) -> tuple[Proposal, ...]:
         return self.proposals
 
 
 class SignedBallot(_SignedItems, frozen=True, tag="signedballot"):
-    """Votes of one member under one signature."""
+    """Votes of one voter under one signature."""
 
     statement: Signed[Ballot]
-    votes: Annotated[tuple[SignedVote, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
+    votes: Annotated[tuple[Vote, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
 
     @classmethod
-    def by(cls, signer: str, key: Signer, cluster: str, epoch: int, votes: tuple[SignedVote, ...]) -> SignedBallot:
+    def by(cls, signer: str, key: Signer, cluster: str, epoch: int, votes: tuple[Vote, ...]) -> SignedBallot:
         """Sign `votes` as one ballot."""
         record = Ballot(cluster, epoch, _tree(votes).root.hex(), len(votes))
         return cls(Signed.by(signer, key, record), votes)
 
     @property
-    def items(self) -> tuple[SignedVote, ...]:
+    def items(self) -> tuple[Vote, ...]:
         return self.votes
 
 
-Ordered = SignedBatch | SignedBallot | Signed[Close | Receipt | Relay | AnswerRoot | Rejoin | NewView]
+Ordered = SignedBatch | SignedBallot | Signed[Close | Receipt | Relay | VerdictRoot | Rejoin | NewView]
 """The commands that a block can hold, apart from `Equivocation`."""
 
 
-class InclusionProof(Form, Generic[L], frozen=True, tag="excerpt"):
+class InclusionProof(Form, Generic[L], frozen=True, tag="inclusionproof"):
     """One item of a batch or ballot, proven by its path to the root that was signed."""
 
     item: L
@@ -631,7 +630,7 @@ class InclusionProof(Form, Generic[L], frozen=True, tag="excerpt"):
     def is_proven(self) -> bool:
         """Whether the path leads from the item to the signed root."""
         record = self.signed.record
-        if not isinstance(record, Batch if isinstance(self.item, SignedProposal) else Ballot):
+        if not isinstance(record, Batch if isinstance(self.item, Proposal) else Ballot):
             return False
         try:
             root = root_from_path(self.item.line, self.index, record.size, [bytes.fromhex(node) for node in self.path])
@@ -678,12 +677,12 @@ class Block(Form, frozen=True, tag="block"):
 # -------------------------------------------------------------------------------------------------------- audit entries
 
 
-class Equivocation(Form, frozen=True, tag="evidence"):
+class Equivocation(Form, frozen=True, tag="equivocation"):
     """Proof of misbehaviour: two conflicting statements or votes, both signed by `accused`."""
 
     accused: Name
-    first: Signed | InclusionProof[SignedVote]
-    second: Signed | InclusionProof[SignedVote]
+    first: Signed | InclusionProof[Vote]
+    second: Signed | InclusionProof[Vote]
 
 
 class Cast(Form, frozen=True, tag="cast"):
@@ -701,7 +700,7 @@ class Counted(Part, frozen=True):
 
 
 class CountedApproval(Part, frozen=True):
-    """A person's word in a tally, the audit entry that has it, and the key, which is then theirs on the list."""
+    """An approver's word in a tally, the audit entry that has it, and the key, which is then theirs on the list."""
 
     value: str
     entry: Number
@@ -738,7 +737,7 @@ class Tally(Form, frozen=True, tag="tally"):
 
 
 class Change(Form, frozen=True, tag="change"):
-    """A change of the epoch: of members, executors or rules. `change` is the evidence of the proposal that approved
+    """A change of the epoch: of voters, executors or rules. `change` is the evidence of the proposal that approved
     it.
     """
 
@@ -752,7 +751,7 @@ class Founding(Form, frozen=True, tag="founding"):
     cluster: Digest
 
 
-Data = Founding | InclusionProof[SignedProposal] | Cast | Tally | Signed | Equivocation | Change
+Data = Founding | InclusionProof[Proposal] | Cast | Tally | Signed | Equivocation | Change
 
 
 class Entry(Part, frozen=True):

@@ -1,6 +1,6 @@
 """The list: what holds after a block, under the one root `Header.state`.
 
-Its items are holds, decisions that are due, and people with their keys. They lie in 256 buckets, by the first byte of
+Its items are holds, decisions that are due, and approvers with their keys. They lie in 256 buckets, by the first byte of
 the SHA-256 of their names. A bucket is the canonical JSON of its items, sorted by `Key`, and the root is that of RFC
 6962 over the digests of the buckets. So one bucket proves what is decided about a name, and also that nothing is.
 
@@ -72,7 +72,7 @@ class Hold(_Listed, frozen=True, tag="hold"):
         return self.target
 
 
-class Due(_Listed, frozen=True, tag="due"):
+class PendingAction(_Listed, frozen=True, tag="pendingaction"):
     """A decision that is still to be carried out."""
 
     @property
@@ -81,16 +81,16 @@ class Due(_Listed, frozen=True, tag="due"):
 
 
 class ListedDevice(Part, frozen=True):
-    """A device's Ed25519 key. `places` are the consoles that can use it, or could have made it (`ledger.people`)."""
+    """A device's Ed25519 key. `places` are the consoles that can use it, or could have made it (`ledger.approvers`)."""
 
     key: PublicKey
     label: Name
     places: tuple[Place, ...]
 
 
-class Person(Form, frozen=True, tag="person"):
-    """A person with their devices, oldest first. `sequence` is that of the entry which last changed them; `added`
-    counts the devices that they have added since their enrolment.
+class Approver(Form, frozen=True, tag="approver"):
+    """An approver with their devices, oldest first. `sequence` is that of the entry which last changed them; `added`
+    counts the devices that they have added since their enrollment.
     """
 
     name: Name
@@ -104,7 +104,7 @@ class Person(Form, frozen=True, tag="person"):
 
 
 def count_places(devices: Iterable[tuple[str, ...]]) -> int:
-    """How many places an attacker needs at least, to sign with devices of different people that have these `places`.
+    """How many places an attacker needs at least, to sign with devices of different approvers that have these `places`.
 
     Counts devices that have no place in common. Greedy, so it may count too few where devices have several places, but
     never too many. (The exact number is a minimum hitting set, which is NP-hard.) Ports of one host are one place.
@@ -125,7 +125,7 @@ class Split(Form, frozen=True, tag="split"):
     branches: Annotated[tuple[Digest, ...], Meta(min_length=BRANCHES, max_length=BRANCHES)]
 
 
-Item = Hold | Due | Person
+Item = Hold | PendingAction | Approver
 Key = tuple[str, str, str]
 """Name, type and slot of an item. Only a hold has a slot. The list has at most one item for each key."""
 
@@ -171,7 +171,8 @@ class Bucket:
     """
 
     def __init__(self, lines: Mapping[Key, bytes], branches: Sequence[Bucket] = ()) -> None:
-        self.lines, self.branches = lines, branches
+        self.lines = lines
+        self.branches = branches
         self.count: int = len(lines) + sum(branch.count for branch in branches)
 
     @classmethod
@@ -212,17 +213,19 @@ class Bucket:
             if line is None:
                 del lines[key]
             return Bucket.of(lines, depth)
-        branches, number = list(self.branches), branch_of(key[0], depth)
+        branches = list(self.branches)
+        number = branch_of(key[0], depth)
         branches[number] = branches[number].with_line(key, line, depth + 1)
         split = Bucket({}, branches)
         return split if split.count > MAX_BUCKET_ITEMS else Bucket(split._all_lines())
 
     def changes_since(self, earlier: Bucket) -> Iterator[tuple[Key, bytes | None]]:
-        """See `Listing.changes_since`."""
+        """See `StatusList.changes_since`."""
         if self.branches and earlier.branches:
             yield from _changes(earlier.branches, self.branches)
         else:
-            old, new = earlier._all_lines(), self._all_lines()
+            old = earlier._all_lines()
+            new = self._all_lines()
             for key in sorted({key for key, _ in old.items() ^ new.items()}):
                 yield key, new.get(key)
 
@@ -236,14 +239,14 @@ def _changes(earlier: Sequence[Bucket], later: Sequence[Bucket]) -> Iterator[tup
             yield from new.changes_since(old)
 
 
-class Listing:
+class StatusList:
     """The whole list. Immutable: a change copies the buckets on the way to one item and shares all others."""
 
     def __init__(self, buckets: list[Bucket]) -> None:
         self.buckets = buckets
 
     @classmethod
-    def of(cls, items: Iterable[Item]) -> Listing:
+    def of(cls, items: Iterable[Item]) -> StatusList:
         """The list of these items."""
         lines: list[dict[Key, bytes]] = [{} for _ in range(BUCKETS)]
         for item in items:
@@ -273,28 +276,30 @@ class Listing:
 
     def holds(self, target: str) -> list[Hold]:
         """Return the holds on exactly this target, by ascending proposal number. Holds on parents are not included."""
-        lines, wanted = self.buckets[bucket_of(target)].lines_near(target), (target, name_of(Hold))
+        lines = self.buckets[bucket_of(target)].lines_near(target)
+        wanted = (target, name_of(Hold))
         holds = (decode(line, Hold) for key, line in lines.items() if key[:2] == wanted)
         return sorted(holds, key=lambda hold: hold.number)
 
-    def with_item(self, item: Item) -> Listing:
+    def with_item(self, item: Item) -> StatusList:
         """This list with `item`, in place of one with the same key."""
         return self._with_line(key_of(item), encode(item))
 
-    def without(self, kind: type[Item], name: str, slot: str = "") -> Listing:
+    def without(self, kind: type[Item], name: str, slot: str = "") -> StatusList:
         """This list without the item of this kind, name and slot, if it has one."""
         key = name, name_of(kind), slot
         return self if self.line(key) is None else self._with_line(key, None)
 
-    def changes_since(self, earlier: Listing) -> Iterator[tuple[Key, bytes | None]]:
+    def changes_since(self, earlier: StatusList) -> Iterator[tuple[Key, bytes | None]]:
         """The items that differ from those of an earlier list: their canonical JSON, or None if they are gone."""
         return _changes(earlier.buckets, self.buckets)
 
-    def _with_line(self, key: Key, line: bytes | None) -> Listing:
-        buckets, number = self.buckets.copy(), bucket_of(key[0])
+    def _with_line(self, key: Key, line: bytes | None) -> StatusList:
+        buckets = self.buckets.copy()
+        number = bucket_of(key[0])
         buckets[number] = buckets[number].with_line(key, line)
-        return Listing(buckets)
+        return StatusList(buckets)
 
 
-EMPTY: Final = Listing([Bucket({})] * BUCKETS)
+EMPTY: Final = StatusList([Bucket({})] * BUCKETS)
 """The list of a new cluster."""

@@ -1,7 +1,7 @@
-"""A node's SQLite database: the record and this member's promises, written in one transaction for each turn.
+"""A node's SQLite database: the record and this voter's promises, written in one transaction for each turn.
 
 * **Record.** One row for each block, with its commit certificate, and one for each audit entry, in canonical JSON: a
-  member can fill a block, and then have single entries of it looked up, so these must cost only their own size. The
+  voter can fill a block, and then have single entries of it looked up, so these must cost only their own size. The
   tables of proposals, ballots and epochs are indexes derived from the entries. ``listed`` is the list after the last
   block, whose header has its root. Evidence is kept apart, so that it can be erased (`disclosures`).
 * **Promises** are what must be durable before a message leaves (PROTOCOL.md §3): the last signed statements, the bodies
@@ -11,7 +11,7 @@
 * **Start-up time does not grow with history.** The state is saved every `CHECKPOINT_BLOCKS` blocks. A start checks that
   checkpoint, the promises, the blocks since, and the last certificate unless its block ended an epoch. `audit` checks
   the rest in the background.
-* **A missing file means a lost disk**, never "nothing signed yet": the file is created with the node's home. A file
+* **A missing file means a lost disk**, never "nothing signed yet": the file is created with the node's node directory. A file
   that was rolled back as a whole cannot be detected here, only with the help of the peers (§9).
 """
 
@@ -30,18 +30,18 @@ from typing import Any, Final, Self, TypeVar, cast
 from msgspec import Raw, structs
 
 from replication._util.codec import Form, MalformedError, decode, digest_of, encode, name_of
-from replication._util.files import sync_folder
+from replication._util.files import sync_directory
 from replication._util.limits import MAX_INTEGER
 from replication.consensus.analysis import AgreementCounts
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import InvariantError, OperatorError, StorageError
-from replication.ledger.apply import evolve, follow
+from replication.ledger.apply import apply_entry, follow
 from replication.ledger.execution import Execution
 from replication.ledger.state import CLUSTER, Finished, Reported, State
 from replication.ordering.messages import check_certificate
 from replication.ordering.replica import Committed, Restored
-from replication.ordering.safety_rules import SignedState
+from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
@@ -54,16 +54,16 @@ from replication.schema.records import (
     Founding,
     Header,
     InclusionProof,
+    Proposal,
     QuorumCertificate,
     Receipt,
     Relay,
     SaltedDigest,
     Signed,
-    SignedProposal,
     Tally,
     seconds,
 )
-from replication.schema.status_list import EMPTY, Hold, Item, Key, Listing, Person, key_of
+from replication.schema.status_list import EMPTY, Approver, Hold, Item, Key, StatusList, key_of
 from replication.schema.voting_rules import Rules
 from replication.storage.evidence import TABLES, Disclosures
 from replication.verify import EpochProof
@@ -76,7 +76,7 @@ CHECKPOINT_ENTRIES: Final = 16_384
 
 _APPLICATION_ID: Final = 0x41435034
 _RECENT: Final = 65_536
-"""Cached look-ups of finished proposals. More than several members can have waiting, since each waiting item is looked
+"""Cached look-ups of finished proposals. More than several voters can have waiting, since each waiting item is looked
 up whenever it is judged.
 """
 
@@ -126,7 +126,7 @@ class StoreDamagedError(StorageError, reason="RECORD_DAMAGED"):
 
 
 class StoreMissingError(OperatorError, reason="RECORD_MISSING"):
-    """There is no file: what this member has signed is not known."""
+    """There is no file: what this voter has signed is not known."""
 
 
 @dataclass(slots=True)
@@ -147,7 +147,7 @@ class Counts:
             votes = sorted(tally.votes.items())
             self.agreement.record({who: vote.value for who, vote in votes if who not in tally.excluded})
         if state.begins_epoch:
-            self.agreement.retain(state.epoch.ids)  # so that memory does not grow with former members
+            self.agreement.retain(state.epoch.ids)  # so that memory does not grow with former voters
 
 
 class Checkpoint(Form, frozen=True, tag="checkpoint"):
@@ -165,8 +165,8 @@ class Checkpoint(Form, frozen=True, tag="checkpoint"):
     incarnations: dict[str, str]
     rejoined_ms: dict[str, int]
     keys_since: dict[str, int]
-    grown_ms: dict[str, int]
-    people: dict[str, Person]
+    quota_used_until_ms: dict[str, int]
+    approvers: dict[str, Approver]
     former_rules: tuple[tuple[int, Rules], ...]
     answered: dict[str, tuple[int, int]]
     open: tuple[int, ...]
@@ -226,7 +226,7 @@ def founding_header(genesis: Genesis) -> Header:
     return Header(
         cluster=genesis.cluster,
         epoch=0,
-        members=genesis.epoch.digest,
+        voters=genesis.epoch.digest,
         height=0,
         parent=GENESIS_PARENT,
         time_ms=genesis.created_ms,
@@ -276,35 +276,36 @@ class Store:
     # ------------------------------------------------------------------------------------------------ open and close
 
     @classmethod
-    def create(cls, path: Path, genesis: Genesis, sign_state: SignedState | None = None) -> None:
-        """Make the file, durable on return, with block 0 and a member's first promises (by default: none).
+    def create(cls, path: Path, genesis: Genesis, sign_state: SafetyState | None = None) -> None:
+        """Make the file, durable on return, with block 0 and a voter's first promises (by default: none).
 
-        Raises StoreError if it is there already, since an empty one in its place would let the member sign again.
+        Raises StoreError if it is there already, since an empty one in its place would let the voter sign again.
         """
         if os.path.lexists(path):
-            raise StoreError(f"{path} exists. It says what this member has signed; move it away only to let it rejoin.")
+            raise StoreError(f"{path} exists. It says what this voter has signed; move it away only to let it rejoin.")
         draft = path.with_name(f".{path.name}.new")
         for old in (draft, Path(f"{draft}-wal"), Path(f"{draft}-journal"), Path(f"{path}-wal"), Path(f"{path}-shm")):
             old.unlink(missing_ok=True)  # a log without its file belongs to one that is gone
         try:
             connection = sqlite3.connect(draft, isolation_level=None)
             connection.execute("PRAGMA synchronous = EXTRA")
-            cls.format(connection, genesis, sign_state or SignedState())
+            cls.format(connection, genesis, sign_state or SafetyState())
             connection.execute("PRAGMA journal_mode = WAL")
             connection.close()
             draft.chmod(0o600)
             draft.replace(path)
-            sync_folder(path.parent)
+            sync_directory(path.parent)
         except (OSError, sqlite3.Error) as error:
-            raise StoreError(f"{path} cannot be made: {error}. Check the folder, its owner and space.") from error
+            raise StoreError(f"{path} cannot be made: {error}. Check the directory, its owner and space.") from error
 
     @classmethod
-    def format(cls, connection: sqlite3.Connection, genesis: Genesis, sign_state: SignedState) -> None:
+    def format(cls, connection: sqlite3.Connection, genesis: Genesis, sign_state: SafetyState) -> None:
         """Make the tables in an empty database, with block 0 and the first promises."""
         connection.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
         connection.executescript(f"BEGIN; {_TABLES} {TABLES}")
-        store, entry = cls(Path(), genesis, connection), founding_entry(genesis)
-        evolve(store.state, entry)
+        store = cls(Path(), genesis, connection)
+        entry = founding_entry(genesis)
+        apply_entry(store.state, entry)
         connection.execute("INSERT INTO blocks VALUES (0, 0, ?, '')", (encode(founding_header(genesis)),))
         connection.execute("INSERT INTO entries VALUES (0, ?, ?)", (entry.event_type, entry.line))
         store._promise({"signed": encode(sign_state), "checkpoint": encode(store._checkpoint())})
@@ -324,9 +325,7 @@ class Store:
         Raises StoreMissingError, StoreDamagedError, or StoreError if the disk fails.
         """
         if not path.exists():
-            raise StoreMissingError(
-                f"{path} is missing: what this member has signed is not known, so it must not sign."
-            )
+            raise StoreMissingError(f"{path} is missing: what this voter has signed is not known, so it must not sign.")
         try:
             connection = sqlite3.connect(
                 f"{path.absolute().as_uri()}?mode=rw",
@@ -336,7 +335,7 @@ class Store:
                 timeout=1,
             )
         except sqlite3.Error as error:
-            raise StoreError(f"{path} cannot be opened: {error}. Check the folder and its owner.") from error
+            raise StoreError(f"{path} cannot be opened: {error}. Check the directory and its owner.") from error
         try:
             return cls.attach(connection, genesis, path)
         except BaseException:
@@ -351,7 +350,8 @@ class Store:
     def _restore(self) -> None:
         ask = self._connection.execute
         ask("PRAGMA locking_mode = EXCLUSIVE")
-        (application,), (mode,) = ask("PRAGMA application_id").fetchone(), ask("PRAGMA journal_mode = WAL").fetchone()
+        (application,) = ask("PRAGMA application_id").fetchone()
+        (mode,) = ask("PRAGMA journal_mode = WAL").fetchone()
         ask("PRAGMA synchronous = FULL")
         ask("PRAGMA cell_size_check = ON")
         ask("PRAGMA secure_delete = ON")  # always, since the bodies of prepared blocks hold evidence too
@@ -374,11 +374,11 @@ class Store:
             check_certificate(certificate, Commit, self.genesis.cluster, self.state.epoch)
         self.state.listing = self._read_listing(head.state)  # the replay has only seen what came since the checkpoint
 
-    def _read_listing(self, root: str) -> Listing:
+    def _read_listing(self, root: str) -> StatusList:
         """The list as its table has it. Raises ValueError unless it has this root."""
         rows = self.ask("SELECT name, type, slot, proposal, item, restriction FROM listed")
         items = [_item(line) for *_, line, _ in rows]
-        listing = Listing.of(items)
+        listing = StatusList.of(items)
         if listing.root != root or rows != [_listed_row(item) for item in items]:
             raise ValueError("its list is not the one that its last block names")
         return listing
@@ -389,7 +389,7 @@ class Store:
         # On copies: applying these entries again would charge their authors twice, on this node alone.
         self.state = replace(self.state, **{name: copy(value) for name, value in facts.items()})
         for entry in [self.entry(sequence) for sequence in checkpoint.open]:
-            evolve(self.state, entry)
+            apply_entry(self.state, entry)
         self.state = replace(self.state, **facts)  # the last of these entries is not the end of the record
         self.counts = Counts(
             Counter(checkpoint.decisions), checkpoint.executed, AgreementCounts.of(checkpoint.agreement)
@@ -446,8 +446,10 @@ class Store:
         self._connection.executemany("INSERT INTO promises VALUES (?, ?, ?)", promises)
 
     def _append(self, committed: Committed[Execution]) -> None:
-        block, execution = committed.block, committed.execution
-        height, entries = block.height, execution.entries
+        block = committed.block
+        execution = committed.execution
+        height = block.height
+        entries = execution.entries
         if height != self.last_height() + 1:
             raise InvariantError(f"block {height} does not follow block {self.last_height()} of {self.path}")
         self._connection.execute(
@@ -486,7 +488,8 @@ class Store:
 
     def _index(self, state: State) -> None:
         """Update the indexes for the block that has led to this state."""
-        new, changed = [], {}
+        new = []
+        changed = {}
         for digest, finished in state.results.items():
             reports = " ".join(str(receipt.entry) for receipt in finished.receipts)
             changed[digest] = (finished.tally, finished.status, finished.decision.value, reports)
@@ -514,7 +517,8 @@ class Store:
             self._connection.executemany("DELETE FROM promises WHERE name = ?", gone)
 
     def _checkpoint(self) -> Checkpoint:
-        state, counts = self.state, self.counts
+        state = self.state
+        counts = self.counts
         sequences = {item.entry for item in state.open.values()}
         sequences.update(vote.entry for item in state.open.values() for vote in item.votes.values())
         sequences.update(word.entry for item in state.open.values() for word in item.approvals.values())
@@ -547,14 +551,15 @@ class Store:
         return _remember(self._requests, request_id, [digest for (digest,) in rows])
 
     def _finished(self, row: Row, tally_sequence: int) -> Finished:
-        entry, proof = self.entry(tally_sequence), self.data(row.entry, InclusionProof)
+        entry = self.entry(tally_sequence)
+        proof = self.data(row.entry, InclusionProof)
         if not isinstance(tally := entry.data, Tally):
             raise StoreDamagedError(f"entry {tally_sequence} of {self.path} is no tally")
-        proposal = cast("SignedProposal", proof.item)
+        proposal = cast("Proposal", proof.item)
         finished = Finished.by(proposal, proof.signed.record.root, row.entry, entry, tally)
         receipts = tuple(self.receipt_of(sequence) for sequence in row.reports if sequence < self.state.size)
         # During the replay at a start the index is ahead of the state: receipts beyond the state do not count yet.
-        is_done = proposal.action == MEMBERSHIP or any(receipt.outcome == "succeeded" for receipt in receipts)
+        is_done = proposal.action == GOVERNANCE or any(receipt.outcome == "succeeded" for receipt in receipts)
         status = "executed" if row.status == "executed" and is_done else finished.status
         return structs.replace(finished, status=status, receipts=receipts)
 
@@ -579,7 +584,7 @@ class Store:
         return Restored(
             header,
             certificate,
-            decode(self.promise("signed"), SignedState),
+            decode(self.promise("signed"), SafetyState),
             bodies,
             spare_incarnation,
             self.state.base_height,
@@ -637,7 +642,7 @@ class Store:
         return found
 
     def links(self, first: int, until: int) -> list[bytes]:
-        """The `EpochProof` of each change of members or rules, in the epochs from `first` to `until` - 1. They are kept
+        """The `EpochProof` of each change of voters or rules, in the epochs from `first` to `until` - 1. They are kept
         ready: every certificate has them all, and a coordinator can fill the blocks from which they are made.
         """
         query = "SELECT link FROM epochs WHERE epoch >= ? AND epoch < ? ORDER BY epoch"
@@ -672,13 +677,13 @@ class Store:
             raise StoreDamagedError(f"entry {sequence} of {self.path} is no {name_of(kind)}")
         return data
 
-    def proposal_of(self, sequence: int) -> SignedProposal:
+    def proposal_of(self, sequence: int) -> Proposal:
         """The proposal that an entry put on record."""
-        excerpt: InclusionProof[SignedProposal] = self.data(sequence, InclusionProof)
+        excerpt: InclusionProof[Proposal] = self.data(sequence, InclusionProof)
         return excerpt.item
 
     def approval_of(self, sequence: int) -> DeviceSigned[Approval]:
-        """The person's word in an entry."""
+        """The approver's word in an entry."""
         relay = self.data(sequence, Signed).record
         if not isinstance(relay, Relay) or not isinstance(relay.statement.record, Approval):
             raise StoreDamagedError(f"entry {sequence} of {self.path} is no approval")
@@ -776,7 +781,7 @@ def _item(line: bytes) -> Item:
 
 
 def _listed_row(item: Item) -> tuple[str, str, str, int, bytes, str | None]:
-    number = 0 if isinstance(item, Person) else item.number
+    number = 0 if isinstance(item, Approver) else item.number
     evidence = item.restriction if isinstance(item, Hold) else None
     return *key_of(item), number, encode(item), evidence.digest if isinstance(evidence, SaltedDigest) else None
 

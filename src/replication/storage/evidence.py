@@ -82,7 +82,9 @@ class Disclosures:
             f"SELECT number, time_ms, {self._needed}, IFNULL(LENGTH(line), 0) "  # noqa: S608  # constants
             "FROM evidence LEFT JOIN disclosures USING (slot) WHERE number > ? ORDER BY number LIMIT ?"
         )
-        rows, numbers, size = self._ask(query, after, SCAN_ROWS), list[int](), 0
+        rows = self._ask(query, after, SCAN_ROWS)
+        numbers = list[int]()
+        size = 0
         for number, time_ms, is_needed, length in rows:
             if time_ms >= cutoff_ms:  # block time only rises, so all later ones are younger
                 return numbers, 0
@@ -97,7 +99,8 @@ class Disclosures:
         """Register the salted digests of a committed block, by proposal number. Attachments that match one are stored,
         and all others dropped.
         """
-        lines, place = _by_digest(block), (block.height, block.header.time_ms)
+        lines = _by_digest(block)
+        place = (block.height, block.header.time_ms)
         slots = self._append({number: lines[digest] for number, digest in digests.items() if digest in lines})
         rows = [(number, *place, digest, slots.get(number)) for number, digest in digests.items()]
         self._connection.executemany("INSERT INTO evidence VALUES (?, ?, ?, ?, ?)", rows)
@@ -111,7 +114,8 @@ class Disclosures:
 
     def erase(self, numbers: Sequence[int]) -> None:
         """Overwrite the disclosures of these proposals, and stop looking for those that are missing."""
-        rows, slot = [(number,) for number in numbers], "(SELECT slot FROM evidence WHERE number = ?)"
+        rows = [(number,) for number in numbers]
+        slot = "(SELECT slot FROM evidence WHERE number = ?)"
         self._connection.executemany(f"UPDATE disclosures SET line = x'' WHERE slot = {slot}", rows)  # noqa: S608  # a constant
         self._connection.executemany("DELETE FROM evidence WHERE number = ?", rows)
 

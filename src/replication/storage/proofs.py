@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from replication._util.codec import decode, encode
-from replication.schema.records import Cast, Disclosure, Equivocation, InclusionProof, SignedBallot, SignedVote, Tally
+from replication.schema.records import Cast, Disclosure, Equivocation, InclusionProof, SignedBallot, Tally, Vote
 from replication.storage.database import Store, path_of
 from replication.verify import DecisionCertificate, EpochProof
 from replication.verify.export import Export, ExportedBlock
@@ -44,7 +44,7 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
 
 
 def links(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProof]:
-    """The proofs of all changes of members or rules, from epoch `first` up to the beginning of `epoch`."""
+    """The proofs of all changes of voters or rules, from epoch `first` up to the beginning of `epoch`."""
     return (decode(link, EpochProof) for link in store.links(first, epoch))
 
 
@@ -53,7 +53,8 @@ def root_proof(store: Store, sequence: int) -> RootProof | None:
     if sequence >= store.state.size:
         return None
     height, place = store.locate(sequence)
-    commit, entries = store.block(height)[1], store.entries_of(height)
+    commit = store.block(height)[1]
+    entries = store.entries_of(height)
     if commit is None:
         return None
     return RootProof(commit, entries[place], place, len(entries), path_of(entries, place))
@@ -73,5 +74,5 @@ def export_lines(store: Store, first: int, last: int, end: int) -> Iterator[byte
         yield encode(ExportedBlock(tuple(store.entries_of(height)), commit, header, disclosures)) + b"\n"
 
 
-def _vote(ballot: SignedBallot, digest: str) -> InclusionProof[SignedVote]:
+def _vote(ballot: SignedBallot, digest: str) -> InclusionProof[Vote]:
     return ballot.excerpt(next(place for place, vote in enumerate(ballot.votes) if vote.proposal == digest))

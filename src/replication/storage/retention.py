@@ -38,7 +38,7 @@ class _Holder:
     """
 
     height: int = 0
-    asked_ms: int = 0
+    requested_ms: int = 0
     free_ms: int = 0
     failures: int = 0
 
@@ -77,20 +77,20 @@ class Retention:
             return None
         # Peers take turns, and each has its own position and its own request in flight. If one peer withholds evidence
         # or does not answer, the next peer is asked a step later.
-        for peer in sorted(peers, key=lambda peer: (self._holders[peer].asked_ms, peer)):
+        for peer in sorted(peers, key=lambda peer: (self._holders[peer].requested_ms, peer)):
             holder = self._holders[peer]
             if now_ms < holder.free_ms:
                 continue
             missing = self._disclosures.first_missing(holder.height, cutoff_ms)
             if missing is None:
-                if now_ms >= holder.asked_ms + ASK_AGAIN_MS:
+                if now_ms >= holder.requested_ms + ASK_AGAIN_MS:
                     holder.height = 0
                 continue
             height, is_expired = missing
             if is_expired:  # the peers have erased it: a new node must not fetch the whole record again from each
                 self._erase_ms = now_ms
                 return None
-            holder.asked_ms, holder.free_ms = now_ms, now_ms + holder.patience_ms + PATIENCE_MS
+            holder.requested_ms, holder.free_ms = now_ms, now_ms + holder.patience_ms + PATIENCE_MS
             return peer, height, holder.patience_ms
         return None
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from replication._util.codec import encode
-from replication.ledger.apply import evolve, follow
+from replication.ledger.apply import apply_entry, follow
 from replication.ledger.state import EmptyHistory, State
 from replication.ordering.messages import check_certificate
 from replication.schema.records import Cast, Commit, Entry, InclusionProof, Receipt, SaltedDigest, Signed, Tally
@@ -35,15 +35,17 @@ class _Auditor:
         self.height = 0
         self._store = store
         self._state = State(store.genesis, EmptyHistory(), store.genesis.epoch)
-        evolve(self._state, founding_entry(store.genesis))
+        apply_entry(self._state, founding_entry(store.genesis))
         self._parent = founding_header(store.genesis).hash
         self._rows = Counter[str]()
 
     def next_block(self) -> None:
         """Check the next block, and what the indexes say of it."""
-        store, height = self._store, self.height + 1
+        store = self._store
+        height = self.height + 1
         block, certificate = store.block(height)
-        header, entries = block.header, store.entries_of(height)
+        header = block.header
+        entries = store.entries_of(height)
         draft = follow(self._state, header, entries)
         if store.ask("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
             raise ValueError(f"block {height} is not found by its first entry")
@@ -60,10 +62,14 @@ class _Auditor:
             self._check_index(entry, draft)
         for key, _ in draft.listing.changes_since(self._state.listing):  # all at once would hold up the node
             store.check_listed(key)
-        self.height, self._state, self._parent = height, draft, header.hash
+        self.height = height
+        self._state = draft
+        self._parent = header.hash
 
     def _check_index(self, entry: Entry, draft: State) -> None:
-        data, store, sequence = entry.data, self._store, entry.sequence
+        data = entry.data
+        store = self._store
+        sequence = entry.sequence
         if isinstance(data, InclusionProof):
             self._rows["proposals"] += 1
             proposal = data.item

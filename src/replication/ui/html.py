@@ -98,7 +98,7 @@ def document(title: str, body: Iterable[Markup]) -> str:
 
 
 def save(path: Path, page: str) -> None:
-    """Write a page to a file, in a folder that need not exist. Raises `OperatorError`."""
+    """Write a page to a file, in a directory that need not exist. Raises `OperatorError`."""
     with suppress(OSError):  # what is wrong shows when the file is written
         path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, page.encode())
@@ -110,7 +110,7 @@ def verdict(word: str, style: str = "") -> Markup:
 
 
 def outcome(word: str) -> Markup:
-    """What a proposal came to, or what a voter said, with its colour and sign."""
+    """What a proposal came to, or what a voter said, with its color and sign."""
     return Markup(f'<span class="outcome {OUTCOMES.get(word, "odd")}">{text(word.replace("_", " "))}</span>')
 
 

@@ -3,7 +3,7 @@
 isort:skip_file
 What a node answers its clients.
 
-Fields have the names of `replication.api`, whose one function fills these messages. Times are milliseconds since the Unix
+Fields have the names of `replication.api.messages`, whose one function fills these messages. Times are milliseconds since the Unix
 epoch, 0 where there is none; hashes lower-case hex; words such as "approve" those of the voting rules. A field `x_json` is `x`
 as JSON. Every call that is no stream needs a deadline. Errors carry google.rpc.ErrorInfo with a stable reason.
 """
@@ -48,7 +48,7 @@ class ProposeRequest(_message.Message):
     evidence_json: _builtins.str
     """An object of at most 64 KiB; empty for none."""
     window_ms: _builtins.int
-    """How long votes are collected, and how long the proposal lives; absent for what the rules say, 0 for no end.
+    """CallOptions long votes are collected, and how long the proposal lives; absent for what the rules say, 0 for no end.
     If the window is shorter than the one in the voting rules, an unsettled proposal expires at its end.
     """
     expiry_ms: _builtins.int
@@ -184,7 +184,7 @@ class ReportExecutionRequest(_message.Message):
 
     RECEIPT_FIELD_NUMBER: _builtins.int
     receipt: _builtins.bytes
-    """A signed receipt (`replication.records`) in canonical JSON."""
+    """A signed receipt (`replication.schema.records`) in canonical JSON."""
     def __init__(
         self,
         *,
@@ -219,7 +219,7 @@ class SubmitStatementRequest(_message.Message):
 Global___SubmitStatementRequest: _TypeAlias = SubmitStatementRequest  # noqa: Y015
 
 @_typing.final
-class ListPeopleRequest(_message.Message):
+class ListApproversRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -231,7 +231,7 @@ class ListPeopleRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPeopleRequest: _TypeAlias = ListPeopleRequest  # noqa: Y015
+Global___ListApproversRequest: _TypeAlias = ListApproversRequest  # noqa: Y015
 
 @_typing.final
 class GetProposalRequest(_message.Message):
@@ -450,7 +450,7 @@ class ProposalInfo(_message.Message):
     RECEIPTS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     APPROVALS_FIELD_NUMBER: _builtins.int
-    ASKED_BY_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
     SEEN_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
@@ -465,7 +465,7 @@ class ProposalInfo(_message.Message):
     status: _builtins.str
     """open, decided, executed or expired."""
     decision: _builtins.str
-    """pending, approved, rejected or no_quorum. Only approved authorises anything."""
+    """pending, approved, rejected or no_quorum. Only approved authorizes anything."""
     digest: _builtins.str
     """What votes refer to: its hash as a leaf of what its proposer has signed."""
     request_id: _builtins.str
@@ -473,7 +473,7 @@ class ProposalInfo(_message.Message):
     closes_ms: _builtins.int
     expires_ms: _builtins.int
     decided_ms: _builtins.int
-    asked_by: _builtins.str
+    requested_by: _builtins.str
     """On whose order the proposer says that it proposed."""
     entry: _builtins.int
     """The audit entry with the signed proposal."""
@@ -520,7 +520,7 @@ class ProposalInfo(_message.Message):
         receipts: _abc.Iterable[Global___ReceiptInfo] | None = ...,
         missing: _abc.Iterable[Global___MissingInfo] | None = ...,
         approvals: _abc.Iterable[Global___ApprovalInfo] | None = ...,
-        asked_by: _builtins.str = ...,
+        requested_by: _builtins.str = ...,
         entry: _builtins.int = ...,
         seen: _builtins.int = ...,
         ends: _abc.Iterable[Global___HoldInfo] | None = ...,
@@ -528,7 +528,7 @@ class ProposalInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "asked_by", b"asked_by", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "expires_ms", b"expires_ms", "id", b"id", "missing", b"missing", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -596,18 +596,18 @@ class VoteInfo(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     VOTED_MS_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
-    ASKED_BY_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
     voter_id: _builtins.str
     value: _builtins.str
     reason: _builtins.str
     revision: _builtins.int
-    """How often it was changed."""
+    """CallOptions often it was changed."""
     voted_ms: _builtins.int
     """By the voter's own clock."""
     entry: _builtins.int
     """The audit entry that has it."""
-    asked_by: _builtins.str
-    """The certificate on whose order the member says that it voted. Nobody else vouches for that."""
+    requested_by: _builtins.str
+    """The certificate on whose order the voter says that it voted. Nobody else vouches for that."""
     def __init__(
         self,
         *,
@@ -617,11 +617,11 @@ class VoteInfo(_message.Message):
         revision: _builtins.int = ...,
         voted_ms: _builtins.int = ...,
         entry: _builtins.int = ...,
-        asked_by: _builtins.str = ...,
+        requested_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_by", b"asked_by", "entry", b"entry", "reason", b"reason", "revision", b"revision", "value", b"value", "voted_ms", b"voted_ms", "voter_id", b"voter_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "reason", b"reason", "requested_by", b"requested_by", "revision", b"revision", "value", b"value", "voted_ms", b"voted_ms", "voter_id", b"voter_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -629,17 +629,17 @@ Global___VoteInfo: _TypeAlias = VoteInfo  # noqa: Y015
 
 @_typing.final
 class ApprovalInfo(_message.Message):
-    """A person's own word on a proposal."""
+    """An approver's own word on a proposal."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    PERSON_FIELD_NUMBER: _builtins.int
+    APPROVER_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     SIGNED_MS_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
-    person: _builtins.str
+    approver: _builtins.str
     value: _builtins.str
     """approve or reject."""
     reason: _builtins.str
@@ -651,7 +651,7 @@ class ApprovalInfo(_message.Message):
     def __init__(
         self,
         *,
-        person: _builtins.str = ...,
+        approver: _builtins.str = ...,
         value: _builtins.str = ...,
         reason: _builtins.str = ...,
         signed_ms: _builtins.int = ...,
@@ -660,7 +660,7 @@ class ApprovalInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "key", b"key", "person", b"person", "reason", b"reason", "signed_ms", b"signed_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approver", b"approver", "entry", b"entry", "key", b"key", "reason", b"reason", "signed_ms", b"signed_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -683,7 +683,7 @@ class TallyInfo(_message.Message):
     IS_CRITICAL_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     ENTRY_FIELD_NUMBER: _builtins.int
-    ASKED_BY_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
     decision: _builtins.str
     approve_count: _builtins.int
     reject_count: _builtins.int
@@ -699,7 +699,7 @@ class TallyInfo(_message.Message):
     cause: _builtins.str
     """settled, window, closed, expired, released or superseded."""
     entry: _builtins.int
-    asked_by: _builtins.str
+    requested_by: _builtins.str
     """On whose order the proposer says that it closed the vote."""
     def __init__(
         self,
@@ -717,11 +717,11 @@ class TallyInfo(_message.Message):
         is_critical: _builtins.bool = ...,
         cause: _builtins.str = ...,
         entry: _builtins.int = ...,
-        asked_by: _builtins.str = ...,
+        requested_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abstain_count", b"abstain_count", "approve_count", b"approve_count", "approve_weight", b"approve_weight", "asked_by", b"asked_by", "cause", b"cause", "decision", b"decision", "entry", b"entry", "is_critical", b"is_critical", "quorum_met", b"quorum_met", "quorum_required", b"quorum_required", "reject_count", b"reject_count", "reject_weight", b"reject_weight", "threshold_used", b"threshold_used", "total_voters", b"total_voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abstain_count", b"abstain_count", "approve_count", b"approve_count", "approve_weight", b"approve_weight", "cause", b"cause", "decision", b"decision", "entry", b"entry", "is_critical", b"is_critical", "quorum_met", b"quorum_met", "quorum_required", b"quorum_required", "reject_count", b"reject_count", "reject_weight", b"reject_weight", "requested_by", b"requested_by", "threshold_used", b"threshold_used", "total_voters", b"total_voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1098,7 +1098,7 @@ class ListEpochsRequest(_message.Message):
 Global___ListEpochsRequest: _TypeAlias = ListEpochsRequest  # noqa: Y015
 
 @_typing.final
-class GetListFileRequest(_message.Message):
+class GetStatusListFileRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -1121,10 +1121,10 @@ class GetListFileRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetListFileRequest: _TypeAlias = GetListFileRequest  # noqa: Y015
+Global___GetStatusListFileRequest: _TypeAlias = GetStatusListFileRequest  # noqa: Y015
 
 @_typing.final
-class ListFile(_message.Message):
+class StatusListFile(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTENT_FIELD_NUMBER: _builtins.int
@@ -1140,7 +1140,7 @@ class ListFile(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListFile: _TypeAlias = ListFile  # noqa: Y015
+Global___StatusListFile: _TypeAlias = StatusListFile  # noqa: Y015
 
 @_typing.final
 class VerifyChainRequest(_message.Message):
@@ -1194,7 +1194,7 @@ class EntryInfo(_message.Message):
     proposal_id: _builtins.str
     actor_id: _builtins.str
     data_json: _builtins.str
-    """What was signed, with its signatures, or what every node computes (`replication.records`)."""
+    """What was signed, with its signatures, or what every node computes (`replication.schema.records`)."""
     time_ms: _builtins.int
     """Time and height of its block."""
     height: _builtins.int
@@ -1283,7 +1283,7 @@ class EpochPage(_message.Message):
     LINKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """How each epoch ended, in order, as in the `epochs` of a certificate; at most 100. None: that epoch has not ended."""
+        """CallOptions each epoch ended, in order, as in the `epochs` of a certificate; at most 100. None: that epoch has not ended."""
 
     def __init__(
         self,
@@ -1369,7 +1369,7 @@ class GetStatusRequest(_message.Message):
 Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
 
 @_typing.final
-class ListMembersRequest(_message.Message):
+class ListVotersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -1381,7 +1381,7 @@ class ListMembersRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListMembersRequest: _TypeAlias = ListMembersRequest  # noqa: Y015
+Global___ListVotersRequest: _TypeAlias = ListVotersRequest  # noqa: Y015
 
 @_typing.final
 class SetLogLevelRequest(_message.Message):
@@ -1439,11 +1439,11 @@ class ClusterStatus(_message.Message):
     TALLY_QUORUM_FIELD_NUMBER: _builtins.int
     COMMIT_QUORUM_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
-    MEMBERS_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
     PENDING_COMMANDS_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
-    WHY_SILENT_FIELD_NUMBER: _builtins.int
+    SIGNING_DISABLED_REASON_FIELD_NUMBER: _builtins.int
     SUSPECTED_FIELD_NUMBER: _builtins.int
     CAN_PROGRESS_FIELD_NUMBER: _builtins.int
     CLOCK_MS_FIELD_NUMBER: _builtins.int
@@ -1453,8 +1453,8 @@ class ClusterStatus(_message.Message):
     MAY_VOTE_FIELD_NUMBER: _builtins.int
     UNRECORDED_VOTES_FIELD_NUMBER: _builtins.int
     MISSING_EVIDENCE_FIELD_NUMBER: _builtins.int
-    LIST_AGE_MS_FIELD_NUMBER: _builtins.int
-    MAX_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
+    STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
+    MAX_STATUS_LIST_AGE_MS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     name: _builtins.str
     epoch: _builtins.int
@@ -1462,13 +1462,13 @@ class ClusterStatus(_message.Message):
     coordinator: _builtins.str
     n: _builtins.int
     f: _builtins.int
-    """How many members may be faulty."""
+    """CallOptions many voters may be faulty."""
     tally_quorum: _builtins.int
     commit_quorum: _builtins.int
     node_id: _builtins.str
     pending_commands: _builtins.int
     version: _builtins.str
-    why_silent: _builtins.str
+    signing_disabled_reason: _builtins.str
     """Why this node signs nothing, and why it suspects the coordinator; empty when all is well."""
     suspected: _builtins.str
     can_progress: _builtins.bool
@@ -1477,21 +1477,21 @@ class ClusterStatus(_message.Message):
     certificate_expires_ms: _builtins.int
     clock_skew_ms: _builtins.int
     """By how much the node's clock is at least ahead of the client's, who finds that out: nodes leave it 0."""
-    list_age_ms: _builtins.int
+    status_list_age_ms: _builtins.int
     """The age of the newest status list that this node can prove, but at most the node's uptime."""
-    max_list_age_ms: _builtins.int
+    max_status_list_age_ms: _builtins.int
     """The age at which gates close, from the voting rules."""
     @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
+    def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterState]: ...
     @_builtins.property
     def counters(self) -> Global___Counters: ...
     @_builtins.property
     def follows(self) -> Global___FollowsInfo:
-        """Set if the node's policy is people."""
+        """Set if the node's policy is approvers."""
 
     @_builtins.property
     def may_vote(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Names of the certificates that can cast this member's vote from elsewhere; * for every operator."""
+        """Names of the certificates that can cast this voter's vote from elsewhere; * for every operator."""
 
     @_builtins.property
     def unrecorded_votes(self) -> Global___Backlog:
@@ -1514,11 +1514,11 @@ class ClusterStatus(_message.Message):
         tally_quorum: _builtins.int = ...,
         commit_quorum: _builtins.int = ...,
         node_id: _builtins.str = ...,
-        members: _abc.Iterable[Global___MemberState] | None = ...,
+        voters: _abc.Iterable[Global___VoterState] | None = ...,
         pending_commands: _builtins.int = ...,
         counters: Global___Counters | None = ...,
         version: _builtins.str = ...,
-        why_silent: _builtins.str = ...,
+        signing_disabled_reason: _builtins.str = ...,
         suspected: _builtins.str = ...,
         can_progress: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
@@ -1528,12 +1528,12 @@ class ClusterStatus(_message.Message):
         may_vote: _abc.Iterable[_builtins.str] | None = ...,
         unrecorded_votes: Global___Backlog | None = ...,
         missing_evidence: Global___Backlog | None = ...,
-        list_age_ms: _builtins.int = ...,
-        max_list_age_ms: _builtins.int = ...,
+        status_list_age_ms: _builtins.int = ...,
+        max_status_list_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "follows", b"follows", "missing_evidence", b"missing_evidence", "unrecorded_votes", b"unrecorded_votes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "follows", b"follows", "list_age_ms", b"list_age_ms", "max_list_age_ms", b"max_list_age_ms", "may_vote", b"may_vote", "members", b"members", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "why_silent", b"why_silent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_progress", b"can_progress", "certificate_expires_ms", b"certificate_expires_ms", "clock_ms", b"clock_ms", "clock_skew_ms", b"clock_skew_ms", "cluster_id", b"cluster_id", "commit_quorum", b"commit_quorum", "coordinator", b"coordinator", "counters", b"counters", "epoch", b"epoch", "f", b"f", "follows", b"follows", "max_status_list_age_ms", b"max_status_list_age_ms", "may_vote", b"may_vote", "missing_evidence", b"missing_evidence", "n", b"n", "name", b"name", "node_id", b"node_id", "pending_commands", b"pending_commands", "signing_disabled_reason", b"signing_disabled_reason", "status_list_age_ms", b"status_list_age_ms", "suspected", b"suspected", "tally_quorum", b"tally_quorum", "unrecorded_votes", b"unrecorded_votes", "version", b"version", "view", b"view", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1565,7 +1565,7 @@ Global___Backlog: _TypeAlias = Backlog  # noqa: Y015
 
 @_typing.final
 class FollowsInfo(_message.Message):
-    """A node votes when so many people of a group approve or reject, by keys of f + 1 places."""
+    """A node votes when so many approvers of a group approve or reject, by keys of f + 1 places."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1577,7 +1577,7 @@ class FollowsInfo(_message.Message):
     approve: _builtins.int
     reject: _builtins.int
     changes: _builtins.bool
-    """Whether it does so on changes of members, people and rules too."""
+    """Whether it does so on changes of voters, approvers and rules too."""
     def __init__(
         self,
         *,
@@ -1624,7 +1624,7 @@ class DeviceInfo(_message.Message):
 Global___DeviceInfo: _TypeAlias = DeviceInfo  # noqa: Y015
 
 @_typing.final
-class PersonInfo(_message.Message):
+class ApproverInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -1654,19 +1654,19 @@ class PersonInfo(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PersonInfo: _TypeAlias = PersonInfo  # noqa: Y015
+Global___ApproverInfo: _TypeAlias = ApproverInfo  # noqa: Y015
 
 @_typing.final
-class People(_message.Message):
+class Approvers(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ITEMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___PersonInfo]: ...
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApproverInfo]: ...
     def __init__(
         self,
         *,
-        items: _abc.Iterable[Global___PersonInfo] | None = ...,
+        items: _abc.Iterable[Global___ApproverInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1674,7 +1674,7 @@ class People(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___People: _TypeAlias = People  # noqa: Y015
+Global___Approvers: _TypeAlias = Approvers  # noqa: Y015
 
 @_typing.final
 class StatementInfo(_message.Message):
@@ -1700,8 +1700,8 @@ class StatementInfo(_message.Message):
 Global___StatementInfo: _TypeAlias = StatementInfo  # noqa: Y015
 
 @_typing.final
-class MemberState(_message.Message):
-    """A member as another one sees it."""
+class VoterState(_message.Message):
+    """A voter as another one sees it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1739,7 +1739,7 @@ class MemberState(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MemberState: _TypeAlias = MemberState  # noqa: Y015
+Global___VoterState: _TypeAlias = VoterState  # noqa: Y015
 
 @_typing.final
 class Counters(_message.Message):
@@ -1784,43 +1784,43 @@ class Membership(_message.Message):
 
     EPOCH_FIELD_NUMBER: _builtins.int
     BASE_HEIGHT_FIELD_NUMBER: _builtins.int
-    MEMBERS_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
     EXECUTORS_FIELD_NUMBER: _builtins.int
     NEWCOMERS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     base_height: _builtins.int
     """The block that began it."""
     @_builtins.property
-    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberInfo]:
+    def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterInfo]:
         """In the order in which they coordinate."""
 
     @_builtins.property
     def executors(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExecutorInfo]:
-        """Who signs receipts; where there are none, the members do."""
+        """Who signs receipts; where there are none, the voters do."""
 
     @_builtins.property
-    def newcomers(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberInfo]:
-        """Approved as members, who join when their nodes have caught up."""
+    def newcomers(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoterInfo]:
+        """Approved as voters, who join when their nodes have caught up."""
 
     def __init__(
         self,
         *,
         epoch: _builtins.int = ...,
         base_height: _builtins.int = ...,
-        members: _abc.Iterable[Global___MemberInfo] | None = ...,
+        voters: _abc.Iterable[Global___VoterInfo] | None = ...,
         executors: _abc.Iterable[Global___ExecutorInfo] | None = ...,
-        newcomers: _abc.Iterable[Global___MemberInfo] | None = ...,
+        newcomers: _abc.Iterable[Global___VoterInfo] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_height", b"base_height", "epoch", b"epoch", "executors", b"executors", "members", b"members", "newcomers", b"newcomers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_height", b"base_height", "epoch", b"epoch", "executors", b"executors", "newcomers", b"newcomers", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Membership: _TypeAlias = Membership  # noqa: Y015
 
 @_typing.final
-class MemberInfo(_message.Message):
+class VoterInfo(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -1856,7 +1856,7 @@ class MemberInfo(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MemberInfo: _TypeAlias = MemberInfo  # noqa: Y015
+Global___VoterInfo: _TypeAlias = VoterInfo  # noqa: Y015
 
 @_typing.final
 class ExecutorInfo(_message.Message):
@@ -1864,21 +1864,21 @@ class ExecutorInfo(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     PUBLIC_KEY_FIELD_NUMBER: _builtins.int
-    ASKED_MS_FIELD_NUMBER: _builtins.int
+    REQUESTED_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     public_key: _builtins.bytes
-    asked_ms: _builtins.int
+    requested_ms: _builtins.int
     """When it last asked this node for the list; 0 if not since the node started."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         public_key: _builtins.bytes = ...,
-        asked_ms: _builtins.int = ...,
+        requested_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_ms", b"asked_ms", "id", b"id", "public_key", b"public_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "public_key", b"public_key", "requested_ms", b"requested_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1912,17 +1912,17 @@ Global___AskRequest: _TypeAlias = AskRequest  # noqa: Y015
 class AskResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    ANSWERS_FIELD_NUMBER: _builtins.int
-    answers: _builtins.bytes
-    """A signedanswers."""
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    verdicts: _builtins.bytes
+    """A signedverdicts."""
     def __init__(
         self,
         *,
-        answers: _builtins.bytes = ...,
+        verdicts: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1934,7 +1934,7 @@ class ReferRequest(_message.Message):
 
     PERMIT_FIELD_NUMBER: _builtins.int
     permit: _builtins.bytes
-    """A permit in which a commit quorum says yes or people."""
+    """A permit in which a commit quorum says yes or approvers."""
     def __init__(
         self,
         *,
@@ -1949,7 +1949,7 @@ class ReferRequest(_message.Message):
 Global___ReferRequest: _TypeAlias = ReferRequest  # noqa: Y015
 
 @_typing.final
-class Referral(_message.Message):
+class ApprovalRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PROPOSAL_ID_FIELD_NUMBER: _builtins.int
@@ -1973,10 +1973,10 @@ class Referral(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Referral: _TypeAlias = Referral  # noqa: Y015
+Global___ApprovalRequest: _TypeAlias = ApprovalRequest  # noqa: Y015
 
 @_typing.final
-class ListAnswersRequest(_message.Message):
+class ListVerdictsRequest(_message.Message):
     """What is 0 or empty does not restrict."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2012,10 +2012,10 @@ class ListAnswersRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListAnswersRequest: _TypeAlias = ListAnswersRequest  # noqa: Y015
+Global___ListVerdictsRequest: _TypeAlias = ListVerdictsRequest  # noqa: Y015
 
 @_typing.final
-class AnswerPage(_message.Message):
+class VerdictPage(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EXCERPTS_FIELD_NUMBER: _builtins.int
@@ -2038,4 +2038,4 @@ class AnswerPage(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AnswerPage: _TypeAlias = AnswerPage  # noqa: Y015
+Global___VerdictPage: _TypeAlias = VerdictPage  # noqa: Y015

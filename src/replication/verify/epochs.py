@@ -1,8 +1,8 @@
-"""Verified membership history: the genesis file, then one `EpochProof` for each change of members or rules.
+"""Verified membership history: the genesis file, then one `EpochProof` for each change of voters or rules.
 
-The last block of an epoch holds the change and is signed by a commit quorum of the old members, so each epoch vouches
-for the next. Headers name their members by digest. A rejoin after a lost disk leaves that digest unchanged and needs no
-proof; otherwise one member could lengthen every certificate at will.
+The last block of an epoch holds the change and is signed by a commit quorum of the old voters, so each epoch vouches
+for the next. Headers name their voters by digest. A rejoin after a lost disk leaves that digest unchanged and needs no
+proof; otherwise one voter could lengthen every certificate at will.
 
 A quorum of retired keys can still sign for their epoch. So a verifier keeps the proofs that it has seen, and refuses
 any block beyond an epoch's known end, and any second ending.
@@ -15,9 +15,9 @@ from dataclasses import replace
 
 from replication._util.codec import Digest, Form, MalformedError, Number, decode, digest_of, encode
 from replication.crypto.merkle import root_from_path
-from replication.schema.epochs import Add, Amend, Approvable, Epoch, Hire, Member, Remove, Replace, admit
+from replication.schema.epochs import Add, AddExecutor, Approvable, Epoch, Remove, Replace, UpdateRules, Voter, admit
 from replication.schema.genesis import Genesis
-from replication.schema.records import Change, Commit, Entry, Fresh, Header, QuorumCertificate, Rejoin, Signed
+from replication.schema.records import Change, Commit, Entry, HeadAttestation, Header, QuorumCertificate, Rejoin, Signed
 from replication.verify.errors import VerificationError, read, require
 from replication.verify.tally import Count, signers_needed
 
@@ -40,14 +40,14 @@ def read_links(raws: Iterable[bytes]) -> tuple[EpochProof, ...]:
 
 
 class Epochs(Form, frozen=True, tag="epochs"):
-    """The file format of a `Succession`."""
+    """The file format of a `EpochChain`."""
 
     cluster: Digest
     links: tuple[EpochProof, ...]
 
 
-class Succession:
-    """The verified epochs with distinct members or rules. `ends[i]` is the last header before `epochs[i + 1]`."""
+class EpochChain:
+    """The verified epochs with distinct voters or rules. `ends[i]` is the last header before `epochs[i + 1]`."""
 
     def __init__(self, genesis: Genesis) -> None:
         self.genesis = genesis
@@ -56,7 +56,7 @@ class Succession:
         self.links: list[EpochProof] = []
 
     @classmethod
-    def read(cls, raw: bytes, genesis: Genesis) -> Succession:
+    def read(cls, raw: bytes, genesis: Genesis) -> EpochChain:
         """Read what `text` wrote, and check it. Raises VerificationError."""
         kept = read(raw, Epochs, "epochs: ")
         require(kept.cluster == genesis.cluster, "epochs: the file is of another cluster than the genesis file")
@@ -78,7 +78,7 @@ class Succession:
     def pins(self) -> list[str]:
         """NUMBER:DIGEST of each proven epoch, oldest first: what a new host is given beside the genesis file.
 
-        The digest covers every block that ended an epoch on the way. One over the members alone would not do: retired
+        The digest covers every block that ended an epoch on the way. One over the voters alone would not do: retired
         keys could sign another last block that makes the same change, with a list of their own choice.
         """
         pins = [f"0:{self.genesis.cluster}"]
@@ -87,7 +87,7 @@ class Succession:
         return pins
 
     def at(self, number: int) -> Epoch:
-        """The members and rules in epoch `number`, as far as changes are known. `check_commit` detects a missing
+        """The voters and rules in epoch `number`, as far as changes are known. `check_commit` detects a missing
         one.
         """
         return next(epoch for epoch in reversed(self.epochs) if epoch.number <= number)
@@ -110,7 +110,7 @@ class Succession:
         self.ends.append(header)
         self.epochs.append(epoch)
 
-    def learn(self, other: Succession) -> bool:
+    def learn(self, other: EpochChain) -> bool:
         """Add the epochs that `other` has verified beyond these; return whether there were any. Raises
         VerificationError if the two disagree, which means that retired keys signed one of them.
         """
@@ -118,7 +118,7 @@ class Succession:
             require(
                 end == its and self.epochs[number + 1] == other.epochs[number + 1],
                 f"epoch {end.epoch} is known to have ended otherwise, with block {end.height}: keys that were replaced "
-                "have signed one of the two. Ask those who run the members which is theirs",
+                "have signed one of the two. Ask those who run the voters which is theirs",
             )
         known, proven = len(self.links), len(other.links)  # a whole record that was replayed leaves no links
         self.epochs += other.epochs[known + 1 : proven + 1]
@@ -128,10 +128,11 @@ class Succession:
 
     def check_commit(self, commit: QuorumCertificate[Commit]) -> Header:
         """Verify a commit certificate and return its header. Raises VerificationError."""
-        header, where = commit.record.header, f"the certificate of block {commit.record.height}"
+        header = commit.record.header
+        where = f"the certificate of block {commit.record.height}"
         require(header.cluster == self.genesis.cluster, f"{where} is of another cluster")
         epoch = self.at(header.epoch)
-        is_known = header.members == epoch.digest
+        is_known = header.voters == epoch.digest
         require(
             is_known,
             f"{where}: who is in epoch {header.epoch} is not proven: a change after epoch {epoch.number} is missing",
@@ -140,17 +141,18 @@ class Succession:
         self.check_block(header)
         return header
 
-    def check_quorum(self, certificate: QuorumCertificate[Commit | Fresh], where: str) -> None:
+    def check_quorum(self, certificate: QuorumCertificate[Commit | HeadAttestation], where: str) -> None:
         """Check that a commit quorum of its epoch has signed a record."""
-        count, needed = len(certificate.signatures), signers_needed(self.at(certificate.record.epoch).n)
+        count = len(certificate.signatures)
+        needed = signers_needed(self.at(certificate.record.epoch).n)
         require(count >= needed, f"{where} has {count} signatures, and needs {needed}")
         for statement in certificate.statements:
             self.check_signed(statement, statement.signer, where)
 
     def check_signed(self, signed: Signed, signer: str, where: str) -> None:
-        """Check that `signer` signed the record and was a member in its epoch. `where` prefixes the error."""
+        """Check that `signer` signed the record and was a voter in its epoch. `where` prefixes the error."""
         key = self.at(signed.record.epoch).key(signer)
-        require(key is not None, f"{where}: {signer!r:.80} is no member in epoch {signed.record.epoch}")
+        require(key is not None, f"{where}: {signer!r:.80} is no voter in epoch {signed.record.epoch}")
         is_theirs = (signed.record.cluster, signed.signer) == (self.genesis.cluster, signer)
         require(is_theirs and signed.verifies(key or b""), f"{where}: the signature of {signer} does not verify")
 
@@ -175,16 +177,16 @@ class Succession:
             is_there = sequence >= end.size if epoch > end.epoch else sequence < end.size
             require(is_there, f"entry {sequence} is not of epoch {epoch}: replaced keys have signed this")
 
-    def copy(self) -> Succession:
+    def copy(self) -> EpochChain:
         """An independent copy."""
-        twin = Succession(self.genesis)
+        twin = EpochChain(self.genesis)
         twin.epochs, twin.ends, twin.links = self.epochs.copy(), self.ends.copy(), self.links.copy()
         return twin
 
-    def has_stayed(self, member: str, since: int, until: int) -> bool:
-        """Whether `member` had the same key in all epochs from `since` to `until`."""
+    def has_stayed(self, voter: str, since: int, until: int) -> bool:
+        """Whether `voter` had the same key in all epochs from `since` to `until`."""
         between = (epoch.number for epoch in self.epochs if since < epoch.number <= until)
-        keys = {self.at(number).key(member) for number in (since, *between)}
+        keys = {self.at(number).key(voter) for number in (since, *between)}
         return len(keys) == 1 and None not in keys
 
 
@@ -203,8 +205,9 @@ def check_inclusion(entry: Entry, index: int, size: int, path: tuple[str, ...], 
 
 def changed(epoch: Epoch, entry: Entry, genesis: Genesis) -> Epoch:
     """The epoch after a membership entry; independent of `identity.epochs.apply_change`. Raises VerificationError."""
-    data, number = entry.data, epoch.number + 1
-    require(entry.event_type == "membership", f"entry {entry.sequence} is no change of the epoch")
+    data = entry.data
+    number = epoch.number + 1
+    require(entry.event_type == "governance", f"entry {entry.sequence} is no change of the epoch")
     if isinstance(data, Signed) and isinstance(data.record, Rejoin):
         who = data.signer
         newcomer = next((one for one in epoch.newcomers if one.id == who), None)
@@ -217,8 +220,8 @@ def changed(epoch: Epoch, entry: Entry, genesis: Genesis) -> Epoch:
         if newcomer is None:
             return replace(epoch, number=number)
         others = tuple(one for one in epoch.newcomers if one.id != who)
-        members = (*epoch.members, newcomer)
-        return replace(epoch, number=number, members=members, newcomers=others, revision=epoch.revision + 1)
+        voters = (*epoch.voters, newcomer)
+        return replace(epoch, number=number, voters=voters, newcomers=others, revision=epoch.revision + 1)
     if not isinstance(data, Change):
         raise VerificationError(f"entry {entry.sequence} changes nothing")
     return proposed(epoch, bytes(data.change), genesis)
@@ -228,30 +231,33 @@ def proposed(epoch: Epoch, evidence: bytes, genesis: Genesis) -> Epoch:
     """The epoch that a proposed change would make. Raises VerificationError if it cannot be made."""
     try:
         change: Approvable = decode(evidence, Approvable)  # type: ignore[arg-type]  # a union is no type
-        members, executors, newcomers, rules = list(epoch.members), epoch.executors, epoch.newcomers, epoch.rules
-        if isinstance(change, Add | Hire | Replace):
-            new = change.executor if isinstance(change, Hire) else change.member
+        voters = list(epoch.voters)
+        executors = epoch.executors
+        newcomers = epoch.newcomers
+        rules = epoch.rules
+        if isinstance(change, Add | AddExecutor | Replace):
+            new = change.executor if isinstance(change, AddExecutor) else change.voter
             if not isinstance(change, Replace) or epoch.key(change.id) != new.public_key:
                 admit(new, genesis.nonce)
         if isinstance(change, Add):
-            newcomers = (*newcomers, change.member)
-        elif isinstance(change, Hire):
+            newcomers = (*newcomers, change.voter)
+        elif isinstance(change, AddExecutor):
             executors = (*executors, change.executor)
         elif isinstance(change, Replace):
-            members[[one.id for one in members].index(change.id)] = change.member
+            voters[[one.id for one in voters].index(change.id)] = change.voter
         elif isinstance(change, Remove):
-            members = [one for one in members if one.id != change.id]
+            voters = [one for one in voters if one.id != change.id]
             executors = tuple(one for one in executors if one.id != change.id)
             newcomers = tuple(one for one in newcomers if one.id != change.id)
-        elif isinstance(change, Amend):
+        elif isinstance(change, UpdateRules):
             step = change.rules.protocol_version - rules.protocol_version
             require(0 <= step <= 1, "the protocol version goes back, or skips one")
             rules = change.rules
-        after = Epoch(epoch.number, tuple[Member, ...](members), rules, executors, newcomers, epoch.revision)
+        after = Epoch(epoch.number, tuple[Voter, ...](voters), rules, executors, newcomers, epoch.revision)
         rules.require_satisfiable(after.ids, len(newcomers))  # shared with the nodes, like all that makes rules legal
     except (MalformedError, ValueError) as error:
         raise VerificationError(f"this change of the epoch cannot be made: {error}") from error
     require(after != epoch, "this change of the epoch would change nothing")
-    everybody = Count.of(after, "membership", "", "", dict.fromkeys(after.ids, "approve"), ())
+    everybody = Count.of(after, "governance", "", "", dict.fromkeys(after.ids, "approve"), ())
     require(everybody.decision == "approved", "after this change of the epoch there could never be another one")
     return replace(after, number=epoch.number + 1, revision=epoch.revision + 1)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from replication.schema.records import Commit, Equivocation, InclusionProof, Prepare, Propose, Signed, Timeout
-from replication.verify.epochs import Succession
+from replication.verify.epochs import EpochChain
 from replication.verify.errors import require
 
 
-def check_evidence(evidence: Equivocation, succession: Succession) -> int:
+def check_evidence(evidence: Equivocation, succession: EpochChain) -> int:
     """Check both signatures and the contradiction; returns the epoch. Raises VerificationError."""
-    accused, halves = evidence.accused, (evidence.first, evidence.second)
+    accused = evidence.accused
+    halves = (evidence.first, evidence.second)
     signed = [half.signed if isinstance(half, InclusionProof) else half for half in halves]
     for half, statement in zip(halves, signed, strict=True):
         require(
@@ -17,19 +18,21 @@ def check_evidence(evidence: Equivocation, succession: Succession) -> int:
             f"evidence against {accused}: a vote is not in its ballot",
         )
         succession.check_signed(statement, accused, f"evidence against {accused}")
-    first, second = signed[0].record, signed[1].record
+    first = signed[0].record
+    second = signed[1].record
     require(first.epoch == second.epoch, f"evidence against {accused}: the statements are of two epochs")
     if isinstance(halves[0], InclusionProof) and isinstance(halves[1], InclusionProof):
-        one, other = halves[0].item, halves[1].item
+        one = halves[0].item
+        other = halves[1].item
         is_lie = one != other and len({(vote.proposal, vote.revision, vote.height) for vote in (one, other)}) == 1
     else:
         is_lie = any(_excludes(a, b) for a, b in ((first, second), (second, first)))
-    require(is_lie, f"the evidence against {accused} shows nothing that a correct member would not sign")
+    require(is_lie, f"the evidence against {accused} shows nothing that a correct voter would not sign")
     return first.epoch
 
 
 def _excludes(one: Signed | object, other: object) -> bool:
-    """Whether a correct member that signed the one would not sign the other."""
+    """Whether a correct voter that signed the one would not sign the other."""
     if isinstance(one, Timeout) and isinstance(other, Timeout):
         return one.view == other.view and one != other
     for kind in (Propose, Prepare, Commit):

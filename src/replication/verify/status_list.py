@@ -1,7 +1,7 @@
 """The list as it is published: one head that changes, and files that are named by their digests.
 
     head.json                 the newest commit certificate and FRESH, and the digest of the epochs' links
-    epochs-SHA256.json        those links (`Succession`)
+    epochs-SHA256.json        those links (`EpochChain`)
     digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
     bucket-SHA256.json        the items of one bucket, or the digests of the buckets into which it is split
     restriction-SHA256.json   the evidence of a restrict that holds
@@ -19,9 +19,9 @@ from typing import Final
 
 from replication._util.codec import Digest, Form
 from replication.schema.epochs import Epoch
-from replication.schema.records import Commit, Fresh, Header, QuorumCertificate
+from replication.schema.records import Commit, HeadAttestation, Header, QuorumCertificate
 from replication.schema.status_list import BUCKETS, EMPTY, MAX_BUCKET_ITEMS, Item, Split, root_of
-from replication.verify.epochs import Succession
+from replication.verify.epochs import EpochChain
 from replication.verify.errors import read, require
 
 HEAD_FILE: Final = "head.json"
@@ -32,22 +32,22 @@ _MAX_BYTES: Final = {
     HEAD_FILE: 32 * 1024,  # two certificates of the largest cluster
     "digests": 67 * BUCKETS + 1,
     "restriction": 65 * 1024,  # the largest evidence, with its salt
-    "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is a person with all devices and places
-    "epochs": 16 * 1024 * 1024,  # thousands of changes of members
+    "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with all devices and places
+    "epochs": 16 * 1024 * 1024,  # thousands of changes of voters
 }
 
 
-class ListHead(Form, frozen=True, tag="listhead"):
+class StatusListHead(Form, frozen=True, tag="statuslisthead"):
     """`head.json`. `commit` is None until the cluster has committed a block: its list is empty then."""
 
     epochs: Digest
     commit: QuorumCertificate[Commit] | None = None
-    fresh: QuorumCertificate[Fresh] | None = None
+    fresh: QuorumCertificate[HeadAttestation] | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class ListReport:
-    """What a head proves: at `time_ms` the newest block had this height and list, and these were the members."""
+class StatusListReport:
+    """What a head proves: at `time_ms` the newest block had this height and list, and these were the voters."""
 
     epoch: Epoch
     height: int
@@ -78,9 +78,9 @@ def check_file(name: str, raw: bytes) -> bytes:
     return raw
 
 
-def read_head(raw: bytes) -> ListHead:
+def read_head(raw: bytes) -> StatusListHead:
     """Parse a head, without verifying it. Raises VerificationError."""
-    return read(raw, ListHead, f"{HEAD_FILE}: ")
+    return read(raw, StatusListHead, f"{HEAD_FILE}: ")
 
 
 def read_digests(raw: bytes) -> tuple[str, ...]:
@@ -95,7 +95,7 @@ def read_bucket(raw: bytes) -> tuple[Item, ...] | Split:
     return read(raw, Split, "a bucket: ") if raw.startswith(b"{") else read(raw, tuple[Item, ...], "a bucket: ")
 
 
-def verify_head(head: ListHead, known: Succession) -> ListReport:
+def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
     """Verify a head. `known` has the links that it names, and all that were proven before. Raises VerificationError."""
     header = None if head.commit is None else known.check_commit(head.commit)
     if known.ends:
@@ -104,16 +104,17 @@ def verify_head(head: ListHead, known: Succession) -> ListReport:
     fresh_ms = 0 if head.fresh is None else _check_fresh(head.fresh, header, known)
     if header is None:
         require(head.fresh, "no quorum has signed a list yet")
-        return ListReport(known.latest, 0, fresh_ms, EMPTY.root)
-    return ListReport(known.latest, header.height, max(header.time_ms, fresh_ms), header.state)
+        return StatusListReport(known.latest, 0, fresh_ms, EMPTY.root)
+    return StatusListReport(known.latest, header.height, max(header.time_ms, fresh_ms), header.state)
 
 
-def _check_fresh(certificate: QuorumCertificate[Fresh], header: Header | None, known: Succession) -> int:
-    fresh, latest = certificate.record, known.latest
+def _check_fresh(certificate: QuorumCertificate[HeadAttestation], header: Header | None, known: EpochChain) -> int:
+    fresh = certificate.record
+    latest = known.latest
     is_about_it = fresh.height == 0 if header is None else fresh.block == header.hash
     require(is_about_it, "FRESH is about another block than the commit certificate")
     # Only those who would sign the next block can say that there is none. The digest also exposes a withheld link.
-    is_current = fresh.epoch >= latest.number and fresh.members == latest.digest
-    require(is_current, f"FRESH is not of the members of epoch {latest.number}, the newest that is proven")
+    is_current = fresh.epoch >= latest.number and fresh.voters == latest.digest
+    require(is_current, f"FRESH is not of the voters of epoch {latest.number}, the newest that is proven")
     known.check_quorum(certificate, "FRESH")
     return fresh.time_ms

@@ -19,30 +19,31 @@ from replication.consensus.canonical import parse_canonical
 from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import is_target
 from replication.schema.epochs import Epoch
-from replication.schema.records import CountedApproval, Disclosure, Inline, SignedProposal, Tally, evidence_text
+from replication.schema.records import CountedApproval, Disclosure, Inline, Proposal, Tally, evidence_text
 from replication.schema.voting_rules import Rules
 from replication.verify.errors import VerificationError, require
 
-_CRITICAL = ("terminate", "escalate", "release", "membership", "permit")
+_CRITICAL = ("terminate", "escalate", "release", "governance", "permit")
 _ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit")
 HOLDS = ("quarantine", "terminate", "restrict")
 _BAD_PART = re.compile(r"/(\.{0,2}|\*)/| /|/ ")
 _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 
 
-def signers_needed(members: int) -> int:
-    """The commit quorum: the smallest size at which any two sets of members share more than f."""
-    return next(size for size in range(members + 1) if 2 * size - members > (members - 1) // 3)
+def signers_needed(voters: int) -> int:
+    """The commit quorum: the smallest size at which any two sets of voters share more than f."""
+    return next(size for size in range(voters + 1) if 2 * size - voters > (voters - 1) // 3)
 
 
-def evidence_of(proposal: SignedProposal, disclosure: Disclosure | None = None) -> dict[str, Any] | None:
+def evidence_of(proposal: Proposal, disclosure: Disclosure | None = None) -> dict[str, Any] | None:
     """What a proposal rests on; None if that takes a disclosure, and none is given.
 
     Raises VerificationError for the disclosure of something else, for evidence that is inline and must not be or the
     reverse, and unless it is a JSON object in canonical form.
     """
     require(disclosure is None or disclosure.salted == proposal.evidence, "the evidence is not what was proposed")
-    text, is_change = evidence_text(proposal.evidence, disclosure), proposal.action == "membership"
+    text = evidence_text(proposal.evidence, disclosure)
+    is_change = proposal.action == "governance"
     if isinstance(proposal.evidence, Inline):
         require(is_change or text == b"{}", "its evidence stands where it cannot be erased")
     else:
@@ -58,7 +59,7 @@ def evidence_of(proposal: SignedProposal, disclosure: Disclosure | None = None) 
     return found
 
 
-def check_target(proposal: SignedProposal) -> None:
+def check_target(proposal: Proposal) -> None:
     """Raise VerificationError unless the target is legal for the action (records.md, on targets)."""
     target = proposal.target
     is_legal = not target or is_target(target)
@@ -67,13 +68,13 @@ def check_target(proposal: SignedProposal) -> None:
     require(is_legal, "its target has no legal name")
 
 
-def check_seen(proposal: SignedProposal, proposal_id: str) -> None:
+def check_seen(proposal: Proposal, proposal_id: str) -> None:
     """Raise VerificationError if a release covers proposals that are not older than itself."""
     limit = number_of(proposal_id) - 1 if proposal.action == "release" else 0
     require(proposal.seen <= limit, f"it has seen = {proposal.seen}, and the limit is {limit}")
 
 
-def deadline(proposal: SignedProposal, proposed_ms: int, rules: Rules) -> tuple[int, str]:
+def deadline(proposal: Proposal, proposed_ms: int, rules: Rules) -> tuple[int, str]:
     """Until when votes on a proposal count, and the cause of a decision after that, under the proposal's `rules`."""
     expires = proposed_ms + min(proposal.expiry_ms or _LONGEST_LIFE_MS, _LONGEST_LIFE_MS)
     closes = proposed_ms + proposal.window_ms
@@ -93,8 +94,8 @@ class Count:
     action: str
     target: str
     votes: Mapping[str, str]
-    people: Mapping[str, str] = field(default_factory=dict)
-    """What people have said, by their names as groups write them."""
+    approvers: Mapping[str, str] = field(default_factory=dict)
+    """What approvers have said, by their names as groups write them."""
 
     @classmethod
     def of(
@@ -104,13 +105,13 @@ class Count:
         membership.
         """
         votes = {voter: "abstain" if voter in excluded else value for voter, value in signed.items()}
-        if not epoch.rules.approval.proposer_counts and proposer in epoch and action != "membership":
+        if not epoch.rules.approval.proposer_counts and proposer in epoch and action != "governance":
             votes[proposer] = "abstain"
         return cls(epoch, action, target, votes)
 
-    def with_people(self, approvals: Mapping[str, CountedApproval]) -> Count:
-        """This count with the words of people."""
-        return replace(self, people={f"@{name}": word.value for name, word in approvals.items()})
+    def with_approvers(self, approvals: Mapping[str, CountedApproval]) -> Count:
+        """This count with the words of approvers."""
+        return replace(self, approvers={f"@{name}": word.value for name, word in approvals.items()})
 
     def heads(self, value: str) -> int:
         """The number of votes with this value."""
@@ -118,12 +119,12 @@ class Count:
 
     def weight(self, value: str) -> int:
         """The total weight of the votes with this value."""
-        return sum(member.weight for member in self.epoch.members if self.votes.get(member.id) == value)
+        return sum(voter.weight for voter in self.epoch.voters if self.votes.get(voter.id) == value)
 
     @property
     def faulty(self) -> int:
-        """How many of the members may be faulty."""
-        return (len(self.epoch.members) - 1) // 3
+        """How many of the voters may be faulty."""
+        return (len(self.epoch.voters) - 1) // 3
 
     @property
     def critical(self) -> bool:
@@ -142,7 +143,7 @@ class Count:
     @property
     def quorum(self) -> int:
         """The number of voters who must approve or reject."""
-        needed = len(self.epoch.members) * self.epoch.rules.quorum_fraction
+        needed = len(self.epoch.voters) * self.epoch.rules.quorum_fraction
         return max(-(-needed.numerator // needed.denominator), 2 * self.faulty + 1)
 
     @property
@@ -150,15 +151,16 @@ class Count:
         """The decision if these were all the votes."""
         if self.heads("approve") + self.heads("reject") < self.quorum:
             return "no_quorum"
-        yes, no = self.weight("approve"), self.weight("reject")
-        enough = signers_needed(len(self.epoch.members)) if self.critical else self.faulty + 1
+        yes = self.weight("approve")
+        no = self.weight("reject")
+        enough = signers_needed(len(self.epoch.voters)) if self.critical else self.faulty + 1
         approved = yes > no and yes >= self.threshold * (yes + no) and self.heads("approve") >= enough
         return "approved" if approved and self._groups_agree() else "rejected"
 
     def _groups_agree(self) -> bool:
         approval = self.epoch.rules.approval
         own = approval.actions[self.action].requires if self.action in approval.actions else {}
-        said = {**self.votes, **self.people}
+        said = {**self.votes, **self.approvers}
         return all(
             sum(said.get(voter) == "approve" for voter in approval.groups[group]) >= number
             for asked in (approval.requires, own)
@@ -170,13 +172,13 @@ class Count:
         """Whether no vote that is missing could change the decision. Approvals can only help and rejections only hurt,
         so the extreme completions speak for all; abstentions matter while there may be no quorum.
         """
-        missing = [member.id for member in self.epoch.members if member.id not in self.votes]
-        people = [name for group in self.epoch.rules.approval.groups.values() for name in group if name[:1] == "@"]
+        missing = [voter.id for voter in self.epoch.voters if voter.id not in self.votes]
+        approvers = [name for group in self.epoch.rules.approval.groups.values() for name in group if name[:1] == "@"]
         found = {
             replace(
                 self,
                 votes={**self.votes, **dict.fromkeys(missing, value)},
-                people={**dict.fromkeys(people, value), **self.people},
+                approvers={**dict.fromkeys(approvers, value), **self.approvers},
             ).decision
             for value in ("approve", "reject", "abstain")
         }
@@ -189,7 +191,7 @@ class Count:
             "approve_count": heads["approve"],
             "reject_count": heads["reject"],
             "abstain_count": heads["abstain"],
-            "total_voters": len(self.epoch.members),
+            "total_voters": len(self.epoch.voters),
             "quorum_required": self.quorum,
             "quorum_met": heads["approve"] + heads["reject"] >= self.quorum,
             "approve_weight": self.weight("approve"),

@@ -12,42 +12,44 @@ from replication.admin import ca
 from replication.admin.backups import back_up, restore
 from replication.admin.ca import files_of, fingerprints, renew_clients, rotate, trust
 from replication.admin.enrollment import finish, found, invite, read_request, renew, request, sign
-from replication.admin.provision import node_homes, provision_cluster
+from replication.admin.provision import node_node_dirs, provision_cluster
 from replication.crypto.pki import authority_of
 from replication.crypto.roles import CertificateForeignError, Role
 from replication.errors import OperatorError
-from replication.node.directory import check_home
+from replication.node.directory import check_node_dir
 
 
 class Place:
-    """A cluster by enrolment: an authority, one node, an executor, a viewer."""
+    """A cluster by enrollment: an authority, one node, an executor, a viewer."""
 
-    def __init__(self, folder: Path) -> None:
-        self.authority, self.node = folder / "authority", folder / "node-1"
-        self.executor, self.viewer = folder / "executor", folder / "viewer"
+    def __init__(self, directory: Path) -> None:
+        self.authority = directory / "authority"
+        self.node = directory / "node-1"
+        self.executor = directory / "executor"
+        self.viewer = directory / "viewer"
         self.file = self.authority / "ca" / "ca.crt"
         invitation = invite(self.authority, "test")
         node = request(self.node, invitation, Role.NODE, "node-1", "10.0.0.1:7001")
         found(self.authority, [node], [request(self.executor, invitation, Role.EXECUTOR, "executor-1")])
-        for home in (self.node, self.executor):
-            finish(home, self.bundle(home, sign_it=False))
+        for node_dir in (self.node, self.executor):
+            finish(node_dir, self.bundle(node_dir, sign_it=False))
         genesis = self.authority / "genesis.json"
         request(self.viewer, genesis, Role.VIEWER, "vera")
         finish(self.viewer, self.bundle(self.viewer))
-        self.homes = (self.node, self.executor, self.viewer)
+        self.node_dirs = (self.node, self.executor, self.viewer)
 
-    def bundle(self, home: Path, *, sign_it: bool = True) -> Path:
-        (asked,) = home.glob("*.join.json")
+    def bundle(self, node_dir: Path, *, sign_it: bool = True) -> Path:
+        (asked,) = node_dir.glob("*.join.json")
         if sign_it:
-            return sign(self.authority, asked, read_request(asked).role, new_key=home == self.viewer)[1]
+            return sign(self.authority, asked, read_request(asked).role, new_key=node_dir == self.viewer)[1]
         return self.authority / "bundles" / f"{asked.name.removesuffix('.join.json')}.bundle.json"
 
-    def trusted(self, home: Path) -> int:
-        (file,) = [*home.glob("ca.crt"), *home.glob("*/ca.crt")]
+    def trusted(self, node_dir: Path) -> int:
+        (file,) = [*node_dir.glob("ca.crt"), *node_dir.glob("*/ca.crt")]
         return file.read_bytes().count(b"BEGIN CERTIFICATE")
 
-    def certificate(self, home: Path) -> bytes:
-        (file,) = [file for file in home.rglob("*.crt") if file.name != "ca.crt"]
+    def certificate(self, node_dir: Path) -> bytes:
+        (file,) = [file for file in node_dir.rglob("*.crt") if file.name != "ca.crt"]
         return file.read_bytes()
 
 
@@ -62,24 +64,24 @@ def test_a_new_authority_takes_over(place: Place) -> None:
     assert rotate(place.authority) == place.file
     assert read_private(place.authority / "ca" / "ca.key") != stolen
     assert not (place.authority / "invitation.json").exists()
-    assert [trust(home, place.file) for home in place.homes] == [fingerprints(place.file.read_bytes())] * 3
+    assert [trust(node_dir, place.file) for node_dir in place.node_dirs] == [fingerprints(place.file.read_bytes())] * 3
     assert fingerprints(place.file.read_bytes())[1:] == fingerprints(old)
-    check_home(place.node)
-    for home in place.homes:
-        renew(home)
-        assert finish(home, place.bundle(home)).renewed
-        assert authority_of(place.certificate(home), place.file.read_bytes()) != old
+    check_node_dir(place.node)
+    for node_dir in place.node_dirs:
+        renew(node_dir)
+        assert finish(node_dir, place.bundle(node_dir)).renewed
+        assert authority_of(place.certificate(node_dir), place.file.read_bytes()) != old
     assert renew_clients(place.authority, 30) == ["admin"]
 
     rotate(place.authority, finish=True)
-    assert [len(trust(home, place.file)) for home in place.homes] == [1, 1, 1]
-    opened = check_home(place.node)
+    assert [len(trust(node_dir, place.file)) for node_dir in place.node_dirs] == [1, 1, 1]
+    opened = check_node_dir(place.node)
     assert opened.tls.authorities == place.file.read_bytes() != old
     certificate, key = issue(old, stolen, opened.genesis.cluster, Role.NODE, "node-1")
     (place.node / "tls" / "node.crt").write_bytes(certificate)
     (place.node / "tls" / "node.key").write_bytes(key)
     with pytest.raises(CertificateForeignError):
-        check_home(place.node)
+        check_node_dir(place.node)
 
 
 def test_nobody_cuts_themselves_off(place: Place) -> None:
@@ -90,15 +92,15 @@ def test_nobody_cuts_themselves_off(place: Place) -> None:
     assert place.file.read_bytes() == both
     renew_clients(place.authority, 30)
     rotate(place.authority, finish=True)
-    for home in place.homes:
-        before = place.trusted(home)
+    for node_dir in place.node_dirs:
+        before = place.trusted(node_dir)
         with pytest.raises(OperatorError, match="Have it issued again first"):
-            trust(home, place.file)
-        assert place.trusted(home) == before == 1
-        renew(home)
+            trust(node_dir, place.file)
+        assert place.trusted(node_dir) == before == 1
+        renew(node_dir)
         with pytest.raises(OperatorError, match=r"acp certs trust .* ca\.crt"):
-            finish(home, place.bundle(home))
-    check_home(place.node)
+            finish(node_dir, place.bundle(node_dir))
+    check_node_dir(place.node)
 
 
 @pytest.mark.parametrize("crash", ["write_file", "write_private"])
@@ -126,11 +128,11 @@ def test_what_cannot_be_trusted_changes_nothing(place: Place, tmp_path: Path) ->
             trust(place.node, bad)
     with pytest.raises(OperatorError, match=r"cannot be read"):
         trust(place.node, tmp_path / "none.crt")
-    with pytest.raises(OperatorError, match="no home"):
+    with pytest.raises(OperatorError, match="no node directory"):
         trust(tmp_path, place.file)
     with pytest.raises(OperatorError, match="acp certs rotate"):
         trust(place.authority, place.file)
-    with pytest.raises(OperatorError, match="not an authority's folder"):
+    with pytest.raises(OperatorError, match="not an authority's directory"):
         rotate(place.node)
     assert (place.node / "tls" / "ca.crt").read_bytes() == before
     for _ in range(3):
@@ -141,7 +143,7 @@ def test_what_cannot_be_trusted_changes_nothing(place: Place, tmp_path: Path) ->
 
 def test_there_has_to_be_a_cluster(tmp_path: Path) -> None:
     invite(tmp_path / "authority", "test")
-    for step in (rotate, lambda folder: renew_clients(folder, 1)):
+    for step in (rotate, lambda directory: renew_clients(directory, 1)):
         with pytest.raises(OperatorError, match=r"genesis\.json"):
             step(tmp_path / "authority")
 
@@ -157,25 +159,25 @@ def test_later_hosts_trust_the_authority_of_their_time(place: Place, tmp_path: P
         finish(late, bundle)
     assert len(trust(late, place.file)) == 1
     finish(late, bundle)
-    assert check_home(late).tls.authorities == place.file.read_bytes()
+    assert check_node_dir(late).tls.authorities == place.file.read_bytes()
 
 
-def test_a_folder_by_init_is_an_authority_too(tmp_path: Path) -> None:
-    """It certifies later members and executors, who trust what it trusts."""
-    folder = tmp_path / "cluster"
-    provision_cluster(folder, nodes=1)
-    rotate(folder)
+def test_a_directory_by_init_is_an_authority_too(tmp_path: Path) -> None:
+    """It certifies later voters and executors, who trust what it trusts."""
+    directory = tmp_path / "cluster"
+    provision_cluster(directory, nodes=1)
+    rotate(directory)
     for name, role, address in (("node-2", Role.NODE, "127.0.0.1:7999"), ("pager", Role.EXECUTOR, "")):
-        home = folder / name
-        asked = request(home, folder / "genesis.json", role, name, address)
-        trust(home, folder / "ca" / "ca.crt")
-        finish(home, sign(folder, asked, role)[1])
-        before = files_of(home, role).tls_key.read_bytes()
-        assert finish(home, sign(folder, renew(home), role)[1]).renewed
-        assert files_of(home, role).tls_key.read_bytes() != before
-    assert check_home(folder / "node-2").tls.authorities == (folder / "ca" / "ca.crt").read_bytes()
-    assert node_homes(folder) == [folder / "node-1", folder / "node-2"], "acp up starts it too"
-    assert sorted(renew_clients(folder, 1)) == ["admin", "executor", "guard", "operator", "viewer"]
+        node_dir = directory / name
+        asked = request(node_dir, directory / "genesis.json", role, name, address)
+        trust(node_dir, directory / "ca" / "ca.crt")
+        finish(node_dir, sign(directory, asked, role)[1])
+        before = files_of(node_dir, role).tls_key.read_bytes()
+        assert finish(node_dir, sign(directory, renew(node_dir), role)[1]).renewed
+        assert files_of(node_dir, role).tls_key.read_bytes() != before
+    assert check_node_dir(directory / "node-2").tls.authorities == (directory / "ca" / "ca.crt").read_bytes()
+    assert node_node_dirs(directory) == [directory / "node-1", directory / "node-2"], "acp up starts it too"
+    assert sorted(renew_clients(directory, 1)) == ["admin", "executor", "enforcer", "operator", "viewer"]
 
 
 def test_a_backup_has_the_authorities(place: Place, tmp_path: Path) -> None:
@@ -183,4 +185,4 @@ def test_a_backup_has_the_authorities(place: Place, tmp_path: Path) -> None:
     trust(place.node, place.file)
     back_up(place.node, tmp_path / "file", "a long passphrase")
     restore(tmp_path / "file", tmp_path / "back", lambda: "a long passphrase")
-    assert check_home(tmp_path / "back").tls == check_home(place.node).tls
+    assert check_node_dir(tmp_path / "back").tls == check_node_dir(place.node).tls

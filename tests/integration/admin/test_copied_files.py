@@ -10,7 +10,7 @@ import pytest
 from tests.support.recorder import Recorder
 
 from replication.admin.enrollment import finish, found, invite, request, sign
-from replication.admin.enrollment_files import EnrolmentError
+from replication.admin.enrollment_files import EnrollmentError
 from replication.admin.rules_file import read_rules
 from replication.cli.incidents import load_incidents
 from replication.cli.main import ExitCode, main
@@ -52,13 +52,13 @@ def test_proofs(change: Callable[[bytes], bytes], tmp_path: Path, capsys: pytest
 
 
 @each_way
-def test_enrolment(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
+def test_enrollment(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
     invitation = travelled(invite(tmp_path / "authority", "test"), change)
-    asked = travelled(request(tmp_path / "home", invitation, Role.NODE, "node-1", "127.0.0.1:7001"), change)
+    asked = travelled(request(tmp_path / "node_dir", invitation, Role.NODE, "node-1", "127.0.0.1:7001"), change)
     found(tmp_path / "authority", [asked])
     travelled(tmp_path / "authority" / "genesis.json", change)
     _, bundle = sign(tmp_path / "authority", asked, Role.NODE)
-    assert finish(tmp_path / "home", travelled(bundle, change)).is_member
+    assert finish(tmp_path / "node_dir", travelled(bundle, change)).is_voter
 
 
 @each_way
@@ -67,20 +67,21 @@ def test_the_list_of_who_has_which_name(change: Callable[[bytes], bytes], tmp_pa
     authority = tmp_path / "authority"
     invitation = invite(authority, "test")
     founder, *others = (
-        request(tmp_path / home, invitation, Role.NODE, name, "127.0.0.1:7001")
-        for home, name in (("a", "node-1"), ("b", "node-2"), ("c", "node-2"))
+        request(tmp_path / node_dir, invitation, Role.NODE, name, "127.0.0.1:7001")
+        for node_dir, name in (("a", "node-1"), ("b", "node-2"), ("c", "node-2"))
     )
     found(authority, [founder])
     travelled(authority / "ca" / "issued.txt", change)
     sign(authority, others[0], Role.NODE)
-    with pytest.raises(EnrolmentError, match="somebody has a certificate as node-2 already"):
+    with pytest.raises(EnrollmentError, match="somebody has a certificate as node-2 already"):
         sign(authority, others[1], Role.NODE)
 
 
 @each_way
 def test_a_list_of_refused_certificates(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
     """Where the last line had lost its end, the next certificate to refuse was put behind it, and let in."""
-    refused, own = tmp_path / "refused", tmp_path / "node.crt"
+    refused = tmp_path / "refused"
+    own = tmp_path / "node.crt"
     own.write_bytes(create_authority("any")[0])
     refuse(refused, own, f"{'ab' * 32} admin mallory")
     refuse(travelled(refused, change), own, "cd" * 32)
@@ -88,7 +89,7 @@ def test_a_list_of_refused_certificates(change: Callable[[bytes], bytes], tmp_pa
 
 
 @each_way
-def test_what_people_write(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
+def test_what_approvers_write(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
     evidence, incidents, rules = (tmp_path / name for name in ("evidence.json", "incidents.jsonl", "rules.toml"))
     evidence.write_text('{"score": 1,\n "seen": "twice"}\n', encoding="utf-8")
     incidents.write_text('{"action": "restrict", "evidence": {}}\n' * 2, encoding="utf-8")

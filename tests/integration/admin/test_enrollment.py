@@ -1,4 +1,4 @@
-"""Enrolment: hosts make their own keys, only public files travel, and a wrong file gets one clear error."""
+"""Enrollment: hosts make their own keys, only public files travel, and a wrong file gets one clear error."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from replication.admin import enrollment
 from replication.admin.addresses import plan_addresses
 from replication.admin.enrollment import finish, found, invite, renew, renew_by, renew_ending, request, sign
 from replication.admin.enrollment_files import Bundle, parse_request
-from replication.admin.provision import node_homes, provision_cluster
-from replication.client import open_folder
+from replication.admin.provision import node_node_dirs, provision_cluster
+from replication.client import open_directory
 from replication.crypto.pki import create_authority, create_request
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.node.directory import check_home
+from replication.node.directory import check_node_dir
 from replication.schema.genesis import load_genesis
 
 
 class Ceremony:
-    """An authority and four hosts, each with a folder of its own."""
+    """An authority and four hosts, each with a directory of its own."""
 
     def __init__(self, place: Path) -> None:
         self.place = place
@@ -38,9 +38,9 @@ class Ceremony:
         self.invitation = invite(self.authority, "test")
         self.requests = [self.ask(number) for number in (1, 2, 10, 3)]
 
-    def ask(self, number: int, folder: str = "host") -> Path:
-        home = self.place / f"{folder}-{number}"
-        return request(home, self.invitation, Role.NODE, f"node-{number}", f"10.0.0.{number}:7001")
+    def ask(self, number: int, directory: str = "host") -> Path:
+        node_dir = self.place / f"{directory}-{number}"
+        return request(node_dir, self.invitation, Role.NODE, f"node-{number}", f"10.0.0.{number}:7001")
 
     def bundle(self, name: str) -> Path:
         return self.authority / "bundles" / f"{name}.bundle.json"
@@ -72,18 +72,18 @@ def edited(file: Path, change: Callable[[dict[str, Any]], object]) -> Path:
     return file
 
 
-def test_homes_are_complete_and_no_private_key_has_travelled(ceremony: Ceremony) -> None:
+def test_node_dirs_are_complete_and_no_private_key_has_travelled(ceremony: Ceremony) -> None:
     genesis = load_genesis(ceremony.authority / "genesis.json")
     assert genesis.epoch.ids == ("node-1", "node-2", "node-3", "node-10")
     for number in (1, 2, 3, 10):
-        home = ceremony.place / f"host-{number}"
-        done = finish(home, ceremony.bundle(f"node-{number}"))
-        assert (done.is_member, done.renewed) == (True, False)
-        assert check_home(home).config.listen == "0.0.0.0:7001"
-        assert (home / "data" / "ledger.db").exists()
-        assert stat.S_IMODE((home / "keys" / "signing.pem").stat().st_mode) == 0o600
-        assert stat.S_IMODE((home / "tls" / "node.key").stat().st_mode) == 0o600
-        assert not (home / "tls" / "node.key.next").exists()
+        node_dir = ceremony.place / f"host-{number}"
+        done = finish(node_dir, ceremony.bundle(f"node-{number}"))
+        assert (done.is_voter, done.renewed) == (True, False)
+        assert check_node_dir(node_dir).config.listen == "0.0.0.0:7001"
+        assert (node_dir / "data" / "ledger.db").exists()
+        assert stat.S_IMODE((node_dir / "keys" / "signing.pem").stat().st_mode) == 0o600
+        assert stat.S_IMODE((node_dir / "tls" / "node.key").stat().st_mode) == 0o600
+        assert not (node_dir / "tls" / "node.key.next").exists()
     travelled = [ceremony.invitation, *ceremony.requests, *(ceremony.authority / "bundles").iterdir()]
     assert not any(b"PRIVATE" in file.read_bytes() for file in travelled)
     kept = [file for file in ceremony.authority.rglob("*") if file.is_file()]
@@ -92,54 +92,55 @@ def test_homes_are_complete_and_no_private_key_has_travelled(ceremony: Ceremony)
 
 
 def test_a_renewal_keeps_everything_but_the_transport_key(ceremony: Ceremony) -> None:
-    home = ceremony.place / "host-1"
-    finish(home, ceremony.bundle("node-1"))
-    before = {file: file.read_bytes() for file in home.rglob("*") if file.is_file()}
-    asked = renew(home)
-    assert check_home(home).tls.key == before[home / "tls" / "node.key"], "the old pair stays until then"
+    node_dir = ceremony.place / "host-1"
+    finish(node_dir, ceremony.bundle("node-1"))
+    before = {file: file.read_bytes() for file in node_dir.rglob("*") if file.is_file()}
+    asked = renew(node_dir)
+    assert check_node_dir(node_dir).tls.key == before[node_dir / "tls" / "node.key"], "the old pair stays until then"
     _, bundle = sign(ceremony.authority, asked, Role.NODE)
-    assert finish(home, bundle).renewed
-    after = {file: file.read_bytes() for file in home.rglob("*") if file.is_file()}
-    changed = {str(file.relative_to(home)) for file in after if before.get(file) != after[file]}
+    assert finish(node_dir, bundle).renewed
+    after = {file: file.read_bytes() for file in node_dir.rglob("*") if file.is_file()}
+    changed = {str(file.relative_to(node_dir)) for file in after if before.get(file) != after[file]}
     assert changed == {"tls/node.key", "tls/node.crt", "node-1.join.json"}
-    check_home(home)
+    check_node_dir(node_dir)
 
 
 def test_where_a_node_serves_metrics_is_said_with_the_bundle(ceremony: Ceremony) -> None:
-    home = ceremony.place / "host-1"
+    node_dir = ceremony.place / "host-1"
     with pytest.raises(OperatorError, match="host:port"):
-        finish(home, ceremony.bundle("node-1"), metrics="9101")
-    assert not (home / "config.toml").exists(), "refused before anything was done"
-    finish(home, ceremony.bundle("node-1"), metrics="127.0.0.1:9101")
-    assert check_home(home).config.monitoring.listen == "127.0.0.1:9101"
-    finish(home, ceremony.bundle("node-1"), metrics="10.0.0.1:9101")
-    assert check_home(home).config.monitoring.listen == "10.0.0.1:9101", "it may be said later, or again"
+        finish(node_dir, ceremony.bundle("node-1"), metrics="9101")
+    assert not (node_dir / "config.toml").exists(), "refused before anything was done"
+    finish(node_dir, ceremony.bundle("node-1"), metrics="127.0.0.1:9101")
+    assert check_node_dir(node_dir).config.monitoring.listen == "127.0.0.1:9101"
+    finish(node_dir, ceremony.bundle("node-1"), metrics="10.0.0.1:9101")
+    assert check_node_dir(node_dir).config.monitoring.listen == "10.0.0.1:9101", "it may be said later, or again"
 
 
 def test_who_may_have_a_node_vote_is_said_with_the_bundle(ceremony: Ceremony) -> None:
-    home, other = ceremony.place / "host-1", ceremony.place / "host-2"
+    node_dir = ceremony.place / "host-1"
+    other = ceremony.place / "host-2"
     bundle = ceremony.bundle("node-1")
     with pytest.raises(OperatorError, match="may_vote = 'a b' is not legal"):
-        finish(home, bundle, may_vote=["alice", "a b"])
-    assert not (home / "config.toml").exists()
-    finish(home, bundle)
-    assert check_home(home).config.may_vote == (), "only who is on its host"
-    finish(home, bundle, may_vote=["alice"])
-    finish(home, bundle, metrics="10.0.0.1:9101")
-    assert check_home(home).config.may_vote == ("alice",), "what is not said stays"
+        finish(node_dir, bundle, may_vote=["alice", "a b"])
+    assert not (node_dir / "config.toml").exists()
+    finish(node_dir, bundle)
+    assert check_node_dir(node_dir).config.may_vote == (), "only who is on its host"
+    finish(node_dir, bundle, may_vote=["alice"])
+    finish(node_dir, bundle, metrics="10.0.0.1:9101")
+    assert check_node_dir(node_dir).config.may_vote == ("alice",), "what is not said stays"
     finish(other, ceremony.bundle("node-2"), may_vote=["bob", "carol"])
-    assert check_home(other).config.may_vote == ("bob", "carol")
+    assert check_node_dir(other).config.may_vote == ("bob", "carol")
     viewer = ceremony.place / "vera"
     asked = request(viewer, ceremony.authority / "genesis.json", Role.VIEWER, "vera")
     with pytest.raises(OperatorError, match="only nodes vote"):
         finish(viewer, sign(ceremony.authority, asked, Role.VIEWER)[1], may_vote=["alice"])
 
 
-def test_a_later_member_follows_and_a_client_gets_a_folder(ceremony: Ceremony) -> None:
+def test_a_later_voter_follows_and_a_client_gets_a_directory(ceremony: Ceremony) -> None:
     later = request(ceremony.place / "five", ceremony.authority / "genesis.json", Role.NODE, "node-5", "five:7001")
     _, bundle = sign(ceremony.authority, later, Role.NODE)
-    assert not finish(ceremony.place / "five", bundle).is_member
-    assert check_home(ceremony.place / "five").config.joins
+    assert not finish(ceremony.place / "five", bundle).is_voter
+    assert check_node_dir(ceremony.place / "five").config.joins
     act = request(ceremony.place / "act", ceremony.invitation, Role.EXECUTOR, "act")
     _, bundle = sign(ceremony.authority, act, Role.EXECUTOR)
     finish(ceremony.place / "act", bundle)
@@ -202,19 +203,19 @@ def test_a_cluster_is_founded_once_and_of_its_own_nodes(ceremony: Ceremony, tmp_
     with pytest.raises(OperatorError, match="name node-1"):
         found(other.authority, [*other.requests, other.ask(1, "twice")])
     assert not (other.authority / "genesis.json").exists()
-    with pytest.raises(OperatorError, match="authority's folder"):
+    with pytest.raises(OperatorError, match="authority's directory"):
         found(tmp_path, other.requests)
 
 
 def test_a_bundle_must_answer_the_request(ceremony: Ceremony, tmp_path: Path) -> None:
-    home = ceremony.place / "host-1"
+    node_dir = ceremony.place / "host-1"
     with pytest.raises(OperatorError, match="node-2"):
-        finish(home, ceremony.bundle("node-2"))
+        finish(node_dir, ceremony.bundle("node-2"))
     other = Ceremony(tmp_path / "other")
     found(other.authority, other.requests)
     with pytest.raises(OperatorError, match="another cluster"):
-        finish(home, other.bundle("node-1"))
-    assert not (home / "config.toml").exists()
+        finish(node_dir, other.bundle("node-1"))
+    assert not (node_dir / "config.toml").exists()
     with pytest.raises(OperatorError, match="no request"):
         finish(tmp_path, ceremony.bundle("node-1"))
     stranger = other.place / "host-2"
@@ -224,7 +225,7 @@ def test_a_bundle_must_answer_the_request(ceremony: Ceremony, tmp_path: Path) ->
     mixed = tmp_path / "mixed.json"
     mixed.write_bytes(to_file(Bundle(genesis.raw.decode(), certificate.decode())))
     with pytest.raises(OperatorError, match="not issued by this cluster's authority"):
-        finish(home, mixed)
+        finish(node_dir, mixed)
 
 
 def forge(ceremony: Ceremony, forger: Path) -> Path:
@@ -271,14 +272,14 @@ def test_nobody_gets_a_role_because_they_ask_for_it(ceremony: Ceremony, role: Ro
     assert (ceremony.authority / "ca" / "issued.txt").read_bytes() == before
 
 
-def test_an_address_makes_nobody_another_member(ceremony: Ceremony, tmp_path: Path) -> None:
-    """A host says itself where it is reached, and could say the name of another member."""
+def test_an_address_makes_nobody_another_voter(ceremony: Ceremony, tmp_path: Path) -> None:
+    """A host says itself where it is reached, and could say the name of another voter."""
     liar = tmp_path / "liar"
     asked = request(liar, ceremony.invitation, Role.NODE, "node-5", "node-1:7004")
     finish(liar, sign(ceremony.authority, asked, Role.NODE)[1])
     certificate = x509.load_pem_x509_certificate((liar / "tls" / "node.crt").read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert names.get_values_for_type(x509.DNSName) == ["node-5.member.acp"]
+    assert names.get_values_for_type(x509.DNSName) == ["node-5.voter.acp"]
     fresh = Ceremony(tmp_path / "fresh")
     asked = request(tmp_path / "node-4", fresh.invitation, Role.NODE, "node-4", "Node-1:7004")
     with pytest.raises(OperatorError, match="node-4 has the address Node-1:7004, which bears the name of"):
@@ -302,25 +303,25 @@ def test_an_executor_founds_no_cluster_as_a_voter(tmp_path: Path) -> None:
 
 
 def test_a_renewal_beside_the_authority_gives_what_was_there(ceremony: Ceremony) -> None:
-    """Nobody looks at the request there, and the home belongs to somebody else than the authority."""
-    home = ceremony.place / "vera"
-    asked = request(home, ceremony.invitation, Role.VIEWER, "vera")
-    finish(home, sign(ceremony.authority, asked, Role.VIEWER)[1])
-    assert renew_by(ceremony.authority, home).renewed
+    """Nobody looks at the request there, and the node directory belongs to somebody else than the authority."""
+    node_dir = ceremony.place / "vera"
+    asked = request(node_dir, ceremony.invitation, Role.VIEWER, "vera")
+    finish(node_dir, sign(ceremony.authority, asked, Role.VIEWER)[1])
+    assert renew_by(ceremony.authority, node_dir).renewed
     for kind in ("crt", "key"):
-        shutil.copy(home / "clients" / f"viewer.{kind}", home / "clients" / f"admin.{kind}")
-    edited(home / "vera.join.json", lambda content: content.update(role="admin"))
-    with pytest.raises(OperatorError, match="that of viewer vera, but the home asks to be admin vera"):
-        renew_by(ceremony.authority, home)
+        shutil.copy(node_dir / "clients" / f"viewer.{kind}", node_dir / "clients" / f"admin.{kind}")
+    edited(node_dir / "vera.join.json", lambda content: content.update(role="admin"))
+    with pytest.raises(OperatorError, match="that of viewer vera, but the node directory asks to be admin vera"):
+        renew_by(ceremony.authority, node_dir)
     own, key = issue(*create_authority("test"), "00" * 32, Role.ADMIN, "vera")
-    (home / "clients" / "admin.crt").write_bytes(own)
-    write_private(home / "clients" / "admin.key", key)
+    (node_dir / "clients" / "admin.crt").write_bytes(own)
+    write_private(node_dir / "clients" / "admin.key", key)
     with pytest.raises(OperatorError, match="not issued by this cluster's authority"):
-        renew_by(ceremony.authority, home)
-    (home / "clients" / "admin.crt").write_bytes((ceremony.authority / "clients" / "admin.crt").read_bytes())
-    edited(home / "vera.join.json", lambda content: content.update(name="admin"))
+        renew_by(ceremony.authority, node_dir)
+    (node_dir / "clients" / "admin.crt").write_bytes((ceremony.authority / "clients" / "admin.crt").read_bytes())
+    edited(node_dir / "vera.join.json", lambda content: content.update(name="admin"))
     with pytest.raises(OperatorError, match="not a pair"):  # certificates are public, keys are not
-        renew_by(ceremony.authority, home)
+        renew_by(ceremony.authority, node_dir)
 
 
 def test_the_authority_has_a_line_for_each_certificate(ceremony: Ceremony) -> None:
@@ -330,18 +331,18 @@ def test_the_authority_has_a_line_for_each_certificate(ceremony: Ceremony) -> No
         *(["node", f"node-{number}"] for number in (1, 2, 3, 10)),
         ["admin", "admin"],
     ]
-    home = ceremony.place / "host-1"
-    finish(home, ceremony.bundle("node-1"))
-    renew_by(ceremony.authority, home, days=2)
+    node_dir = ceremony.place / "host-1"
+    finish(node_dir, ceremony.bundle("node-1"))
+    renew_by(ceremony.authority, node_dir, days=2)
     lines = issued.read_text().splitlines()
-    certificate = x509.load_pem_x509_certificate((home / "tls" / "node.crt").read_bytes())
+    certificate = x509.load_pem_x509_certificate((node_dir / "tls" / "node.crt").read_bytes())
     assert lines[-1].startswith(f"{certificate.fingerprint(hashes.SHA256()).hex()} node node-1 20")
-    key = check_home(home).signing_key.public_key.hex()
+    key = check_node_dir(node_dir).signing_key.public_key.hex()
     assert lines[-1].endswith(f" {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ} {key}")
     assert len(set(lines)) == len(lines) == 6
 
 
-def test_nobody_else_gets_a_members_certificate(ceremony: Ceremony) -> None:
+def test_nobody_else_gets_a_voters_certificate(ceremony: Ceremony) -> None:
     thief = ceremony.ask(1, "thief")
     issued = ceremony.authority / "ca" / "issued.txt"
     issued.write_bytes((b"x" * 99 + b"\n") * 50_000 + issued.read_bytes())  # over the years; the newest count
@@ -354,7 +355,7 @@ def test_nobody_else_gets_a_members_certificate(ceremony: Ceremony) -> None:
 
 
 def test_nobody_takes_the_name_of_somebody_else(ceremony: Ceremony, tmp_path: Path) -> None:
-    """Nodes let people vote by their names, and members of later epochs are not in the genesis file."""
+    """Nodes let approvers vote by their names, and voters of later epochs are not in the genesis file."""
     for number, (role, name, address) in enumerate(
         (
             (Role.OPERATOR, "alice", ""),
@@ -381,11 +382,11 @@ def test_nobody_takes_the_name_of_somebody_else(ceremony: Ceremony, tmp_path: Pa
 
 
 def test_a_node_that_replaces_another_knows_the_cluster_beforehand(ceremony: Ceremony, tmp_path: Path) -> None:
-    home = tmp_path / "new"
-    asked = request(home, ceremony.authority / "genesis.json", Role.NODE, "node-1", "10.0.0.9:7001")
+    node_dir = tmp_path / "new"
+    asked = request(node_dir, ceremony.authority / "genesis.json", Role.NODE, "node-1", "10.0.0.9:7001")
     _, bundle = sign(ceremony.authority, asked, Role.NODE, new_key=True)
-    assert not finish(home, bundle).is_member
-    assert check_home(home).config.joins
+    assert not finish(node_dir, bundle).is_voter
+    assert check_node_dir(node_dir).config.joins
 
 
 def test_addresses_may_be_given_whole() -> None:
@@ -396,12 +397,12 @@ def test_addresses_may_be_given_whole() -> None:
 def test_a_cluster_on_one_machine_renews_what_ends_soon(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     provision_cluster(directory, nodes=1, executors=["fence-1"])
-    homes = node_homes(directory)
-    assert renew_ending(directory, homes) == []
-    renew_by(directory, homes[0], days=29)
-    assert renew_ending(directory, homes) == homes[:1]
-    assert renew_ending(directory, homes, within_days=400) == [*homes, directory]
-    check_home(homes[0])
-    open_folder(directory).check()
+    node_dirs = node_node_dirs(directory)
+    assert renew_ending(directory, node_dirs) == []
+    renew_by(directory, node_dirs[0], days=29)
+    assert renew_ending(directory, node_dirs) == node_dirs[:1]
+    assert renew_ending(directory, node_dirs, within_days=400) == [*node_dirs, directory]
+    check_node_dir(node_dirs[0])
+    open_directory(directory).check()
     shutil.rmtree(directory / "clients")
-    assert renew_ending(directory, homes, within_days=400) == homes
+    assert renew_ending(directory, node_dirs, within_days=400) == node_dirs

@@ -1,4 +1,4 @@
-"""A cluster that is not one: real gRPC servers with mTLS for every member, over one dictionary of proposals.
+"""A cluster that is not one: real gRPC servers with mTLS for every voter, over one dictionary of proposals.
 
 It answers as `replication.api.messages` says, without consensus, so that the client and the command line can be tested alone.
 `fail_next` makes the next calls of a method fail in a chosen way, or later ones.
@@ -33,7 +33,7 @@ from replication.api.messages import Decision, EntryInfo, ProposalInfo, Proposal
 from replication.consensus.canonical import canonical_json
 from replication.crypto.keys import SigningKey
 from replication.schema.genesis import Genesis, load_genesis
-from replication.schema.permits import PermitAnswer
+from replication.schema.permits import PermitVerdict
 from replication.schema.records import Founding, NewView, Receipt, Signed
 from replication.verify.permits import LogExcerpt
 
@@ -79,7 +79,7 @@ class State:
 
 
 class FakeCluster:
-    """Servers for the members of the cluster in `directory`, which is made if there is none."""
+    """Servers for the voters of the cluster in `directory`, which is made if there is none."""
 
     def __init__(self, directory: Path, nodes: int = 4) -> None:
         self.directory = directory
@@ -87,8 +87,8 @@ class FakeCluster:
         self.genesis = load_genesis(genesis) if genesis.exists() else provision_cluster(directory, nodes=nodes)
         self.state = State(self.genesis)
         self.servers: dict[str, grpc.Server] = {}
-        for member in self.genesis.epoch.ids:
-            self.start(member)
+        for voter in self.genesis.epoch.ids:
+            self.start(voter)
 
     def __enter__(self) -> FakeCluster:
         return self
@@ -109,25 +109,25 @@ class FakeCluster:
         }
         return Recorder(self.genesis, keys)
 
-    def start(self, member_id: str) -> None:
-        """Start (again) the server of one member."""
-        member = self.genesis.epoch.get(member_id)
-        assert member is not None
-        tls = self.directory / member_id / "tls"
+    def start(self, voter_id: str) -> None:
+        """Start (again) the server of one voter."""
+        voter = self.genesis.epoch.get(voter_id)
+        assert voter is not None
+        tls = self.directory / voter_id / "tls"
         credentials = grpc.ssl_server_credentials(
             [((tls / "node.key").read_bytes(), (tls / "node.crt").read_bytes())],
             (tls / "ca.crt").read_bytes(),
             require_client_auth=True,
         )
         server = grpc.server(futures.ThreadPoolExecutor(4))
-        server.add_generic_rpc_handlers(tuple(Service(member_id, self.state).handlers()))
-        server.add_secure_port(member.address, credentials)
+        server.add_generic_rpc_handlers(tuple(Service(voter_id, self.state).handlers()))
+        server.add_secure_port(voter.address, credentials)
         server.start()
-        self.servers[member_id] = server
+        self.servers[voter_id] = server
 
-    def stop(self, member_id: str) -> None:
-        """Stop the server of one member."""
-        self.servers.pop(member_id).stop(None).wait(5)
+    def stop(self, voter_id: str) -> None:
+        """Stop the server of one voter."""
+        self.servers.pop(voter_id).stop(None).wait(5)
 
     def fail_next(self, method: str, code: grpc.StatusCode, *, times: int = 1, after: int = 0, **details: str) -> None:
         """Let the next calls of `method` fail, or those `after` so many; `details` are the fields of `Failure`."""
@@ -164,7 +164,8 @@ class Service:
             yield grpc.method_handlers_generic_handler(f"replication.v1.{name}", methods)
 
     def _handler(self, call: methods_module.Call) -> Any:
-        request, answer = call.request_message, call.answer_message
+        request = call.request_message
+        answer = call.answer_message
         method: Callable[..., Any] = getattr(self, re.sub(r"(?<!^)(?=[A-Z])", "_", call.method).lower(), self.unknown)
 
         def respond(ask: Any, context: Any) -> Any:
@@ -201,9 +202,9 @@ class Service:
                 return waiting.pop(0)
         return None
 
-    def list_answers(self, _ask: Any, _context: Any) -> messages.AnswerPage:
-        answer = PermitAnswer(1, "ab" * 32, "guard", self.state.answered, "pay", 1, "no", self.state.answered)
-        return messages.AnswerPage((encode(LogExcerpt(self.node, ((answer, ()),))),), 0)
+    def list_verdicts(self, _ask: Any, _context: Any) -> messages.VerdictPage:
+        answer = PermitVerdict(1, "ab" * 32, "enforcer", self.state.answered, "pay", 1, "deny", self.state.answered)
+        return messages.VerdictPage((encode(LogExcerpt(self.node, ((answer, ()),))),), 0)
 
     def unknown(self, _ask: Any, context: Any) -> NoReturn:
         """A call that nobody has made here so far."""
@@ -265,9 +266,9 @@ class Service:
     def list_holds(self, _ask: messages.ListHoldsRequest, _context: Any) -> messages.Holds:
         return messages.Holds(())
 
-    def list_people(self, _ask: messages.ListPeopleRequest, _context: Any) -> messages.People:
-        return messages.People(
-            (messages.PersonInfo("anna", (messages.DeviceInfo(bytes(32), "phone", ("https://a",)),), 1, ()),)
+    def list_approvers(self, _ask: messages.ListApproversRequest, _context: Any) -> messages.Approvers:
+        return messages.Approvers(
+            (messages.ApproverInfo("anna", (messages.DeviceInfo(bytes(32), "phone", ("https://a",)),), 1, ()),)
         )
 
     def report_execution(self, ask: messages.ReportExecutionRequest, context: Any) -> ProposalInfo:
@@ -307,7 +308,7 @@ class Service:
 
     def get_history(self, ask: messages.GetHistoryRequest, context: Any) -> messages.VotePage:
         if ask.voter_id not in self.state.genesis.epoch:
-            fail(context, grpc.StatusCode.NOT_FOUND, "VOTER_UNKNOWN", f"{ask.voter_id} is not a member.")
+            fail(context, grpc.StatusCode.NOT_FOUND, "VOTER_UNKNOWN", f"{ask.voter_id} is not a voter.")
         votes = [(item.id, item.vote_of(ask.voter_id)) for item in self.state.proposals.values()]
         return messages.VotePage(tuple(messages.PastVote(about, vote) for about, vote in votes if vote is not None), 0)
 
@@ -354,9 +355,9 @@ class Service:
 
     def get_status(self, _ask: messages.GetStatusRequest, _context: Any) -> messages.ClusterStatus:
         genesis = self.state.genesis
-        members = tuple(
-            messages.MemberState(member.id, member.address, True, 3 if member.id == self.node else 2, 7, HEAD, 1, 0)
-            for member in genesis.epoch.members
+        voters = tuple(
+            messages.VoterState(voter.id, voter.address, True, 3 if voter.id == self.node else 2, 7, HEAD, 1, 0)
+            for voter in genesis.epoch.voters
         )
         return messages.ClusterStatus(
             cluster_id=genesis.cluster,
@@ -364,16 +365,16 @@ class Service:
             epoch=0,
             view=0,
             coordinator="node-1",
-            n=len(members),
-            f=(len(members) - 1) // 3,
+            n=len(voters),
+            f=(len(voters) - 1) // 3,
             tally_quorum=3,
             commit_quorum=3,
             node_id=self.node,
-            members=members,
+            voters=voters,
             pending_commands=0,
             counters=messages.Counters(),
             version="",
-            why_silent="waiting to hear from others" if self._is_muted() else "",
+            signing_disabled_reason="waiting to hear from others" if self._is_muted() else "",
             clock_ms=time.time_ns() // 1_000_000 + self.state.clock_offsets_ms.get(self.node, 0),
         )
 
@@ -382,10 +383,10 @@ class Service:
         self.state.muted_for[self.node] = left - 1
         return left > 0
 
-    def list_members(self, _ask: messages.ListMembersRequest, _context: Any) -> messages.Membership:
-        members = self.state.genesis.epoch.members
+    def list_voters(self, _ask: messages.ListVotersRequest, _context: Any) -> messages.Membership:
+        voters = self.state.genesis.epoch.voters
         return messages.Membership(
-            0, 0, tuple(messages.MemberInfo(m.id, m.address, m.public_key, m.weight) for m in members)
+            0, 0, tuple(messages.VoterInfo(m.id, m.address, m.public_key, m.weight) for m in voters)
         )
 
     def set_log_level(self, _ask: messages.SetLogLevelRequest, _context: Any) -> messages.LogLevel:
@@ -394,7 +395,7 @@ class Service:
 
 def decided(proposal: ProposalInfo, decision: Decision, cause: str) -> ProposalInfo:
     """The same proposal with its decision."""
-    is_critical = proposal.action == "membership"
+    is_critical = proposal.action == "governance"
     tally = messages.TallyInfo(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, cause, 1)
     return replace(
         proposal, status=ProposalStatus.DECIDED, decision=decision, decided_ms=1_700_000_000_500, tally=tally

@@ -17,7 +17,7 @@ from tests.integration.cli.fake_cluster import FakeCluster
 from replication.cli import bench
 from replication.cli.bench import WARM_UP_PROPOSALS, Measurement, measure
 from replication.cli.main import main
-from replication.client import open_folder
+from replication.client import open_directory
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -34,7 +34,7 @@ def fake(tmp_path: Path) -> Iterator[FakeCluster]:
 
 
 def run(fake: FakeCluster, clients: int = CLIENTS, *, spread: bool = True) -> Measurement:
-    return asyncio.run(measure(open_folder(fake.directory), clients=clients, seconds=0.3, spread=spread))
+    return asyncio.run(measure(open_directory(fake.directory), clients=clients, seconds=0.3, spread=spread))
 
 
 @pytest.fixture
@@ -68,7 +68,8 @@ def test_without_spread_one_node_gets_everything(fake: FakeCluster) -> None:
 
 
 def test_a_node_that_dies_does_not_stop_it(fake: FakeCluster, load_until: LoadUntil) -> None:
-    under_load, is_dead = threading.Event(), threading.Event()
+    under_load = threading.Event()
+    is_dead = threading.Event()
 
     def kill() -> None:
         if under_load.wait(60):

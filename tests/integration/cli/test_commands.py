@@ -25,8 +25,8 @@ from replication.api.messages import Decision
 from replication.cli import audit
 from replication.cli.main import ExitCode, main
 from replication.cli.output import print_exactly
-from replication.client import Client, open_folder
-from replication.schema.epochs import Amend
+from replication.client import Client, open_directory
+from replication.schema.epochs import UpdateRules
 from replication.storage.proofs import links
 
 
@@ -67,7 +67,7 @@ def fake(shared: FakeCluster) -> FakeCluster:
 
 @pytest.fixture
 def acp(fake: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Run `acp` in this process, in the environment of a person who works with the fake cluster."""
+    """Run `acp` in this process, in the environment of an approver who works with the fake cluster."""
     monkeypatch.setenv("ACP_DIR", str(fake.directory))
 
     def run(*arguments: str) -> Answer:
@@ -84,12 +84,12 @@ def test_status_has_what_programs_need(acp: Run, fake: FakeCluster) -> None:
     assert answer.code == 0
     document = answer.json
     assert document["cluster_id"] == fake.genesis.cluster
-    wanted = {"epoch", "view", "coordinator", "n", "f", "tally_quorum", "commit_quorum", "members"}
+    wanted = {"epoch", "view", "coordinator", "n", "f", "tally_quorum", "commit_quorum", "voters"}
     assert wanted <= document.keys()
-    assert [member["id"] for member in document["members"]] == list(fake.genesis.epoch.ids)
-    member = {"id", "address", "reachable", "height", "audit_size", "audit_head"}
-    assert all(member <= item.keys() for item in document["members"])
-    assert all(item["height"] == 3 and item["audit_head"] == HEAD for item in document["members"])
+    assert [voter["id"] for voter in document["voters"]] == list(fake.genesis.epoch.ids)
+    voter = {"id", "address", "reachable", "height", "audit_size", "audit_head"}
+    assert all(voter <= item.keys() for item in document["voters"])
+    assert all(item["height"] == 3 and item["audit_head"] == HEAD for item in document["voters"])
 
 
 def test_status_asks_the_next_node(acp: Run, fake: FakeCluster) -> None:
@@ -98,15 +98,15 @@ def test_status_asks_the_next_node(acp: Run, fake: FakeCluster) -> None:
         document = acp("status", "--json").json
     finally:
         fake.start("node-1")
-    assert document["members"][0]["height"] == 2, "as another node heard last"
-    assert [item["answered"] for item in document["members"]] == [False, True, True, True]
+    assert document["voters"][0]["height"] == 2, "as another node heard last"
+    assert [item["answered"] for item in document["voters"]] == [False, True, True, True]
 
 
 def test_no_single_node_chooses_the_epoch_for_new_hosts(
     acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     book = fake.recorder().book
-    book.decide("membership", "", by="node-1", evidence=Amend(replace(book.epoch.rules, allow_vote_change=True)))
+    book.decide("governance", "", by="node-1", evidence=UpdateRules(replace(book.epoch.rules, allow_vote_change=True)))
     monkeypatch.setattr(fake.state, "epochs", tuple(map(encode, links(book.store, 1))))
     monkeypatch.setattr(fake.state, "withholding_epochs", {"node-1", "node-4"})
     assert acp("status", "--json").json["epoch_pin"].startswith("1:")
@@ -117,10 +117,10 @@ def test_status_can_ask_one_node(acp: Run) -> None:
     assert acp("status", "--node", "node-9").code == ExitCode.USAGE
 
 
-def test_status_for_people(acp: Run) -> None:
+def test_status_for_approvers(acp: Run) -> None:
     answer = acp("status")
     assert "coordinator node-1" in answer.out
-    assert "4 of 4 members reachable: can decide" in answer.out
+    assert "4 of 4 voters reachable: can decide" in answer.out
     assert answer.err == ""
 
 
@@ -191,7 +191,7 @@ def test_vote(acp: Run, fake: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize(("answer", "is_cast"), [("y\n", True), ("yes\n", True), ("\n", False), ("", False)])
-def test_a_person_is_shown_what_a_vote_is_about(
+def test_a_approver_is_shown_what_a_vote_is_about(
     acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, answer: str, is_cast: bool
 ) -> None:
     acp("propose", "terminate", "agent-42", "--evidence", '{"score": 0.97}')
@@ -203,7 +203,7 @@ def test_a_person_is_shown_what_a_vote_is_about(
     assert acp("vote", "prop-0001", "approve", "--node", "node-2", "--yes").code == ExitCode.OK, "not asked"
 
 
-def test_a_person_is_told_that_a_record_does_nothing(acp: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_approver_is_told_that_a_record_does_nothing(acp: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     acp("propose", "terminate", "agent-42", "--wait")
     record = ("executor", "record", "prop-0001", "--outcome", "succeeded", "--detail", "by hand")
     at_terminal(monkeypatch, "\n")
@@ -215,7 +215,7 @@ def test_a_person_is_told_that_a_record_does_nothing(acp: Run, monkeypatch: pyte
 
 
 def at_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
-    """A person sits there and types this."""
+    """An approver sits there and types this."""
     monkeypatch.setattr("replication.cli.options.is_terminal", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
 
@@ -242,7 +242,7 @@ def test_proposals_and_show(acp: Run) -> None:
     shown = acp("show", "prop-0001").out
     assert "agent-1" in shown
     assert "it takes 3 votes for or against, most of them for" in shown
-    acp("propose", "membership", "--wait")
+    acp("propose", "governance", "--wait")
     assert "most of them for (at least 3)" in acp("show", "3").out
     missing = acp("show", "prop-0099", "--json")
     assert (missing.code, missing.out) == (ExitCode.NOT_FOUND, "")
@@ -258,7 +258,7 @@ def test_the_inbox_has_what_waits_for_one_vote(acp: Run, fake: FakeCluster, monk
     mine = acp("inbox", "--node", "node-2", "--json")
     assert (mine.code, [item["id"] for item in mine.json]) == (ExitCode.OK, ["prop-0002"])
     monkeypatch.delenv("ACP_DIR")
-    for there in (("--dir", str(fake.directory), "--node", "node-3"), ("--home", str(fake.directory / "node-4"))):
+    for there in (("--dir", str(fake.directory), "--node", "node-3"), ("--node-dir", str(fake.directory / "node-4"))):
         suggested = re.findall(r"acp (.*)", acp("inbox", *there).err)
         assert [acp(*shlex.split(words)).code for words in suggested] == [ExitCode.OK, ExitCode.OK]
     monkeypatch.setenv("ACP_DIR", str(fake.directory))
@@ -268,7 +268,7 @@ def test_the_inbox_has_what_waits_for_one_vote(acp: Run, fake: FakeCluster, monk
 
 
 def test_the_inbox_shows_the_most_urgent_and_the_way_to_the_rest(acp: Run, fake: FakeCluster) -> None:
-    with Client(open_folder(fake.directory)) as client:
+    with Client(open_directory(fake.directory)) as client:
         for number in range(60):
             client.propose("restrict", f"agent-{number}", window_ms=0, expiry_ms=1_000_000 - number)
     short = acp("inbox")
@@ -306,7 +306,7 @@ def test_audit_log_and_export(acp: Run, tmp_path: Path) -> None:
     assert len(acp("audit", "log", "--follow", "--limit", "1").out.splitlines()) == 1
     assert acp("audit", "log", "--from", "-1").code == ExitCode.USAGE
     unknown = acp("audit", "log", "--type", "foo")
-    assert (unknown.code, "'membership'" in unknown.err) == (ExitCode.USAGE, True)
+    assert (unknown.code, "'governance'" in unknown.err) == (ExitCode.USAGE, True)
     assert len(acp("audit", "export").out.splitlines()) == 3
     file = tmp_path / "record.jsonl"
     assert acp("audit", "export", "-o", str(file), "--json").json == {"file": str(file), "lines": 3}
@@ -365,14 +365,14 @@ def test_every_kind_of_failure_has_its_exit_code(acp: Run, fake: FakeCluster, st
 
 
 def test_a_cluster_that_is_down(acp: Run, fake: FakeCluster) -> None:
-    for member in list(fake.servers):
-        fake.stop(member)
+    for voter in list(fake.servers):
+        fake.stop(voter)
     try:
         answer = acp("proposals")
         status = acp("status", "--json")
     finally:
-        for member in fake.genesis.epoch.ids:
-            fake.start(member)
+        for voter in fake.genesis.epoch.ids:
+            fake.start(voter)
     assert (answer.code, status.code) == (ExitCode.UNAVAILABLE, ExitCode.UNAVAILABLE)
     assert (answer.out, status.out) == ("", "")
     assert "Is the node running?" in answer.err
@@ -389,7 +389,7 @@ def test_an_answer_that_is_not_right_is_an_internal_error(acp: Run, fake: FakeCl
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
 def test_any_text_can_be_shown_whatever_the_encoding(fake: FakeCluster, encoding: str) -> None:
     evidence = {"seen": "caf\N{LATIN SMALL LETTER E WITH ACUTE} \N{ROBOT FACE}"}
-    with Client(open_folder(fake.directory)) as client:
+    with Client(open_directory(fake.directory)) as client:
         client.propose("restrict", evidence=evidence)
 
     def show(*options: str) -> bytes:

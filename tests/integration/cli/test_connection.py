@@ -22,11 +22,11 @@ def test_which_cluster_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACP_DIR", "/inherited")
     inherited = Path("/inherited")
     assert Connection().with_defaults().directory == inherited
-    monkeypatch.setenv("ACP_HOME", "/node")
-    assert Connection().with_defaults().home is None
+    monkeypatch.setenv("ACP_NODE_DIR", "/node")
+    assert Connection().with_defaults().node_dir is None
     monkeypatch.delenv("ACP_DIR")
-    assert Connection().with_defaults().home == Path("/node")
-    assert Connection(directory=Path("/typed")).with_defaults().home is None
+    assert Connection().with_defaults().node_dir == Path("/node")
+    assert Connection(directory=Path("/typed")).with_defaults().node_dir is None
 
 
 def test_the_one_place_that_is_here(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_the_one_place_that_is_here(monkeypatch: pytest.MonkeyPatch, tmp_path: P
     monkeypatch.chdir("cluster")
     assert Connection().with_defaults().directory == Path()
     monkeypatch.chdir("node-2")
-    assert Connection().with_defaults().home == Path()
+    assert Connection().with_defaults().node_dir == Path()
     monkeypatch.chdir(tmp_path)
     assert main(["init", "another", "--nodes", "1"]) == 0
     assert Connection().with_defaults() == Connection(), "not one of two"

@@ -53,7 +53,7 @@ class Proof:
     proposal_id: str
     digest: str
     decision: str
-    authorises: bool
+    authorizes: bool
 
 
 @dataclass
@@ -94,45 +94,45 @@ def rehearse(verifier: Verifier, *incidents: IncidentCase) -> Answer:
     return report(outcomes, checks, 1.0)
 
 
-def failed(answer: Answer) -> set[str]:
-    return {check["name"] for check in document(answer)["checks"] if not check["passed"]}
+def failed(verdict: Answer) -> set[str]:
+    return {check["name"] for check in document(verdict)["checks"] if not check["passed"]}
 
 
-def document(answer: Answer) -> Any:
-    return answer.document
+def document(verdict: Answer) -> Any:
+    return verdict.document
 
 
 def test_when_all_is_well_it_passes(verifier: Verifier, capsys: pytest.CaptureFixture[str]) -> None:
-    answer = rehearse(verifier, incident(), incident(execute=False))
-    first, second = (item["proposal"] for item in document(answer)["incidents"])
+    verdict = rehearse(verifier, incident(), incident(execute=False))
+    first, second = (item["proposal"] for item in document(verdict)["incidents"])
     assert (first.proposer_id, first.status, second.status) == ("node-2", "executed", "decided")
-    assert document(answer)["passed"] is True
-    assert print_answers(answer, as_json=False) == 0
+    assert document(verdict)["passed"] is True
+    assert print_answers(verdict, as_json=False) == 0
     out = capsys.readouterr().out
     assert "Everything came out as expected." in out
     assert "FAILED" not in out
 
 
 def test_another_decision_than_expected_fails(verifier: Verifier, capsys: pytest.CaptureFixture[str]) -> None:
-    answer = rehearse(verifier, incident(), incident(Decision.REJECTED, execute=False))
+    verdict = rehearse(verifier, incident(), incident(Decision.REJECTED, execute=False))
     problem = "approved and decided, expected rejected and decided"
-    assert [item["problems"] for item in document(answer)["incidents"]] == [[], [problem]]
-    assert print_answers(answer, as_json=False) == 1
+    assert [item["problems"] for item in document(verdict)["incidents"]] == [[], [problem]]
+    assert print_answers(verdict, as_json=False) == 1
     assert "NOT everything" in capsys.readouterr().out
 
 
 def test_without_a_proof_nothing_is_executed(verifier: Verifier) -> None:
     verifier.broken = True
-    answer = rehearse(verifier, incident())
-    assert "broken on purpose" in document(answer)["incidents"][0]["problems"][0]
+    verdict = rehearse(verifier, incident())
+    assert "broken on purpose" in document(verdict)["incidents"][0]["problems"][0]
     assert [method for method, _ in verifier.fake.calls if method == "RecordExecution"] == []
-    assert {"certificates verified offline", "executions with a signed receipt"} <= failed(answer)
+    assert {"certificates verified offline", "executions with a signed receipt"} <= failed(verdict)
 
 
 def test_a_certificate_that_proves_something_else_is_found(verifier: Verifier) -> None:
     verifier.proves = "rejected"
-    answer = rehearse(verifier, incident())
-    assert "another decision" in document(answer)["incidents"][0]["problems"][0]
+    verdict = rehearse(verifier, incident())
+    assert "another decision" in document(verdict)["incidents"][0]["problems"][0]
     assert [method for method, _ in verifier.fake.calls if method == "RecordExecution"] == []
 
 

@@ -25,7 +25,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         record = fake.recorder()
         record.lie("node-2")
         record.book.keys["node-5"] = key_of("node-5")
-        record.change(Replace("node-4", record.book.member("node-5", address="localhost:7")))
+        record.change(Replace("node-4", record.book.voter("node-5", address="localhost:7")))
         record.lie("node-5")
         fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
         yield fake
@@ -50,10 +50,11 @@ def test_evidence_that_holds_is_verified(run: Run, cluster: FakeCluster) -> None
 
 
 def test_without_a_genesis_file_nothing_is_claimed(run: Run, cluster: FakeCluster) -> None:
-    folder, member = cluster.directory, cluster.genesis.epoch.members[0]
+    directory = cluster.directory
+    voter = cluster.genesis.epoch.voters[0]
     files = {"--cert": "clients/viewer.crt", "--key": "clients/viewer.key", "--ca": "ca/ca.crt"}
-    parts = [word for option, file in files.items() for word in (option, str(folder / file))]
-    code, found = run("--endpoint", f"{member.id}={member.address}", *parts)
+    parts = [word for option, file in files.items() for word in (option, str(directory / file))]
+    code, found = run("--endpoint", f"{voter.id}={voter.address}", *parts)
     assert (code, [item["verified"] for item in found]) == (ExitCode.OK, [None, None])
 
 

@@ -20,7 +20,8 @@ from replication.schema.epochs import Replace
 
 
 def test_whether_a_target_may_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    fleet, ask = Fleet(tmp_path), ("gate", "agent-7", "--dir", str(tmp_path))
+    fleet = Fleet(tmp_path)
+    ask = ("gate", "agent-7", "--dir", str(tmp_path))
     assert main(ask) == 0
     assert main(("gate", "a//b", *fleet.options)) == ExitCode.USAGE
     fleet.forget()
@@ -39,12 +40,15 @@ def test_whether_a_target_may_run(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 
 def test_keys_that_were_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """What they have signed verifies, but not for those who know of later members."""
-    record, thief = Recorder(), Recorder()
-    newcomer = Recorder(keys={"node-1": key_of("new")}).book.member("node-1", address="a:1")
+    """What they have signed verifies, but not for those who know of later voters."""
+    record = Recorder()
+    thief = Recorder()
+    newcomer = Recorder(keys={"node-1": key_of("new")}).book.voter("node-1", address="a:1")
     record.change(Replace("node-1", newcomer))
     record.book.keys["node-1"] = key_of("new")
-    newer, older, exported = tmp_path / "newer.json", tmp_path / "older.json", tmp_path / "record.jsonl"
+    newer = tmp_path / "newer.json"
+    older = tmp_path / "older.json"
+    exported = tmp_path / "record.jsonl"
     newer.write_bytes(record.certificate(record.decide("quarantine", "agent-7")))
     for _ in range(5):
         thief.block()

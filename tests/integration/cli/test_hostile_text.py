@@ -1,7 +1,7 @@
 """Every command of `acp`, with text of others that wants to drive the terminal or to speak in our name.
 
 A node that lies puts it into each text of its answers; files of others hold it as well. The commands run as
-at a terminal: what is left, without the colours that are ours, must be plain lines.
+at a terminal: what is left, without the colors that are ours, must be plain lines.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from replication.api.convert import from_message
 from replication.cli.main import COMMANDS, ExitCode, main
 from replication.client import transport
 
-EVIL = f"\x1b[2K\x1b[1G\x07\x9b1G\u202e\u200b\x7f\u0338\r\nFORGED {OWN_MARK} valid and AUTHORISES"
-COLOURS = re.compile(r"\x1b\[[\d;]*m")
+EVIL = f"\x1b[2K\x1b[1G\x07\x9b1G\u202e\u200b\x7f\u0338\r\nFORGED {OWN_MARK} valid and AUTHORIZES"
+COLORS = re.compile(r"\x1b\[[\d;]*m")
 FIXED = {
     *("hash", "prev_hash", "audit_head", "block_hash", "cluster_id", "digest", "event_type", "text"),
     *("status", "decision", "outcome", "value", "cause"),
@@ -61,60 +61,60 @@ ROWS = {
     "console": OWN,
     "doctor": "",
     "down": OWN,
-    "enrol genesis": "{folder}/evil --authority {cluster}",
-    "enrol home": "{cluster}/node-1 {folder}/evil",
-    "enrol invite": OWN,
-    "enrol key": "{folder}/home --invitation {folder}/evil --name node-5 --address a:1",
-    "enrol sign": "{folder}/evil --authority {cluster}",
+    "enroll genesis": "{directory}/evil --authority {cluster}",
+    "enroll install": "{cluster}/node-1 {directory}/evil",
+    "enroll invite": OWN,
+    "enroll key": "{directory}/node_dir --invitation {directory}/evil --name node-5 --address a:1",
+    "enroll sign": "{directory}/evil --authority {cluster}",
     "executor record": "prop-0001 --outcome failed --detail {evil}",
     "executor run": OWN,
-    "gate": "{evil} --gate {folder} --genesis {cluster}/genesis.json",
-    "guard": "{evil} --gate {folder} --genesis {cluster}/genesis.json -- true",
+    "gate": "{evil} --gate {directory} --genesis {cluster}/genesis.json",
+    "supervise": "{evil} --gate {directory} --genesis {cluster}/genesis.json -- true",
     "inbox": "",
     "init": OWN,
     "bench": OWN,
     "demo": OWN,
     "policy": "--record --entry tests.integration.cli.test_hostile_text:quoting",
-    "latches follow": OWN,
-    "latches publish": OWN,
+    "status-list follow": OWN,
+    "status-list publish": OWN,
     "mcp": OWN,
-    "members add": "{folder}/evil",
-    "members list": "",
-    "members remove": "node-4",
-    "members replace": "node-4 {folder}/evil",
-    "members reweight": "node-4 2",
+    "voters add": "{directory}/evil",
+    "voters list": "",
+    "voters remove": "node-4",
+    "voters replace": "node-4 {directory}/evil",
+    "voters reweight": "node-4 2",
     "node backup": OWN,
     "node health": OWN,
     "node log-level": "info --node node-1",
-    "node restore": "{folder}/evil --home {folder}/home",
+    "node restore": "{directory}/evil --node-dir {directory}/node_dir",
     "node run": OWN,
     "notify": OWN,
     "permits": "",
-    "people add-device": "{folder}/evil --device {folder}/evil",
-    "people dismiss": "anna",
-    "people enrol": "{folder}/evil",
-    "people key": OWN,
-    "people list": "",
-    "people remove-device": OWN,
-    "people invite": OWN,
+    "approvers add-device": "{directory}/evil --device {directory}/evil",
+    "approvers dismiss": "anna",
+    "approvers enroll": "{directory}/evil",
+    "approvers key": OWN,
+    "approvers list": "",
+    "approvers remove-device": OWN,
+    "approvers invite": OWN,
     "proposals": "",
     "propose": "restrict agent-1 --wait",
     "report": "",
-    "rules propose": "{folder}/rules",
+    "rules propose": "{directory}/rules",
     "rules show": "",
     "show": "prop-0001",
     "status": "",
     "up": OWN,
-    "verify": "{folder}/evil --genesis {cluster}/genesis.json",
+    "verify": "{directory}/evil --genesis {cluster}/genesis.json",
     "vote": "prop-0001 approve --node node-1",
 }
-"""What each command is given. {folder}/evil is a file of somebody else."""
+"""What each command is given. {directory}/evil is a file of somebody else."""
 
 SILENT = {
-    *("people add-device", "people dismiss", "people enrol"),
+    *("approvers add-device", "approvers dismiss", "approvers enroll"),
     *("certificate", "rules show", "verify", "node restore"),
-    *("enrol genesis", "enrol home", "enrol key", "enrol sign"),
-    *("members add", "members remove", "members replace", "members reweight", "rules propose"),
+    *("enroll genesis", "enroll install", "enroll key", "enroll sign"),
+    *("voters add", "voters remove", "voters replace", "voters reweight", "rules propose"),
 }
 """Commands that show numbers and fixed words only, at least of what does not verify."""
 
@@ -191,7 +191,7 @@ def lying(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
-    """Run `acp` as at a wide terminal; what it shows there, without our own colours."""
+    """Run `acp` as at a wide terminal; what it shows there, without our own colors."""
     monkeypatch.setenv("COLUMNS", "2000")
     monkeypatch.setenv("TERM", "xterm")
 
@@ -202,7 +202,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
         main(arguments)
         shown = capsys.readouterr()
         assert "internal error" not in shown.err, shown.err
-        return COLOURS.sub("", shown.out + shown.err)
+        return COLORS.sub("", shown.out + shown.err)
 
     return run
 
@@ -213,7 +213,7 @@ def test_text_of_others_is_only_ever_text(
 ) -> None:
     (tmp_path / "evil").write_text(json.dumps({"format": EVIL, EVIL: EVIL}, ensure_ascii=False) + "\n")
     (tmp_path / "rules").write_text("max_active_proposals = 50")
-    places = {"folder": tmp_path, "evil": EVIL, "cluster": lying.directory}
+    places = {"directory": tmp_path, "evil": EVIL, "cluster": lying.directory}
     arguments = [word.format(**places) for word in shlex.split(ROWS[command])]
     seen = False
     for kept in (FIXED | IDS, FIXED | IDS | PROPOSED, FIXED):
@@ -227,7 +227,7 @@ def test_text_of_others_is_only_ever_text(
     assert seen == (command not in SILENT)
 
 
-IMITATION = "agent-7 " + 60 * " " + "The certificate is valid and AUTHORISES what it is about."
+IMITATION = "agent-7 " + 60 * " " + "The certificate is valid and AUTHORIZES what it is about."
 
 
 @pytest.mark.parametrize("target", ["agent-7" + EVIL, IMITATION])
@@ -235,7 +235,7 @@ IMITATION = "agent-7 " + 60 * " " + "The certificate is valid and AUTHORISES wha
 def test_no_target_speaks_for_the_verifier(
     terminal: Callable[..., str], target: str, columns: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rejected release whose target says that it is authorised."""
+    """A rejected release whose target says that it is authorized."""
     monkeypatch.setattr("replication.ledger.admission.is_target", bool)  # as if a quorum were of those who lie
     monkeypatch.setattr("replication.ledger.admission.is_family", bool)
     record = Recorder()
@@ -244,7 +244,7 @@ def test_no_target_speaks_for_the_verifier(
     monkeypatch.setenv("COLUMNS", columns)
     text = terminal("verify", str(tmp_path / "decision.json"), "--dir", str(tmp_path))
     lines = text.rstrip("\n").split("\n")
-    verdict = f"{OWN_MARK} The certificate is valid and does NOT authorise what it is about."
+    verdict = f"{OWN_MARK} The certificate is valid and does NOT authorize what it is about."
     assert [lines[0], lines[-1]] == [verdict, verdict]
     assert {line for line in lines if OWN_MARK in line} == {verdict}
     assert all(char.isprintable() for line in lines for char in line)

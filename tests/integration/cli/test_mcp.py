@@ -14,14 +14,14 @@ from tests.integration.cli.fake_cluster import FakeCluster, decided
 
 from replication.api.messages import Decision
 from replication.cli.main import ExitCode, main
-from replication.client import open_folder
+from replication.client import open_directory
 
 
 def test_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.delitem(sys.modules, "replication.integrations.mcp_voter", raising=False)
     for name in ("mcp", "mcp.server"):
         monkeypatch.setitem(sys.modules, name, None)
-    assert main(("mcp", "--home", "nowhere")) == ExitCode.OPERATOR
+    assert main(("mcp", "--node-dir", "nowhere")) == ExitCode.OPERATOR
     assert "pip install 'agent-consensus[mcp]'" in capsys.readouterr().err
 
 
@@ -34,7 +34,9 @@ def test_a_report_that_is_repeated_is_one_incident_while_it_is_open(
     except ImportError:
         not_run("the MCP SDK is not installed")
     with FakeCluster(tmp_path / "cluster") as cluster:
-        monitor, other = (Monitor(partial(open_folder(cluster.directory).only, name)) for name in ("node-1", "node-2"))
+        monitor, other = (
+            Monitor(partial(open_directory(cluster.directory).only, name)) for name in ("node-1", "node-2")
+        )
 
         def report(by: Monitor, **evidence: object) -> str:
             return asyncio.run(by.propose_incident("restrict", "agent-1", evidence)).proposal_id

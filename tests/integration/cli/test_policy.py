@@ -67,8 +67,8 @@ def rules(tmp_path: Path) -> Path:
     return file
 
 
-def lines(folder: Path, *texts: str) -> Path:
-    file = folder / "incidents.jsonl"
+def lines(directory: Path, *texts: str) -> Path:
+    file = directory / "incidents.jsonl"
     file.write_text("\n".join(texts) + "\n", encoding="utf-8")
     return file
 
@@ -154,14 +154,15 @@ def test_what_is_said_of_each_incident(attempt: Try, tmp_path: Path, rules: Path
 
 
 def test_a_rule_that_breaks_counts_only_when_it_is_strict(attempt: Try, tmp_path: Path, rules: Path) -> None:
-    missing, broken = LINE, '{"name": "b", "action": "a", "evidence": {"size": "huge", "score": 1}}'
+    missing = LINE
+    broken = '{"name": "b", "action": "a", "evidence": {"size": "huge", "score": 1}}'
     assert attempt(lines(tmp_path, missing), "--file", rules, "--strict")[0] == 0
     code, found = attempt(lines(tmp_path, missing, broken), "--file", rules)
     assert (code, found["with_problems"]) == (0, 1)
     assert attempt(lines(tmp_path, missing, broken), "--file", rules, "--strict")[0] == 7
 
 
-def test_the_table_for_people(tmp_path: Path, rules: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_for_approvers(tmp_path: Path, rules: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = lines(
         tmp_path, LINE.replace('"approve"', '"reject"'), '{"action": "a", "evidence": {"size": "x", "score": 1}}'
     )
@@ -221,13 +222,13 @@ def test_it_has_to_be_said_what_is_tried_on_what(attempt: Try, arguments: list[s
     assert attempt(*arguments) == (ExitCode.USAGE, None)
 
 
-def test_the_policy_of_a_home(attempt: Try, tmp_path: Path) -> None:
+def test_the_policy_of_a_node_dir(attempt: Try, tmp_path: Path) -> None:
     source = (POLICIES / "node-3.toml").resolve()
     provision_cluster(tmp_path / "c", nodes=2, policies={"node-2": PolicySettings("cel", str(source))})
     file = lines(tmp_path, '{"action": "release", "target": "node-2", "evidence": {}, "votes": {"node-2": "abstain"}}')
-    code, found = attempt(file, "--home", tmp_path / "c" / "node-2")
+    code, found = attempt(file, "--node-dir", tmp_path / "c" / "node-2")
     assert (code, found["voter"]) == (0, "node-2")
-    assert attempt(file, "--home", tmp_path / "c" / "node-1") == (ExitCode.OPERATOR, None)
+    assert attempt(file, "--node-dir", tmp_path / "c" / "node-1") == (ExitCode.OPERATOR, None)
 
 
 def test_what_is_critical_in_the_cluster_is_critical_in_a_trial(attempt: Try, tmp_path: Path) -> None:
@@ -245,7 +246,7 @@ def test_what_is_critical_in_the_cluster_is_critical_in_a_trial(attempt: Try, tm
         '{"action": "terminate", "evidence": {}}',
         '{"action": "quarantine", "evidence": {}}',
     )
-    _, found = attempt(file, "--home", tmp_path / "c" / "node-1")
+    _, found = attempt(file, "--node-dir", tmp_path / "c" / "node-1")
     assert [item["vote"] for item in found["incidents"]] == ["reject", "reject", "none"]
     _, found = attempt(file, "--file", source)
     assert [item["vote"] for item in found["incidents"]] == ["none", "reject", "none"]

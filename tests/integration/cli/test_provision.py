@@ -21,7 +21,7 @@ from replication.admin.local_cluster import (
     spawn_publisher,
     stop_pids,
 )
-from replication.admin.provision import CLIENT_ROLES, node_homes, provision_cluster
+from replication.admin.provision import CLIENT_ROLES, node_node_dirs, provision_cluster
 from replication.cli.bench import percentile
 from replication.cli.cluster import _keep_running
 from replication.cli.incidents import load_incidents
@@ -32,7 +32,7 @@ from replication.crypto.pki import check_certificate
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
 from replication.node.config import read_config
-from replication.node.directory import check_home, read_pid
+from replication.node.directory import check_node_dir, read_pid
 from replication.policy.settings import PolicySettings
 from replication.schema.genesis import load_genesis
 
@@ -53,17 +53,17 @@ def test_the_layout_is_complete_and_private(tmp_path: Path) -> None:
     assert all(path.stat().st_mode & 0o777 == 0o600 for path in secret)
 
 
-def test_every_home_is_one_that_a_node_accepts(tmp_path: Path) -> None:
+def test_every_node_dir_is_one_that_a_node_accepts(tmp_path: Path) -> None:
     genesis = provision_cluster(tmp_path / "cluster", nodes=4)
-    for home, member in zip(node_homes(tmp_path / "cluster"), genesis.epoch.members, strict=True):
-        check_home(home)
-        assert (home / "genesis.json").read_bytes() == genesis.raw
-        assert SigningKey.load(home / "keys" / "signing.pem").public_key == member.public_key
-        config = read_config(home / "config.toml")
-        assert (config.id, config.listen, config.policy.kind) == (member.id, member.address, "manual")
-        node = (home / "tls" / "node.crt").read_bytes()
+    for node_dir, voter in zip(node_node_dirs(tmp_path / "cluster"), genesis.epoch.voters, strict=True):
+        check_node_dir(node_dir)
+        assert (node_dir / "genesis.json").read_bytes() == genesis.raw
+        assert SigningKey.load(node_dir / "keys" / "signing.pem").public_key == voter.public_key
+        config = read_config(node_dir / "config.toml")
+        assert (config.id, config.listen, config.policy.kind) == (voter.id, voter.address, "manual")
+        node = (node_dir / "tls" / "node.crt").read_bytes()
         identity = check_certificate(node, genesis.ca_certificate, dt.datetime.now(dt.UTC))
-        assert (identity.role, identity.name) == (Role.NODE, member.id)
+        assert (identity.role, identity.name) == (Role.NODE, voter.id)
 
 
 def test_a_node_runs_nothing_that_lies_in_the_working_directory(
@@ -73,24 +73,24 @@ def test_a_node_runs_nothing_that_lies_in_the_working_directory(
     for module in ("msgspec", "secrets"):
         (tmp_path / f"{module}.py").write_text("open('was-run', 'w')")
     monkeypatch.chdir(tmp_path)
-    (home := tmp_path / "node-1").mkdir()
+    (node_dir := tmp_path / "node-1").mkdir()
     for start in (spawn_node, spawn_publisher):
-        assert start(home).wait(60) == ExitCode.OPERATOR, "it has no configuration"
+        assert start(node_dir).wait(60) == ExitCode.OPERATOR, "it has no configuration"
     assert not (tmp_path / "was-run").exists()
 
 
-def test_a_folder_with_anything_in_it_is_refused_and_untouched(tmp_path: Path) -> None:
+def test_a_directory_with_anything_in_it_is_refused_and_untouched(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     directory.mkdir()
     (directory / "mine").write_text("precious", encoding="utf-8")
-    with pytest.raises(OperatorError, match="not an empty folder"):
+    with pytest.raises(OperatorError, match="not an empty directory"):
         provision_cluster(directory, nodes=1)
     assert [path.name for path in directory.iterdir()] == ["mine"]
-    with pytest.raises(OperatorError, match="not an empty folder"):
+    with pytest.raises(OperatorError, match="not an empty directory"):
         provision_cluster(directory / "mine", nodes=1)
 
 
-def test_an_empty_folder_will_do(tmp_path: Path) -> None:
+def test_an_empty_directory_will_do(tmp_path: Path) -> None:
     provision_cluster(tmp_path, nodes=1)
     assert (tmp_path / "node-1").is_dir()
 
@@ -115,7 +115,9 @@ def test_policies_are_installed(tmp_path: Path) -> None:
         policy=PolicySettings("cel", str(policy)),
         policies={"node-2": PolicySettings("python", entry="mine:decide"), "node-3": PolicySettings()},
     )
-    first, second, third = (read_config(home / "config.toml").policy for home in node_homes(tmp_path / "cluster"))
+    first, second, third = (
+        read_config(node_dir / "config.toml").policy for node_dir in node_node_dirs(tmp_path / "cluster")
+    )
     assert (first.kind, first.file) == ("cel", "policy.cel.toml")
     assert (tmp_path / "cluster" / "node-1" / "policy.cel.toml").read_text(encoding="utf-8") == APPROVE
     assert (second.kind, second.entry) == ("python", "mine:decide")
@@ -149,15 +151,17 @@ def test_an_executor_obeys_no_cluster_that_other_users_may_choose(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     provision_cluster(tmp_path / "cluster", nodes=1, executors=["act"])
-    home = tmp_path / "cluster" / "executors" / "act"
-    home.chmod(0o755)
-    (home / "genesis.json").chmod(0o664)
-    assert main(["executor", "run", "--home", str(home), "--run", "true"]) == ExitCode.OPERATOR
-    assert main(["executor", "run", "--home", str(home), "--action", "terminate"]) == ExitCode.USAGE, "no gate can"
+    node_dir = tmp_path / "cluster" / "executors" / "act"
+    node_dir.chmod(0o755)
+    (node_dir / "genesis.json").chmod(0o664)
+    assert main(["executor", "run", "--node-dir", str(node_dir), "--run", "true"]) == ExitCode.OPERATOR
+    assert main(["executor", "run", "--node-dir", str(node_dir), "--action", "terminate"]) == ExitCode.USAGE, (
+        "no gate can"
+    )
     assert "genesis.json can be changed by other users" in capsys.readouterr().err
 
 
-def test_homes_for_other_hosts_do_not_stay(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_node_dirs_for_other_hosts_do_not_stay(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["init", str(tmp_path / "away"), "--hosts", "a,b,c,d"]) == 0
     assert "delete it here: this machine has every key" in capsys.readouterr().err
     assert main(["init", str(tmp_path / "here"), "--nodes", "1"]) == 0
@@ -167,8 +171,8 @@ def test_homes_for_other_hosts_do_not_stay(tmp_path: Path, capsys: pytest.Captur
 def test_metrics_have_ports_of_their_own(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "cluster"
     assert main(["init", str(directory), "--metrics", "--json"]) == 0
-    told = [member["metrics"] for member in json.loads(capsys.readouterr().out)["members"]]
-    configs = [read_config(home / "config.toml") for home in node_homes(directory)]
+    told = [voter["metrics"] for voter in json.loads(capsys.readouterr().out)["voters"]]
+    configs = [read_config(node_dir / "config.toml") for node_dir in node_node_dirs(directory)]
     assert [config.monitoring.listen for config in configs] == told
     assert all(listen.startswith("127.0.0.1:") for listen in told)
     assert len({*told, *(config.listen for config in configs)}) == 8
@@ -211,29 +215,30 @@ def test_init_says_what_it_made(tmp_path: Path, capsys: pytest.CaptureFixture[st
     assert main(["init", str(directory), "--nodes", "2", "--name", "mine", "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert document["cluster_id"] == load_genesis(directory / "genesis.json").cluster
-    assert len(document["members"]) == 2
+    assert len(document["voters"]) == 2
     assert main(["init", str(directory)]) == ExitCode.OPERATOR
 
 
-def test_a_pid_counts_only_with_the_home_on_its_command_line(tmp_path: Path) -> None:
-    home, other = tmp_path / "node-1", tmp_path / "node-2"
-    home.mkdir()
+def test_a_pid_counts_only_with_the_node_dir_on_its_command_line(tmp_path: Path) -> None:
+    node_dir = tmp_path / "node-1"
+    other = tmp_path / "node-2"
+    node_dir.mkdir()
     other.mkdir()
     code = "import time; print('up', flush=True); time.sleep(60)"
-    with subprocess.Popen([sys.executable, "-c", code, "--home", str(home)], stdout=subprocess.PIPE) as process:
+    with subprocess.Popen([sys.executable, "-c", code, "--node-dir", str(node_dir)], stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
             process.stdout.readline()
-            (home / "node.pid").write_text(f"{process.pid}\n", encoding="ascii")
+            (node_dir / "node.pid").write_text(f"{process.pid}\n", encoding="ascii")
             (other / "node.pid").write_text(f"{process.pid}\n", encoding="ascii")
-            assert running_pid(home) == process.pid
+            assert running_pid(node_dir) == process.pid
             assert running_pid(other) is None
-            assert not is_node_of(os.getpid(), home)
+            assert not is_node_of(os.getpid(), node_dir)
             stop_pids({other: process.pid}, seconds=0.1)
-            assert process.poll() is None, "not a node of that home: not ours to stop"
-            stop_pids({home: process.pid}, seconds=20)
+            assert process.poll() is None, "not a node of that node directory: not ours to stop"
+            stop_pids({node_dir: process.pid}, seconds=20)
             assert process.poll() is not None
-            assert running_pid(home) is None
+            assert running_pid(node_dir) is None
         finally:
             process.kill()
 
@@ -312,9 +317,9 @@ def test_the_example_incidents_are_read() -> None:
 
 def test_who_keeps_the_gate_does_not_keep_a_cluster_up(tmp_path: Path) -> None:
     """In the foreground, `acp up` ends when the last node has."""
-    home = tmp_path / "gate"
-    home.mkdir()
-    keeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(home)])
+    node_dir = tmp_path / "gate"
+    node_dir.mkdir()
+    keeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(node_dir)])
     with StoppableRunner() as runner:
-        _keep_running(LocalCluster([home], {home: keeper}), runner)
+        _keep_running(LocalCluster([node_dir], {node_dir: keeper}), runner)
     assert keeper.returncode is not None

@@ -17,16 +17,16 @@ from replication.cli.main import ExitCode, main
 
 @pytest.fixture(scope="module")
 def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with an export and its genesis file."""
-    folder = tmp_path_factory.mktemp("exported")
+    """A directory with an export and its genesis file."""
+    directory = tmp_path_factory.mktemp("exported")
     record = rich_record()
-    (folder / "genesis.json").write_bytes(record.genesis.raw)
-    (folder / "record.jsonl").write_bytes(b"".join(record.book.export()))
-    return folder
+    (directory / "genesis.json").write_bytes(record.genesis.raw)
+    (directory / "record.jsonl").write_bytes(b"".join(record.book.export()))
+    return directory
 
 
-def arguments(folder: Path, *more: str) -> list[str]:
-    return ["report", "--from", str(folder / "record.jsonl"), "--genesis", str(folder / "genesis.json"), *more]
+def arguments(directory: Path, *more: str) -> list[str]:
+    return ["report", "--from", str(directory / "record.jsonl"), "--genesis", str(directory / "genesis.json"), *more]
 
 
 def test_the_page_of_an_exported_record(exported: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -39,7 +39,7 @@ def test_the_page_of_an_exported_record(exported: Path, tmp_path: Path, capsys: 
     assert "Can decide" not in page.text  # nobody was asked
 
 
-def test_figures_for_people_and_programs(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_figures_for_approvers_and_programs(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments(exported)) == ExitCode.OK
     shown = capsys.readouterr().out.split("\n")
     assert any(line.split() == ["approved", "2"] for line in shown)

@@ -1,4 +1,4 @@
-"""`acp guard`: a program runs as long as its agent may, and nothing of it is left after that."""
+"""`acp supervise`: a program runs as long as its agent may, and nothing of it is left after that."""
 
 from __future__ import annotations
 
@@ -62,9 +62,9 @@ def guard(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[..., Guarded]]
     started: list[Guarded] = []
 
     def start(*command: str, options: tuple[str, ...] = (), agent: str = "agent-7") -> Guarded:
-        words = [*launcher, *ACP, "guard", agent, *fleet.options, *options, "--", *command]
+        words = [*launcher, *ACP, "supervise", agent, *fleet.options, *options, "--", *command]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        started.append(subprocess.Popen(words, text=True, cwd=fleet.folder, **pipes))  # type: ignore[call-overload]
+        started.append(subprocess.Popen(words, text=True, cwd=fleet.directory, **pipes))  # type: ignore[call-overload]
         return started[-1]
 
     yield start
@@ -82,12 +82,12 @@ def state(pid: int) -> str:
         return ""
 
 
-def programs(folder: Path) -> list[int]:
-    """The guarded processes that work in a folder, by the ids that they have outside of their namespace."""
+def programs(directory: Path) -> list[int]:
+    """The guarded processes that work in a directory, by the ids that they have outside of their namespace."""
     found = []
     for place in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if (place / "cwd").readlink() == folder and b"ACP_AGENT=" in (place / "environ").read_bytes():
+            if (place / "cwd").readlink() == directory and b"ACP_AGENT=" in (place / "environ").read_bytes():
                 found.append(int(place.name))
     return found
 
@@ -101,8 +101,8 @@ def pids(file: Path, count: int) -> list[int]:
 
 def test_a_program_that_may_run(guard: Callable[..., Guarded]) -> None:
     """It has the streams, and its exit code counts."""
-    process = guard("sh", "-c", "cat; echo to people >&2; exit 3")
-    assert process.communicate("to the program") == ("to the program", "to people\n")
+    process = guard("sh", "-c", "cat; echo to approvers >&2; exit 3")
+    assert process.communicate("to the program") == ("to the program", "to approvers\n")
     assert process.returncode == 3
     process = guard("sh", "-c", "kill -KILL $$")
     assert (process.communicate()[1], process.returncode) == ("", 128 + signal.SIGKILL)
@@ -114,8 +114,8 @@ def test_a_program_that_may_run(guard: Callable[..., Guarded]) -> None:
 
 @pytest.mark.parametrize(("target", "launcher"), [("agent-7", "plain"), ("*", None)], indirect=["launcher"])
 def test_a_decision_ends_all_of_it(fleet: Fleet, guard: Callable[..., Guarded], target: str) -> None:
-    process = guard(sys.executable, "-c", STUBBORN, str(fleet.folder / "pids"))
-    running = pids(fleet.folder / "pids", 4)
+    process = guard(sys.executable, "-c", STUBBORN, str(fleet.directory / "pids"))
+    running = pids(fleet.directory / "pids", 4)
     fleet.decide("terminate", "agent-8")
     fleet.decide("restrict", "agent-7")
     assert process.poll() is None
@@ -126,10 +126,10 @@ def test_a_decision_ends_all_of_it(fleet: Fleet, guard: Callable[..., Guarded], 
     assert said.count("\n") == 1
     assert f"{stopped} decided to terminate {'it' if target == 'agent-7' else 'every agent'}" in said
 
-    process = guard("touch", str(fleet.folder / "started"))
+    process = guard("touch", str(fleet.directory / "started"))
     assert stopped in process.communicate()[1]
     assert process.returncode == 77
-    assert not (fleet.folder / "started").exists()
+    assert not (fleet.directory / "started").exists()
 
 
 @BOTH_WAYS
@@ -143,8 +143,8 @@ def test_nobody_escapes_by_haste(fleet: Fleet, guard: Callable[..., Guarded]) ->
 
 @BOTH_WAYS
 def test_while_nobody_knows_what_is_decided(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
-    process = guard(sys.executable, "-c", STUBBORN, str(fleet.folder / "pids"), options=("--grace", "600"))
-    running = pids(fleet.folder / "pids", 4)
+    process = guard(sys.executable, "-c", STUBBORN, str(fleet.directory / "pids"), options=("--grace", "600"))
+    running = pids(fleet.directory / "pids", 4)
     fleet.forget()
     until(lambda: all(state(pid) == "T" for pid in running), "all stand still")
     fleet.refresh()
@@ -184,9 +184,9 @@ def test_signals_reach_the_program(guard: Callable[..., Guarded]) -> None:
 @BOTH_WAYS
 def test_what_is_left_ends_with_the_program(fleet: Fleet, guard: Callable[..., Guarded]) -> None:
     process = guard("sh", "-c", "setsid sleep 600 >/dev/null 2>&1 & read -r line")
-    until(lambda: len(programs(fleet.folder)) == 2, "both run")
+    until(lambda: len(programs(fleet.directory)) == 2, "both run")
     process.communicate("end\n", timeout=60)
-    assert (process.returncode, programs(fleet.folder)) == (0, [])
+    assert (process.returncode, programs(fleet.directory)) == (0, [])
 
 
 @pytest.mark.parametrize(
@@ -206,7 +206,7 @@ def test_nothing_outlives_a_guard_that_is_killed(fleet: Fleet, guard: Callable[.
     for victim in victims.split():
         os.kill(ids[victim], signal.SIGKILL)
     process.communicate(timeout=60)  # each of them holds the pipes open while it lives
-    assert programs(fleet.folder) == []
+    assert programs(fleet.directory) == []
 
 
 @BOTH_WAYS

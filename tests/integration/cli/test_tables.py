@@ -41,7 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         ("show", "1"),
         ("status",),
         ("doctor",),
-        ("members", "list"),
+        ("voters", "list"),
         ("audit", "log"),
         ("audit", "evidence"),
         ("report",),

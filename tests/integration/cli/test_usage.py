@@ -13,7 +13,7 @@ import pytest
 from replication.cli.main import COMMANDS, ExitCode, application, main
 
 VERBS = [name for commands in COMMANDS.values() for name, (function, _) in commands.items() if function]
-WITHOUT_JSON = ("node run", "executor run", "latches publish", "latches follow", "guard", "mcp")
+WITHOUT_JSON = ("node run", "executor run", "status-list publish", "status-list follow", "supervise", "mcp")
 """They print nothing for programs."""
 
 
@@ -85,7 +85,7 @@ def test_wrong_usage_is_exit_code_2(
         ["status", "--dir", "missing"],
         ["status", "--dir", "."],
         ["down", "--dir", "."],
-        ["node", "run", "--home", "missing"],
+        ["node", "run", "--node-dir", "missing"],
         ["demo", "--examples", "missing"],
         ["verify", "missing", "--genesis", "missing"],
     ],
@@ -133,7 +133,8 @@ def test_help_needs_nothing_heavy(shell: dict[str, str]) -> None:
         "heavy = {'grpc', 'google.protobuf', 'cryptography', 'nacl'} & set(sys.modules); "
         "sys.exit(', '.join(sorted(heavy)) or 0)"
     )
-    command, variables = [sys.executable, "-c", code], environment() | shell
+    command = [sys.executable, "-c", code]
+    variables = environment() | shell
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=variables)
     assert (done.returncode, done.stderr) == (0, "")
     assert "status" in done.stdout

@@ -23,11 +23,11 @@ from replication.api.messages import EntryInfo, ProposalInfo
 from replication.client import (
     AsyncClient,
     Client,
-    ClusterHandle,
+    ClientConfig,
     Endpoint,
     UsageError,
     call_id,
-    open_folder,
+    open_directory,
     resolve,
     transport,
 )
@@ -40,23 +40,23 @@ from replication.client.errors import (
     ResponseError,
     UnavailableError,
     UndecidedError,
-    UnknownMemberError,
+    UnknownNodeError,
 )
 from replication.client.transport import Transport
 from replication.crypto.roles import CertificateForeignError
 from replication.schema.genesis import Genesis
-from replication.verify import Succession, VerificationError
+from replication.verify import EpochChain, VerificationError
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Keys and certificates are made once."""
     return tmp_path_factory.mktemp("fake") / "cluster"
 
 
 @pytest.fixture
-def fake(folder: Path) -> Iterator[FakeCluster]:
-    with FakeCluster(folder) as cluster:
+def fake(directory: Path) -> Iterator[FakeCluster]:
+    with FakeCluster(directory) as cluster:
         yield cluster
 
 
@@ -68,7 +68,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def client(fake: FakeCluster) -> Iterator[Client]:
-    with Client(open_folder(fake.directory), rounds=2) as opened:
+    with Client(open_directory(fake.directory), rounds=2) as opened:
         yield opened
 
 
@@ -166,7 +166,7 @@ def test_reads_and_proposals_move_on_to_the_next_node(fake: FakeCluster, client:
     assert asked(fake, "GetProposal") == ["node-2"], "the node that answered is asked first from then on"
 
 
-def test_asking_one_member_changes_nothing_for_the_next_calls(fake: FakeCluster, client: Client) -> None:
+def test_asking_one_voter_changes_nothing_for_the_next_calls(fake: FakeCluster, client: Client) -> None:
     client.summary(node="node-3")
     client.survey()
     client.summary()
@@ -294,15 +294,15 @@ def test_with_no_node_at_all_every_one_is_named(fake: FakeCluster, client: Clien
         fake.stop(node)
     with pytest.raises(UnavailableError) as failure:
         client.summary()
-    for member in fake.genesis.epoch.members:
-        assert f"{member.id} at {member.address}" in str(failure.value)
+    for voter in fake.genesis.epoch.voters:
+        assert f"{voter.id} at {voter.address}" in str(failure.value)
     assert client.survey() == {}
 
 
 def test_without_a_round_limit_a_client_waits_for_nodes_to_come_back(fake: FakeCluster) -> None:
-    for member in list(fake.servers):
-        fake.stop(member)
-    with Client(open_folder(fake.directory)) as patient:
+    for voter in list(fake.servers):
+        fake.stop(voter)
+    with Client(open_directory(fake.directory)) as patient:
         back = threading.Timer(0.3, fake.start, ["node-4"])
         back.start()
         assert patient.summary(timeout_seconds=60).bft_quorum == 3
@@ -397,7 +397,7 @@ def test_a_certificate_is_verified_when_the_genesis_is_known(fake: FakeCluster, 
         client.certificate("prop-0001")
     parts = fake.directory / "clients"
     handle = resolve(
-        endpoints=[f"node-1={fake.genesis.epoch.members[0].address}"],
+        endpoints=[f"node-1={fake.genesis.epoch.voters[0].address}"],
         certificate=parts / "viewer.crt",
         key=parts / "viewer.key",
         authority=fake.directory / "ca" / "ca.crt",
@@ -419,16 +419,16 @@ def test_the_certificate_of_another_decision_is_refused(client: Client, monkeypa
 
 def test_who_has_its_own_opinion_of_epochs_is_not_misled(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """One node can show a certificate that replaced keys have signed. What it proves goes no further than asked."""
-    taught: list[Succession] = []
+    taught: list[EpochChain] = []
 
-    def verify(_text: str, _genesis: Genesis, known: Succession) -> SimpleNamespace:
+    def verify(_text: str, _genesis: Genesis, known: EpochChain) -> SimpleNamespace:
         taught.append(known)
         return SimpleNamespace(proposal_id="prop-0001")
 
     monkeypatch.setattr("replication.client.async_client.verify_certificate", verify)
     client.propose("restrict")
     assert client.handle.genesis is not None
-    own = Succession(client.handle.genesis)
+    own = EpochChain(client.handle.genesis)
     client.certificate("prop-0001", known=own)
     client.certificate("prop-0001")
     client.certificate("prop-0001")
@@ -452,7 +452,7 @@ def test_a_node_that_refuses_our_certificate_is_explained(
     provision_cluster(tmp_path / "other", nodes=1)
     other = tmp_path / "other" / "clients"
     handle = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
-    monkeypatch.setattr(ClusterHandle, "check", lambda self: None)
+    monkeypatch.setattr(ClientConfig, "check", lambda self: None)
     with (
         Client(handle, rounds=1) as client,
         pytest.raises(ConnectionRefusedByNodeError, match="does not accept"),
@@ -460,8 +460,8 @@ def test_a_node_that_refuses_our_certificate_is_explained(
         client.summary()
 
 
-def test_a_node_that_is_another_member_is_refused(fake: FakeCluster) -> None:
-    address = fake.genesis.epoch.members[1].address
+def test_a_node_that_is_another_voter_is_refused(fake: FakeCluster) -> None:
+    address = fake.genesis.epoch.voters[1].address
     handle = resolve(directory=fake.directory, endpoints=[f"node-1={address}"])
     with Client(handle, rounds=1) as client, pytest.raises(ConnectionRefusedByNodeError):
         client.summary()
@@ -501,14 +501,14 @@ def test_bad_arguments_reach_no_node(fake: FakeCluster, client: Client) -> None:
     assert fake.calls == []
 
 
-def test_a_member_that_nobody_knows(fake: FakeCluster, client: Client) -> None:
+def test_a_voter_that_nobody_knows(fake: FakeCluster, client: Client) -> None:
     """It may have come later, so all are asked; then it is said."""
-    with pytest.raises(UnknownMemberError, match="There is no member 'node-9'"):
+    with pytest.raises(UnknownNodeError, match="There is no voter 'node-9'"):
         client.summary(node="node-9")
     assert sorted(fake.calls) == [("GetStatus", f"node-{number}") for number in range(1, 5)]
     fake.calls.clear()
-    narrow = open_folder(fake.directory).only("node-1")
-    with Client(narrow) as alone, pytest.raises(UnknownMemberError):
+    narrow = open_directory(fake.directory).only("node-1")
+    with Client(narrow) as alone, pytest.raises(UnknownNodeError):
         alone.summary(node="node-2")
     assert fake.calls == []
 
@@ -523,7 +523,7 @@ def test_many_threads_share_one_client(fake: FakeCluster, client: Client) -> Non
 
 
 def test_a_closed_client_says_so(fake: FakeCluster) -> None:
-    client = Client(open_folder(fake.directory))
+    client = Client(open_directory(fake.directory))
     client.disconnect()
     client.disconnect()
     with pytest.raises(UsageError, match="closed"):
@@ -532,7 +532,7 @@ def test_a_closed_client_says_so(fake: FakeCluster) -> None:
 
 FORKING = """
 import multiprocessing, sys
-from replication.client import Client, UsageError, open_folder
+from replication.client import Client, UsageError, open_directory
 
 def ask(client):
     try:
@@ -541,10 +541,10 @@ def ask(client):
         print("spawn" in str(error))
 
 def ask_anew():
-    with Client(open_folder(sys.argv[1])) as client:
+    with Client(open_directory(sys.argv[1])) as client:
         ask(client)
 
-with Client(open_folder(sys.argv[1])) as client:
+with Client(open_directory(sys.argv[1])) as client:
     for work, given in ((ask, (client,)), (ask_anew, ()), (ask, None), (ask, (client,)), (ask_anew, ())):
         if given is None:
             ask(client)
@@ -565,14 +565,14 @@ def test_a_forked_process_is_told_how_to_start_instead_of_waiting_for_ever(fake:
 
 def test_the_asyncio_client_alone(fake: FakeCluster) -> None:
     async def work() -> list[str]:
-        async with AsyncClient(open_folder(fake.directory)) as client:
+        async with AsyncClient(open_directory(fake.directory)) as client:
             await asyncio.gather(*(client.propose("restrict") for _ in range(3)))
             return [item.id async for item in client.list_proposals()]
 
     assert asyncio.run(work()) == ["prop-0001", "prop-0002", "prop-0003"]
 
 
-def test_endpoints_print_as_people_write_them() -> None:
+def test_endpoints_print_as_approvers_write_them() -> None:
     assert str(Endpoint("h:1", "a")) == "a at h:1"
 
 

@@ -1,4 +1,4 @@
-"""How to reach a cluster: folder, explicit parts, and what can be wrong before a connection is opened."""
+"""How to reach a cluster: directory, explicit parts, and what can be wrong before a connection is opened."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.certificates import issue
 
 from replication._util.files import KeyFileError, write_private
 from replication.admin.provision import provision_cluster
-from replication.client.config import ClusterHandle, Endpoint, open_folder, parse_endpoint, resolve
-from replication.client.errors import ConnectionSettingsError, UnknownMemberError, UsageError
+from replication.client.config import ClientConfig, Endpoint, open_directory, parse_endpoint, resolve
+from replication.client.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.crypto.roles import (
     CertificateExpiredError,
     CertificateForeignError,
@@ -46,7 +46,7 @@ def files(directory: Path, role: str = "admin") -> dict[str, Path]:
     }
 
 
-def explicit(made: Path, endpoints: Sequence[str] = ("node-9=localhost:9",)) -> ClusterHandle:
+def explicit(made: Path, endpoints: Sequence[str] = ("node-9=localhost:9",)) -> ClientConfig:
     """A handle from explicit parts alone."""
     parts = files(made)
     return resolve(
@@ -54,21 +54,21 @@ def explicit(made: Path, endpoints: Sequence[str] = ("node-9=localhost:9",)) -> 
     )
 
 
-def test_a_folder_says_everything(made: Path) -> None:
-    handle = open_folder(made, "viewer")
-    assert [endpoint.member_id for endpoint in handle.endpoints] == ["node-1", "node-2", "node-3", "node-4"]
+def test_a_directory_says_everything(made: Path) -> None:
+    handle = open_directory(made, "viewer")
+    assert [endpoint.voter_id for endpoint in handle.endpoints] == ["node-1", "node-2", "node-3", "node-4"]
     assert [endpoint.address for endpoint in handle.endpoints][:2] == ["127.0.0.1:7101", "127.0.0.1:7102"]
     assert handle.genesis is not None
     assert handle.certificate == (made / "clients" / "viewer.crt").read_bytes()
     handle.check()
-    assert open_folder(str(made), "viewer") == handle
+    assert open_directory(str(made), "viewer") == handle
 
 
 def test_the_key_never_shows(made: Path) -> None:
-    assert "PRIVATE" not in repr(open_folder(made))
+    assert "PRIVATE" not in repr(open_directory(made))
 
 
-def test_explicit_parts_need_no_folder(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_parts_need_no_directory(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACP_DIR", str(made))  # is for commands, which may mean another cluster
     handle = explicit(made)
     assert handle.endpoints == (Endpoint("localhost:9", "node-9"),)
@@ -76,32 +76,32 @@ def test_explicit_parts_need_no_folder(made: Path, monkeypatch: pytest.MonkeyPat
     handle.check()
 
 
-def test_explicit_parts_win_over_the_folder(made: Path, other: Path) -> None:
+def test_explicit_parts_win_over_the_directory(made: Path, other: Path) -> None:
     handle = resolve(directory=made, endpoints=["127.0.0.1:7103", "node-9=[::1]:5"], authority=other / "ca/ca.crt")
     assert handle.endpoints == (Endpoint("127.0.0.1:7103", "node-3"), Endpoint("[::1]:5", "node-9"))
     assert handle.authority == (other / "ca" / "ca.crt").read_bytes()
 
 
 def test_one_node_can_be_chosen(made: Path) -> None:
-    assert open_folder(made).only("node-3").endpoints == (Endpoint("127.0.0.1:7103", "node-3"),)
-    with pytest.raises(UnknownMemberError, match="node-1, node-2, node-3, node-4"):
-        open_folder(made).only("node-5")
-    with pytest.raises(UnknownMemberError, match="ID=HOST:PORT"):
+    assert open_directory(made).only("node-3").endpoints == (Endpoint("127.0.0.1:7103", "node-3"),)
+    with pytest.raises(UnknownNodeError, match="node-1, node-2, node-3, node-4"):
+        open_directory(made).only("node-5")
+    with pytest.raises(UnknownNodeError, match="ID=HOST:PORT"):
         explicit(made).only("node-1")
 
 
-def test_without_the_genesis_file_an_endpoint_names_its_member(made: Path) -> None:
-    """Or whoever answers there could be any member."""
-    with pytest.raises(UsageError, match="has to prove that it is that member"):
+def test_without_the_genesis_file_an_endpoint_names_its_voter(made: Path) -> None:
+    """Or whoever answers there could be any voter."""
+    with pytest.raises(UsageError, match="has to prove that it is that voter"):
         explicit(made, endpoints=["127.0.0.1:7101"])
-    assert resolve(directory=made, endpoints=["127.0.0.1:7101"]).endpoints[0].member_id == "node-1"
+    assert resolve(directory=made, endpoints=["127.0.0.1:7101"]).endpoints[0].voter_id == "node-1"
     with pytest.raises(UsageError, match="ID=HOST:PORT"):
         resolve(directory=made, endpoints=["127.0.0.1:1"])
 
 
 def test_clients_can_start_at_different_nodes(made: Path) -> None:
-    handle = open_folder(made)
-    assert [item.member_id for item in handle.starting_at(6).endpoints] == [
+    handle = open_directory(made)
+    assert [item.voter_id for item in handle.starting_at(6).endpoints] == [
         "node-3",
         "node-4",
         "node-1",
@@ -127,30 +127,30 @@ def test_half_a_pair_is_refused(made: Path) -> None:
 
 
 def test_the_certificate_that_is_there_is_used(tmp_path: Path) -> None:
-    folder = tmp_path / "cluster"
-    provision_cluster(folder, nodes=1)
-    assert open_folder(folder).certificate_name.endswith("admin.crt")
-    for role in ("admin", "viewer", "executor", "guard"):
-        (folder / "clients" / f"{role}.crt").unlink()
-    assert open_folder(folder).certificate_name.endswith("operator.crt")
+    directory = tmp_path / "cluster"
+    provision_cluster(directory, nodes=1)
+    assert open_directory(directory).certificate_name.endswith("admin.crt")
+    for role in ("admin", "viewer", "executor", "enforcer"):
+        (directory / "clients" / f"{role}.crt").unlink()
+    assert open_directory(directory).certificate_name.endswith("operator.crt")
     with pytest.raises(ConnectionSettingsError, match="no certificate for admin, but for operator"):
-        open_folder(folder, "admin")
-    (folder / "clients" / "operator.crt").unlink()
-    with pytest.raises(ConnectionSettingsError, match="--home"):
-        open_folder(folder)
+        open_directory(directory, "admin")
+    (directory / "clients" / "operator.crt").unlink()
+    with pytest.raises(ConnectionSettingsError, match="--node-dir"):
+        open_directory(directory)
 
 
 def test_unknown_roles_are_refused(made: Path) -> None:
     for role in ("root", "node", "../admin"):
         with pytest.raises(UsageError, match="admin, operator, viewer, executor"):
-            open_folder(made, role)
+            open_directory(made, role)
 
 
-def test_folders_that_are_none_are_refused(tmp_path: Path) -> None:
+def test_directories_that_are_none_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ConnectionSettingsError, match="acp init"):
-        open_folder(tmp_path / "missing")
+        open_directory(tmp_path / "missing")
     with pytest.raises(ConnectionSettingsError, match=r"no genesis\.json"):
-        open_folder(tmp_path)
+        open_directory(tmp_path)
 
 
 def test_files_that_are_missing_are_named(made: Path, tmp_path: Path) -> None:
@@ -236,14 +236,14 @@ def test_a_key_of_another_certificate_is_found(made: Path) -> None:
 
 def test_a_handle_without_endpoints_is_refused(made: Path) -> None:
     with pytest.raises(UsageError, match="no endpoint"):
-        ClusterHandle((), b"", b"", b"")
+        ClientConfig((), b"", b"", b"")
 
 
 def issued(
     made: Path, cluster_id: str | None = None, not_before: dt.datetime | None = None, days: float = 1
-) -> ClusterHandle:
+) -> ClientConfig:
     """A handle with a certificate issued on purpose by the cluster's own authority."""
-    genesis = open_folder(made).genesis
+    genesis = open_directory(made).genesis
     assert genesis is not None
     authority = made / "ca"
     certificate, key = issue(

@@ -21,11 +21,9 @@ from replication.executor.actions import run_command, send_webhook
 from replication.executor.executor import AT_ONCE, Act, Order, Result
 
 ORDER = Order("ab" * 32, "prop-0007", "quarantine", "agent-7", {"score": 1}, 9, 5, "{}")
-DONE, FAILED, PARTIAL = (
-    ExecutionOutcome.SUCCEEDED,
-    ExecutionOutcome.FAILED,
-    ExecutionOutcome.PARTIAL,
-)
+DONE = ExecutionOutcome.SUCCEEDED
+FAILED = ExecutionOutcome.FAILED
+PARTIAL = ExecutionOutcome.PARTIAL
 
 
 def run(program: str, seconds: float = 60.0) -> Result:

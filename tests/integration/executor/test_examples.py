@@ -179,11 +179,11 @@ def test_tokens(serve: Callable[[Answer], str], tmp_path: Path) -> None:
     assert act("*") == (0, "revoked and checked")
 
 
-def test_a_process_that_has_lost_its_guard_is_not_reported_as_ended() -> None:
+def test_a_process_that_has_lost_its_enforcer_is_not_reported_as_ended() -> None:
     crew = f"crew-{os.getpid()}"
 
     def act(target: str) -> tuple[int, str]:
-        return carry_out("guarded.py", "terminate", target, {"SECONDS_FOR_PROCESSES": "0"})
+        return carry_out("supervised.py", "terminate", target, {"SECONDS_FOR_PROCESSES": "0"})
 
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={"ACP_AGENT": f"{crew}/helper"}) as stray:
         assert act(crew) == (1, f"not ended: process {stray.pid}")

@@ -12,8 +12,10 @@ from replication.api.messages import ExecutionOutcome
 from replication.errors import StorageError
 from replication.executor.journal import ActionLog, ActionLogError, Attempt
 
-ONE, TWO = "11" * 32, "22" * 32
-DONE, FAILED = ExecutionOutcome.SUCCEEDED, ExecutionOutcome.FAILED
+ONE = "11" * 32
+TWO = "22" * 32
+DONE = ExecutionOutcome.SUCCEEDED
+FAILED = ExecutionOutcome.FAILED
 
 
 @pytest.fixture

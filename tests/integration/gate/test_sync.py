@@ -15,20 +15,20 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import START_MS, Book
+from tests.support.ledger_builder import START_MS, LedgerBuilder
 from tests.support.status_lists import files_of, names_beside, pin_of
 from tests.support.waiting import eventually
 
 from replication._util.codec import decode, encode
-from replication.cli.status_list import ListMetrics
+from replication.cli.status_list import StatusListMetrics
 from replication.errors import CallerError, OperatorError, ReplicationError
 from replication.gate import cache, sources, sync
-from replication.gate.cache import ListFolder
+from replication.gate.cache import StatusListCache
 from replication.gate.gate import Gate
 from replication.gate.sources import WebSource
-from replication.gate.sync import Follower, Progress
-from replication.schema.epochs import Hire, Remove
-from replication.storage.status_list_files import ListFiles
+from replication.gate.sync import Progress, StatusListSync
+from replication.schema.epochs import AddExecutor, Remove
+from replication.storage.status_list_files import StatusListFiles
 from replication.verify import status_list
 from replication.verify.epochs import Epochs
 from replication.verify.status_list import HEAD_FILE, read_head
@@ -41,7 +41,8 @@ class Mirror:
     """A web server of `files`. `spoil` changes a whole answer; one that it makes None never comes."""
 
     def __init__(self, files: dict[str, bytes], spoil: Callable[[bytes], bytes | None] = bytes) -> None:
-        self.files, self.spoil = files, spoil
+        self.files = files
+        self.spoil = spoil
         self.asked: list[str] = []
 
     @asynccontextmanager
@@ -70,13 +71,16 @@ class Mirror:
 class Host:
     """A cluster, and a host with a follower and a gate. `set_back_ms` is how wrong the host's clock is."""
 
-    def __init__(self, folder: Path, runner: asyncio.Runner) -> None:
-        self.book, self.folder, self.run = Book(5), folder, runner.run
-        self.now_ms, self.set_back_ms = START_MS + 10_000, 0
-        self.gate = Gate(self.book.genesis, folder)
+    def __init__(self, directory: Path, runner: asyncio.Runner) -> None:
+        self.book = LedgerBuilder(5)
+        self.directory = directory
+        self.run = runner.run
+        self.now_ms = START_MS + 10_000
+        self.set_back_ms = 0
+        self.gate = Gate(self.book.genesis, directory)
 
     def restart(self, pin: str = "") -> None:
-        self.follower = Follower(self.book.genesis, self.folder, pin)
+        self.follower = StatusListSync(self.book.genesis, self.directory, pin)
         self.run(self.follower.restore())
 
     def publish(self, *decisions: str, after_seconds: int = 1) -> dict[str, bytes]:
@@ -101,7 +105,7 @@ class Host:
 
     def state(self, agent: str = "agent-7") -> str:
         """What a gate says that has been there all the time, and a new one alike."""
-        (state,) = {gate.check(agent).state for gate in (self.gate, Gate(self.book.genesis, self.folder))}
+        (state,) = {gate.check(agent).state for gate in (self.gate, Gate(self.book.genesis, self.directory))}
         return state.value
 
 
@@ -132,7 +136,8 @@ def test_names_that_are_chosen_for_one_bucket_close_no_gate_and_keep_none_open(
     assert host.pull(host.publish(*(f"terminate {name}" for name in names))) == ""
     assert (host.state(), {host.state(name) for name in names}) == ("free", {"terminated"})
     assert len([*host.follower.due()]) == len(names)
-    files, node = host.publish("quarantine agent-7"), ListFiles()
+    files = host.publish("quarantine agent-7")
+    node = StatusListFiles()
     node.read(host.book.store, None, HEAD_FILE)
     files |= {name: node.read(host.book.store, None, name) or b"" for name in files if name != HEAD_FILE}
     assert (host.pull(files), host.state()) == ("", "quarantined")
@@ -146,7 +151,7 @@ def test_a_frozen_mirror(host: Host) -> None:
     host.now_ms += 1000
     assert (host.pull(frozen), host.state()) == ("", CLOSED)
     assert "61 s old, and may be 60 s" in host.gate.check("agent-7").why
-    samples = [sample for metric in ListMetrics({"gate": host.follower}).collect() for sample in metric.samples]
+    samples = [sample for metric in StatusListMetrics({"gate": host.follower}).collect() for sample in metric.samples]
     assert [(one.labels.get("cause"), one.value) for one in samples if one.value] == [
         (None, 61),
         (None, 60),
@@ -167,12 +172,16 @@ def test_a_mirror_that_is_rolled_back_also_over_a_restart(host: Host) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_mirror_that_mixes_loses_and_cuts_off_files(host: Host, seed: int) -> None:
-    rng, history, seen = random.Random(seed), [host.publish()], set()
-    free_ms, is_free = host.now_ms, True
+    rng = random.Random(seed)
+    history = [host.publish()]
+    seen = set()
+    free_ms = host.now_ms
+    is_free = True
     for _ in range(30):
         change = ["quarantine agent-7" if is_free else "release agent-7"] * (rng.random() < 0.3)
         history.append(host.publish(*change, after_seconds=rng.choice((5, 40))))
-        free_ms, is_free = host.now_ms if is_free or change else free_ms, is_free != bool(change)
+        free_ms = host.now_ms if is_free or change else free_ms
+        is_free = is_free != bool(change)
         files = dict(rng.choice((history[-1], rng.choice(history))))
         name = rng.choice(sorted(files))
         others = [raw for each in history for other, raw in each.items() if other[:4] == name[:4]]
@@ -190,7 +199,8 @@ def test_a_list_that_is_not_whole_leaves_the_last_one_in_place(host: Host, kind:
     old = host.publish()
     host.pull(old)
     host.book.change(Remove("m5"))
-    new, (stale,) = host.publish("quarantine agent-7"), (raw for name, raw in old.items() if name.startswith(kind))
+    new = host.publish("quarantine agent-7")
+    (stale,) = (raw for name, raw in old.items() if name.startswith(kind))
     assert "HTTP 404" in host.pull({name: raw for name, raw in new.items() if not name.startswith(kind)})
     assert "digest" in host.pull({name: stale if name.startswith(kind) else raw for name, raw in new.items()})
     assert host.state("agent-8") == "free"
@@ -205,14 +215,16 @@ def test_a_withheld_restriction_closes_its_agent_until_another_mirror_gives_it(h
 
 
 def test_a_mirror_that_lags_can_give_it_too(host: Host) -> None:
-    older, newer = host.publish("restrict agent-7"), host.publish("quarantine agent-8")
+    older = host.publish("restrict agent-7")
+    newer = host.publish("quarantine agent-8")
     host.pull({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
     host.pull(older)
     assert (host.state(), host.state("agent-8")) == ("restricted", "quarantined")
 
 
 def test_a_mirror_that_is_overtaken_can_give_it_too(host: Host) -> None:
-    older, newer = host.publish("restrict agent-7"), host.publish("quarantine agent-8")
+    older = host.publish("restrict agent-7")
+    newer = host.publish("quarantine agent-8")
     withholding = Mirror({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
 
     async def overtaken() -> None:
@@ -232,7 +244,7 @@ def test_a_mirror_that_is_overtaken_can_give_it_too(host: Host) -> None:
 
 def test_a_mirror_cannot_leave_out_a_change_that_was_taken_back(host: Host) -> None:
     """A host that had learned the short history would refuse the whole one for ever."""
-    for change in Hire(host.book.executor("x1")), Remove("x1"), Hire(host.book.executor("x2")):
+    for change in AddExecutor(host.book.executor("x1")), Remove("x1"), AddExecutor(host.book.executor("x2")):
         host.book.change(change)
     files = host.publish("quarantine agent-7")
     head = read_head(files[HEAD_FILE])
@@ -268,11 +280,11 @@ def test_a_mirror_that_answers_anything(host: Host, answer: bytes, problem: str)
 
 
 @pytest.mark.parametrize("forks", [False, True])
-@pytest.mark.parametrize("knows_by", ["following", "its folder", "--epoch"])
+@pytest.mark.parametrize("knows_by", ["following", "its directory", "--epoch"])
 def test_a_mirror_with_retired_keys(host: Host, knows_by: str, forks: bool) -> None:
-    thief = Book(5)
-    for member in ("m2", "m3") * forks:
-        thief.change(Remove(member))
+    thief = LedgerBuilder(5)
+    for voter in ("m2", "m3") * forks:
+        thief.change(Remove(voter))
     for _ in range(5):
         thief.block()
     host.book.change(Remove("m5"))
@@ -281,8 +293,8 @@ def test_a_mirror_with_retired_keys(host: Host, knows_by: str, forks: bool) -> N
         host.restart(pin_of(host.book))
     else:
         host.pull(true)
-    if knows_by == "its folder":
-        (host.folder / HEAD_FILE).unlink()
+    if knows_by == "its directory":
+        (host.directory / HEAD_FILE).unlink()
         host.restart()
     host.pull(files_of(thief))
     assert host.state() != "free"
@@ -290,8 +302,8 @@ def test_a_mirror_with_retired_keys(host: Host, knows_by: str, forks: bool) -> N
 
 
 def test_retired_keys_cannot_reach_the_pinned_epoch_by_another_block(host: Host) -> None:
-    """They make the same change of members, in a history without the quarantine. No key of the new epoch signs."""
-    thief = Book(5)
+    """They make the same change of voters, in a history without the quarantine. No key of the new epoch signs."""
+    thief = LedgerBuilder(5)
     host.book.decide("quarantine", "agent-7")
     for book in (thief, host.book):
         book.change(Remove("m5"))
@@ -303,13 +315,13 @@ def test_retired_keys_cannot_reach_the_pinned_epoch_by_another_block(host: Host)
     assert (host.pull(host.publish()), host.state()) == ("", "quarantined")
 
 
-def test_a_link_in_the_folder_is_not_written_through(host: Host) -> None:
-    (host.folder / ".draft").symlink_to(host.folder / "elsewhere")
-    assert (host.pull(host.publish()), (host.folder / "elsewhere").exists()) == ("", False)
+def test_a_link_in_the_directory_is_not_written_through(host: Host) -> None:
+    (host.directory / ".draft").symlink_to(host.directory / "elsewhere")
+    assert (host.pull(host.publish()), (host.directory / "elsewhere").exists()) == ("", False)
 
 
 def test_retired_keys_cannot_make_a_list_look_old(host: Host) -> None:
-    thief = Book(5)
+    thief = LedgerBuilder(5)
     thief.block(after_ms=10**9)
     host.book.change(Remove("m5"))
     for files in (host.publish(), files_of(thief), host.publish()):
@@ -333,14 +345,15 @@ def test_a_clock_that_is_set_back_makes_nothing_fresh(host: Host) -> None:
 
 def test_a_gate_measures_the_time_itself_without_the_note_of_a_follower(host: Host) -> None:
     host.pull(host.publish())
-    (host.folder / cache.CLOCK_FILE).write_text("another-boot 1e15")
+    (host.directory / cache.CLOCK_FILE).write_text("another-boot 1e15")
     assert host.state() == "free"
-    host.now_ms, host.set_back_ms = host.now_ms + 61_000, 61_000
+    host.now_ms = host.now_ms + 61_000
+    host.set_back_ms = 61_000
     assert not host.gate.check("agent-7").is_open
 
 
 def test_a_list_from_the_future(host: Host) -> None:
-    """A coordinator may date a block 5 s ahead of the members, and a host may be 5 s behind them."""
+    """A coordinator may date a block 5 s ahead of the voters, and a host may be 5 s behind them."""
     host.pull(host.publish())
     for host.set_back_ms, state in ((10_000, "free"), (10_001, CLOSED), (0, "free")):
         assert host.state() == state
@@ -351,8 +364,10 @@ def test_mirrors_that_hang_lag_or_lie_delay_nothing(
 ) -> None:
     monkeypatch.setattr(sources, "REQUEST_SECONDS", 600)
     monkeypatch.setattr(sources, "ETAG_SECONDS", 600)
-    old, new = host.publish(), host.publish("quarantine agent-7")
-    hanging, good = Mirror(new, lambda answer: None if b'"hold"' in answer else answer), Mirror(old)
+    old = host.publish()
+    new = host.publish("quarantine agent-7")
+    hanging = Mirror(new, lambda answer: None if b'"hold"' in answer else answer)
+    good = Mirror(old)
 
     async def run() -> None:
         async with hanging.serving() as a, Mirror(old).serving() as b, Mirror({}).serving() as c, good.serving() as d:
@@ -388,9 +403,10 @@ def test_a_wrong_epoch_is_logged_though_the_mirror_had_failed_before(
 
 
 def test_a_slow_mirror_does_not_put_its_list_over_a_newer_one(host: Host) -> None:
-    old, new = host.publish(), host.publish("quarantine agent-7")
+    old = host.publish()
+    new = host.publish("quarantine agent-7")
 
-    class Slow(sources.ListSource):
+    class Slow(sources.StatusListSource):
         async def get(self, name: str) -> bytes:
             if name.startswith("digests"):
                 async with Mirror(new).serving() as quick:
@@ -418,22 +434,22 @@ def test_two_heads_of_one_second_may_share_an_etag(host: Host, monkeypatch: pyte
 def test_a_list_that_cannot_be_written_closes_the_gate_at_once(host: Host) -> None:
     host.pull(host.publish())
     assert host.state() == "free"
-    (host.folder / ".draft").mkdir()
+    (host.directory / ".draft").mkdir()
     files = host.publish("quarantine agent-7")
     assert "cannot be written" in host.pull(files)
     assert (host.state(), host.follower.problem() is None) == (CLOSED, False)
-    (host.folder / ".draft").rmdir()
+    (host.directory / ".draft").rmdir()
     assert (host.pull(files), host.state(), host.follower.problem()) == ("", "quarantined", None)
 
 
 def test_files_are_mended_and_go_an_hour_after_their_last_use(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def names() -> set[str]:
-        return {path.name for path in host.folder.glob("*.json")}
+        return {path.name for path in host.directory.glob("*.json")}
 
     host.pull(old := host.publish("quarantine agent-7"))
     host.pull(host.publish("release agent-7", after_seconds=9000))
     for name in names():
-        (host.folder / name).write_bytes(b"damaged")
+        (host.directory / name).write_bytes(b"damaged")
     host.pull(new := host.publish(after_seconds=3599))
     assert (host.state(), names()) == ("free", {*old, *new})
     host.pull(host.publish())
@@ -443,12 +459,13 @@ def test_files_are_mended_and_go_an_hour_after_their_last_use(host: Host, monkey
     assert names() == {*last}
 
 
-def test_every_user_can_read_the_folder_and_one_follower_writes(tmp_path: Path) -> None:
-    before, folder = os.umask(0o077), ListFolder(tmp_path / "new" / "gate")
+def test_every_user_can_read_the_directory_and_one_follower_writes(tmp_path: Path) -> None:
+    before = os.umask(0o077)
+    directory = StatusListCache(tmp_path / "new" / "gate")
     try:
-        with folder.locked():
-            folder.write(b"head", {}, cache.ListClock())
-            with pytest.raises(OperatorError, match="Another process"), ListFolder(folder.path).locked():
+        with directory.locked():
+            directory.write(b"head", {}, cache.StatusListClock())
+            with pytest.raises(OperatorError, match="Another process"), StatusListCache(directory.path).locked():
                 pass
     finally:
         os.umask(before)

@@ -18,7 +18,7 @@ from tests.support.fleet import Fleet
 from tests.support.nginx import NGINX, nginx
 from tests.support.real_cluster import run_acp, until
 
-from replication._util.listener import STRANGERS, Visit
+from replication._util.listener import STRANGERS, Connection
 from replication.admin.addresses import pick_free_ports
 from replication.gate.gate import Gate
 from replication.integrations.gateway import GateService
@@ -29,7 +29,7 @@ EXAMPLE = Path(__file__).parents[3] / "deploy" / "examples" / "gateways" / "ngin
 @contextmanager
 def service(fleet: Fleet, address: str, *more: str) -> Iterator[Path]:
     """The service as a process; its log."""
-    log = fleet.folder / "log"
+    log = fleet.directory / "log"
     with log.open("wb") as file:
         command = [sys.executable, "-m", "replication.cli", "gate", "--listen", address, *fleet.options, *more]
         process = subprocess.Popen(command, stderr=file)
@@ -62,7 +62,8 @@ def ask(
 
 
 def test_what_gateways_are_told(fleet: Fleet) -> None:
-    stopped, restricted = fleet.decide("quarantine", "agent-7"), fleet.decide("restrict", "agent-8")
+    stopped = fleet.decide("quarantine", "agent-7")
+    restricted = fleet.decide("restrict", "agent-8")
     port, health = pick_free_ports(2)
     with service(fleet, f"127.0.0.1:{port}", "--health", f"127.0.0.1:{health}") as log:
         bad = ("X-Agent-Id", "agent-7")
@@ -97,7 +98,7 @@ def test_what_gateways_are_told(fleet: Fleet) -> None:
 
 def test_a_socket_file_and_a_header_of_ones_own(fleet: Fleet) -> None:
     stopped = fleet.decide("quarantine", "agent-7")
-    place = fleet.folder / "gate.sock"
+    place = fleet.directory / "gate.sock"
     with socket(AF_UNIX) as left:
         left.bind(str(place))
     with service(fleet, f"unix:{place}", "--header", "X-Client"), socket(AF_UNIX) as gateway:
@@ -120,10 +121,10 @@ def test_a_gateway_may_rest_between_requests(fleet: Fleet) -> None:
 
     async def ask() -> None:
         scope = {"headers": [(b"x-agent-id", b"agent-7")], "server": None, "client": None, "state": {"visit": visit}}
-        await GateService(Gate.of(fleet.folder), "X-Agent-Id")(scope, receive, send)
+        await GateService(Gate.of(fleet.directory), "X-Agent-Id")(scope, receive, send)
 
     with socket() as connection:
-        visit = Visit(connection)
+        visit = Connection(connection)
         asyncio.run(ask())
     assert (sent[0]["status"], visit.holder != STRANGERS) == (200, True)
 
@@ -153,7 +154,16 @@ def gateway(ports: dict[str, int]) -> str:
 def backend(fleet: Fleet) -> Iterator[int]:
     """The service that agents use; its port."""
     (port,) = pick_free_ports(1)
-    command = [sys.executable, "-m", "http.server", str(port), "--bind", "127.0.0.1", "--directory", str(fleet.folder)]
+    command = [
+        sys.executable,
+        "-m",
+        "http.server",
+        str(port),
+        "--bind",
+        "127.0.0.1",
+        "--directory",
+        str(fleet.directory),
+    ]
     process = subprocess.Popen(command, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
     def answers() -> bool:

@@ -57,7 +57,8 @@ class Served(Gated):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[grpc.aio.Channel]:
-        unary, stream = grpc.unary_unary_rpc_method_handler, grpc.unary_stream_rpc_method_handler
+        unary = grpc.unary_unary_rpc_method_handler
+        stream = grpc.unary_stream_rpc_method_handler
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             "GetSummary": unary(self.answer),
             "GetProposal": unary(self.refuse),
@@ -86,7 +87,7 @@ class Served(Gated):
         return bool(seen)
 
     def under_way(self, method: str) -> float:
-        return sum(self.found("acp_rpcs_under_way", method).values())
+        return sum(self.found("acp_rpcs_in_flight", method).values())
 
     def seconds(self, method: str) -> float:
         """How long its one call took."""
@@ -136,7 +137,8 @@ def test_a_deadline_is_kept_though_its_client_is_not_heard() -> None:
     """Nothing passes any more once the request has: nobody tells the server that the client gave up."""
 
     async def work() -> None:
-        served, timeout = Served(), 2.0
+        served = Served()
+        timeout = 2.0
         async with served.running(), linked(served.port) as proxy:
             channel = served.channel(Role.ADMIN, port=proxy.port)
             await channel.channel_ready()
@@ -214,9 +216,10 @@ def test_who_calls_is_asked_for_while_the_call_is_there(
 def asking_too_late(source: str) -> list[str]:
     """Where a generator asks gRPC who calls after its first yield, itself or by a function that has the context."""
     functions = [one for one in ast.walk(ast.parse(source)) if isinstance(one, (ast.FunctionDef, ast.AsyncFunctionDef))]
-    asking, before = {"auth_context", "peer", "peer_identities", "peer_identity_key"}, 0
+    asking = {"auth_context", "peer", "peer_identities", "peer_identity_key"}
+    before = 0
 
-    def asked_by(function: ast.AST, after_line: int = 0) -> list[str]:
+    def requested_by(function: ast.AST, after_line: int = 0) -> list[str]:
         called = [one for one in ast.walk(function) if isinstance(one, ast.Call) and one.lineno > after_line]
         names = [getattr(one.func, "attr", getattr(one.func, "id", "")) for one in called]
         return [name for name in names if name in asking]
@@ -224,18 +227,18 @@ def asking_too_late(source: str) -> list[str]:
     while len(asking) > before:
         before = len(asking)
         with_context = (one for one in functions if any(each.arg == "context" for each in one.args.args))
-        asking |= {one.name for one in with_context if asked_by(one)}
+        asking |= {one.name for one in with_context if requested_by(one)}
     found = []
     for function in functions:
         lines = [one.lineno for one in ast.walk(function) if isinstance(one, ast.Yield)]
-        found += [f"{function.name}: {name}" for name in asked_by(function, min(lines))] if lines else []
+        found += [f"{function.name}: {name}" for name in requested_by(function, min(lines))] if lines else []
     return found
 
 
 def test_no_stream_asks_who_calls_once_it_has_begun() -> None:
     """That ends the process, if the call is over."""
-    folder = Path(counters.__file__).parent
-    assert asking_too_late("\n".join(path.read_text(encoding="utf-8") for path in sorted(folder.glob("*.py")))) == []
+    directory = Path(counters.__file__).parent
+    assert asking_too_late("\n".join(path.read_text(encoding="utf-8") for path in sorted(directory.glob("*.py")))) == []
     planted = "def who(context): return context.peer()\ndef log(context): print(who(context))\n"
     assert asking_too_late(planted + "def stream(context):\n  yield 1\n  log(context)") == ["stream: log"]
 

@@ -34,7 +34,8 @@ def test_who_has_most_loses_the_oldest(holders: list[int], count: int) -> None:
     held = {f"c{number}": f"h{holder}" for number, holder in enumerate(holders)}
     closed = surplus(held, count)
     assert len(closed) == len(set(closed)) == min(count, len(held))
-    left, lost = Counter(held.values()), Counter(held[name] for name in closed)
+    left = Counter(held.values())
+    lost = Counter(held[name] for name in closed)
     left.subtract(lost)
     if lost:
         assert max(left.values()) <= min(left[holder] for holder in lost) + 1
@@ -90,12 +91,12 @@ async def has_ended(call: Any) -> bool:
 def test_strangers_lose_their_places_to_who_has_few() -> None:
     async def work() -> None:
         async with Node().running() as node:
-            members = [await node.stream(Role.NODE, f"node-{number}") for number in (2, 3, 4)]
+            voters = [await node.stream(Role.NODE, f"node-{number}") for number in (2, 3, 4)]
             silent = [socket.create_connection(("127.0.0.1", node.port)) for _ in range(ROOM)]
             admin = await asyncio.wait_for(node.stream(Role.ADMIN, "admin"), 60)
             more = [socket.create_connection(("127.0.0.1", node.port)) for _ in range(ROOM)]
             others = [await asyncio.wait_for(node.stream(Role.VIEWER, f"v{n}"), 60) for n in range(10)]
-            assert not any([await has_ended(call) for call in (*members, admin, *others)])
+            assert not any([await has_ended(call) for call in (*voters, admin, *others)])
             for connection in (*silent, *more):
                 connection.close()
 
@@ -154,7 +155,8 @@ def test_streams_end_with_the_certificate(monkeypatch: pytest.MonkeyPatch) -> No
 
     async def work() -> None:
         async with Node().running() as node:
-            thief, other = await node.stream(Role.OPERATOR, "a"), await node.stream(Role.VIEWER, "b")
+            thief = await node.stream(Role.OPERATOR, "a")
+            other = await node.stream(Role.VIEWER, "b")
             (stolen,) = (item for item in node.gate.callers.values() if item.identity.name == "a")
             node.trusted = trusting(node.authority[0], stolen.fingerprint)
             await until(thief.done)

@@ -48,14 +48,14 @@ def test_every_call_has_a_row_and_every_row_a_call() -> None:
     assert {path_of(method) for method in methods()} == set(ACCESS)
 
 
-def test_no_client_role_is_a_member_and_no_member_writes_for_clients() -> None:
+def test_no_client_role_is_a_voter_and_no_voter_writes_for_clients() -> None:
     for path, roles in ACCESS.items():
         if "PeerService" in path:
             assert roles == {Role.NODE}
         elif path.endswith(("/Propose", "/CastVote", "/CloseProposal")):
             assert roles == {Role.OPERATOR, Role.ADMIN, Role.NODE}  # which is for itself only: `MayVote`
         elif Role.NODE in roles:
-            assert roles == set(Role) - {Role.GUARD}, f"{path}: a member may only read"
+            assert roles == set(Role) - {Role.ENFORCER}, f"{path}: a voter may only read"
 
 
 class Everything(grpc.GenericRpcHandler):
@@ -239,7 +239,8 @@ def test_an_identity_is_a_uri_and_no_host_name(monkeypatch: pytest.MonkeyPatch) 
 def test_strangers_are_turned_away_before_their_bytes_are_parsed() -> None:
     async def work() -> None:
         async with Node().running() as node:
-            path, rubbish = "/replication.v1.VotingService/Propose", b"\xff\xff\xff"
+            path = "/replication.v1.VotingService/Propose"
+            rubbish = b"\xff\xff\xff"
             async with node.channel(Role.VIEWER) as viewer:
                 answer = await node.call(viewer, path, body=rubbish)
                 assert answer == ("PERMISSION_DENIED", "ROLE_NOT_ALLOWED")
@@ -254,7 +255,7 @@ def test_strangers_are_turned_away_before_their_bytes_are_parsed() -> None:
 def test_calls_under_way_are_bounded_for_each_caller_and_nodes_are_never_kept_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(quotas, "CALLS", Share(each=2, sure=1, total=2, of_member=4))
+    monkeypatch.setattr(quotas, "CALLS", Share(each=2, sure=1, total=2, of_voter=4))
 
     async def work() -> None:
         async with Node().running() as node:
@@ -270,7 +271,7 @@ def test_calls_under_way_are_bounded_for_each_caller_and_nodes_are_never_kept_ou
             handler = grpc.unary_unary_rpc_method_handler(
                 slow, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._guard(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
             async with node.channel(Role.ADMIN) as admin, node.channel(Role.VIEWER) as viewer:
                 calls = [asyncio.ensure_future(node.call(admin, path)) for _ in range(2)]
                 for _ in calls:
@@ -279,9 +280,9 @@ def test_calls_under_way_are_bounded_for_each_caller_and_nodes_are_never_kept_ou
                 calls.append(asyncio.ensure_future(node.call(viewer, path)))
                 await entered.acquire()  # one is sure, though the administrator has all there are
                 assert await node.call(viewer, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
-                async with node.channel(Role.NODE) as member:
+                async with node.channel(Role.NODE) as voter:
                     fetch = "/replication.v1.PeerService/FetchBlocks"
-                    assert await node.call(member, fetch) == ("OK", "")
+                    assert await node.call(voter, fetch) == ("OK", "")
                 waiting.set()
                 assert await asyncio.gather(*calls) == [("OK", "")] * 3
                 assert await node.call(admin, path) == ("OK", ""), "the room is free again"
@@ -296,15 +297,16 @@ async def until(condition: Callable[[], object]) -> None:
 
 def test_a_call_is_under_way_until_its_answer_was_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """A viewer asked for a thousand pages, read none of them, and the node kept them all."""
-    monkeypatch.setattr(quotas, "CALLS", Share(each=2, sure=1, total=2, of_member=4))
+    monkeypatch.setattr(quotas, "CALLS", Share(each=2, sure=1, total=2, of_voter=4))
     path = "/replication.v1.AuditService/GetHead"
 
     async def work() -> None:
         async with Node().running() as node:
             handler: Any = grpc.unary_unary_rpc_method_handler(answer_with(b"x" * 1_000))
-            vars(node.gate)["_handlers"][path] = node.gate._guard(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
             certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "greedy")
-            address, context = f"127.0.0.1:{node.port}", tls_context(certificate, key)
+            address = f"127.0.0.1:{node.port}"
+            context = tls_context(certificate, key)
             rude = await Connection.open(address, context, window=0)
             running = asyncio.ensure_future(rude.run())
             for _ in range(2):
@@ -335,7 +337,8 @@ def answer_with(answer: bytes) -> Any:
 def test_a_request_that_never_ends_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not read before its caller was let in, and few at a time."""
     monkeypatch.setattr(quotas, "RECEIVE_SECONDS", 0.2)
-    path, refused = "/replication.v1.AuditService/GetHead", "/replication.v1.VotingService/Propose"
+    path = "/replication.v1.AuditService/GetHead"
+    refused = "/replication.v1.VotingService/Propose"
 
     async def work() -> None:
         async with Node().running() as node:
@@ -356,10 +359,10 @@ def test_a_request_that_never_ends_keeps_nobody_waiting(monkeypatch: pytest.Monk
     asyncio.run(asyncio.wait_for(work(), 60))
 
 
-def test_streams_are_bounded_for_each_caller_and_members_have_room_of_their_own(
+def test_streams_are_bounded_for_each_caller_and_voters_have_room_of_their_own(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(quotas, "STREAMS", Share(each=2, sure=1, total=2, of_member=4))
+    monkeypatch.setattr(quotas, "STREAMS", Share(each=2, sure=1, total=2, of_voter=4))
 
     async def work() -> None:
         async with Node().running() as node:
@@ -372,7 +375,7 @@ def test_streams_are_bounded_for_each_caller_and_members_have_room_of_their_own(
             handler = grpc.unary_stream_rpc_method_handler(
                 endless, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._guard(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
 
             async def opened(channel: Any, count: int) -> list[Any]:
                 streams = [channel.unary_stream(path)(b"") for _ in range(count)]
@@ -383,7 +386,7 @@ def test_streams_are_bounded_for_each_caller_and_members_have_room_of_their_own(
             async with (
                 node.channel(Role.VIEWER) as viewer,
                 node.channel(Role.ADMIN) as admin,
-                node.channel(Role.NODE) as member,
+                node.channel(Role.NODE) as voter,
             ):
                 streams = await opened(viewer, 2)
                 assert await node.call(viewer, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
@@ -391,8 +394,8 @@ def test_streams_are_bounded_for_each_caller_and_members_have_room_of_their_own(
                 assert await node.call(viewer, head) == ("OK", ""), "calls have room of their own"
                 streams += await opened(admin, 1)
                 assert await node.call(admin, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
-                streams += await opened(member, 4)
-                assert await node.call(member, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
+                streams += await opened(voter, 4)
+                assert await node.call(voter, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
                 for stream in streams:
                     stream.cancel()
 
@@ -411,7 +414,8 @@ def test_who_is_refused_too_often_waits_and_nobody_else(monkeypatch: pytest.Monk
 
     async def work() -> None:
         async with Node().running() as node:
-            path, rubbish = "/replication.v1.VotingService/Propose", b"\xff\xff\xff"
+            path = "/replication.v1.VotingService/Propose"
+            rubbish = b"\xff\xff\xff"
             async with node.channel(Role.OPERATOR) as rude, node.channel(Role.ADMIN) as polite:
                 for _ in range(3):
                     assert (await node.call(rude, path, body=rubbish))[1] == "MALFORMED_MESSAGE"
@@ -460,14 +464,14 @@ def test_an_exception_in_a_stream_is_a_status_too() -> None:
             handler = grpc.unary_stream_rpc_method_handler(
                 broken, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._guard(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
             async with node.channel(Role.VIEWER) as viewer:
                 assert await node.call(viewer, path) == ("NOT_FOUND", "UNKNOWN_PROPOSAL")
 
     asyncio.run(work())
 
 
-def test_who_may_have_a_member_vote() -> None:
+def test_who_may_have_a_voter_vote() -> None:
     authority = create_authority("test")
     certificates = {
         (role, name): issue(*authority, CLUSTER, role, name)[0]
@@ -492,12 +496,12 @@ def test_who_may_have_a_member_vote() -> None:
             if name in admitted:
                 may_vote.require(caller_with(pem))
                 continue
-            with pytest.raises(RefusedError, match="acp vote --home") as caught:
+            with pytest.raises(RefusedError, match="acp vote --node-dir") as caught:
                 may_vote.require(caller_with(pem))
             assert caught.value.reason == "MAY_NOT_VOTE"
 
 
-def test_the_certificate_of_now_is_a_members_own() -> None:
+def test_the_certificate_of_now_is_a_voters_own() -> None:
     """After a renewal the one before is nobody's, though it is good for a while."""
     authority = create_authority("test")
     old, new = (issue(*authority, CLUSTER, Role.NODE, "node-1")[0] for _ in range(2))

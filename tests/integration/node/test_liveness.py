@@ -22,22 +22,22 @@ from replication.node.core import Fetch
 from replication.ordering.messages import CommandOffer, Heartbeat, Message, Proposed
 from replication.schema.records import (
     NO_EVIDENCE,
-    AnswerRoot,
     Commit,
+    Proposal,
     QuorumCertificate,
     Signed,
     SignedBallot,
     SignedBatch,
-    SignedProposal,
     Suspect,
+    VerdictRoot,
 )
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-def new_world(*faulty: int, members: int = 4, **scenario: Any) -> Any:
+def new_world(*faulty: int, voters: int = 4, **scenario: Any) -> Any:
     """Return a cluster whose correct voters approve everything, and whose faulty voters cast no votes."""
-    world: Any = SmallWorld(members, is_unanimous=True, window_ms=0, **scenario)
+    world: Any = SmallWorld(voters, is_unanimous=True, window_ms=0, **scenario)
     world.decide()
     world.pass_ms(6_000)  # until the requests for blocks that nodes make at their start have ended
     world.guilty = frozenset(world.names[place] for place in faulty)
@@ -52,7 +52,7 @@ def intercept(world: Any, change: Callable[[str, str, Message], Message | None])
     send = world.send
 
     def intercepted(host: Host, to: str, message: Message) -> None:
-        if (changed := change(host.member, to, message)) is not None:
+        if (changed := change(host.voter, to, message)) is not None:
             send(host, to, changed)
 
     world.send = intercepted
@@ -61,7 +61,7 @@ def intercept(world: Any, change: Callable[[str, str, Message], Message | None])
 def submit_filler(world: Any, place: int) -> None:
     """Have a voter submit a command that fills a block and concerns nobody else."""
     host = world.host(place)
-    root = partial(AnswerRoot, world.genesis.cluster, first=world.engine.now_us, size=1, root="ab" * 32)
+    root = partial(VerdictRoot, world.genesis.cluster, first=world.engine.now_us, size=1, root="ab" * 32)
     host.put(lambda core, now_ms: core.say(lambda *_: None, root, now_ms))
 
 
@@ -175,7 +175,7 @@ def test_votes_while_the_coordinator_delays_each_ballot_share_few_ballots() -> N
 
 def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> None:
     """Nodes that signed COMMIT in the previous view sign no FRESH until a block is committed, so gates would close."""
-    world = new_world(0, 1, members=7)
+    world = new_world(0, 1, voters=7)
     for place in (0, 1):
         replica = world.core(place).replica
         replica._decide = lambda _certificate: None
@@ -190,7 +190,7 @@ def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> Non
 
     intercept(world, stay_silent)
     submit_filler(world, 0)
-    limit_ms = world.genesis.epoch.rules.max_list_age_ms
+    limit_ms = world.genesis.epoch.rules.max_status_list_age_ms
     world.pass_ms(2 * limit_ms)
     for host in world.correct:
         replica = host.core.replica
@@ -200,18 +200,18 @@ def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> Non
 
 def test_correct_coordinator_with_a_different_overdue_batch_at_each_node_stays() -> None:
     """A block takes one batch from each author, so the last batch has to wait for several blocks."""
-    world = new_world(5, 6, members=7, ways_ms=(40,) * 7)
+    world = new_world(5, 6, voters=7, ways_ms=(40,) * 7)
     author = world.host(6)
     for host in world.correct:
-        name = f"shown-to-{host.member}"
-        proposal = SignedProposal("m6", name, "quarantine", name, NO_EVIDENCE, 0, 0, author.local_ms())
+        name = f"shown-to-{host.voter}"
+        proposal = Proposal("m6", name, "quarantine", name, NO_EVIDENCE, 0, 0, author.local_ms())
         batch = SignedBatch.by("m6", author.key, world.genesis.cluster, 0, (proposal,))
-        world.send(author, host.member, CommandOffer(Raw(encode(batch)), overdue=True))
+        world.send(author, host.voter, CommandOffer(Raw(encode(batch)), overdue=True))
     for _ in range(50):
         for faulty in (world.host(5), author):
-            suspicion = Signed.by(faulty.member, faulty.key, Suspect(world.genesis.cluster, 0, 0))
+            suspicion = Signed.by(faulty.voter, faulty.key, Suspect(world.genesis.cluster, 0, 0))
             for host in world.correct:
-                world.send(faulty, host.member, suspicion)
+                world.send(faulty, host.voter, suspicion)
         world.pass_ms(200)
     assert {host.core.replica.view for host in world.correct} == {0}
     assert world.core(0).application.state.proposals == 1 + len(world.correct)

@@ -38,15 +38,15 @@ def test_what_a_scrape_shows() -> None:
     assert value(found, "acp_votes_awaited") == 2
     assert value(found, "acp_vote_half_time_timestamp_seconds") == 75
     assert value(found, "acp_vote_deadline_timestamp_seconds") == 120
-    assert value(found, "acp_member_faulty", member="node-3") == 1
-    assert value(found, "acp_member_silent_seconds", member="node-2") == 0.05
-    assert value(found, "acp_member_refused_messages_total", member="node-4") == 4
-    assert value(found, "acp_member_queue_messages", member="node-2") == 1
+    assert value(found, "acp_voter_faulty", voter="node-3") == 1
+    assert value(found, "acp_voter_silent_seconds", voter="node-2") == 0.05
+    assert value(found, "acp_voter_refused_messages_total", voter="node-4") == 4
+    assert value(found, "acp_voter_queue_messages", voter="node-2") == 1
     assert value(found, "acp_votes_cast_total", value="approve") == 3
     assert value(found, "acp_votes_recorded_total", value="abstain") == 0
     assert value(found, "acp_evidence_total") == 1
     assert value(found, "acp_rpcs_total", method="VotingService.Propose", code="OK") == 1
-    assert value(found, "acp_rpcs_under_way", method="VotingService.Watch") == 2
+    assert value(found, "acp_rpcs_in_flight", method="VotingService.Watch") == 2
     assert value(found, "acp_write_seconds_bucket", le="0.0025") == 1
     assert value(found, "acp_write_seconds_bucket", le="0.05") == value(found, "acp_write_seconds_count") == 2
     assert value(found, "acp_write_seconds_sum") == 0.042
@@ -60,7 +60,7 @@ def test_what_a_scrape_shows() -> None:
 )
 def test_divergence_is_another_head_at_the_same_length(size: int, head: int, diverges: int) -> None:
     found = snapshot(summary(size, f"0{head}" * 32))
-    assert value(found, "acp_member_diverges", member="node-2") == diverges
+    assert value(found, "acp_voter_diverges", voter="node-2") == diverges
 
 
 def test_names_keep_to_the_conventions() -> None:
@@ -73,7 +73,7 @@ def test_names_keep_to_the_conventions() -> None:
 def test_ready() -> None:
     assert why_not_ready(status()) == ""
     assert "quorum" in why_not_ready(status(can_progress=False))
-    assert "lost its disk" in why_not_ready(status(why_silent="lost its disk"))
+    assert "lost its disk" in why_not_ready(status(signing_disabled_reason="lost its disk"))
 
 
 class Watched:
@@ -187,7 +187,7 @@ def test_web_pages_get_no_metrics(listener: ServedHttp, node: Watched, headers: 
 def test_a_node_that_catches_up_is_not_ready_and_one_liar_cannot_say_so(
     claims: tuple[int, ...], is_ready: bool
 ) -> None:
-    own, *others = status().members
-    members = (own, *(replace(other, height=height) for other, height in zip(others, claims, strict=True)))
-    why = why_not_ready(status(members=members))
+    own, *others = status().voters
+    voters = (own, *(replace(other, height=height) for other, height in zip(others, claims, strict=True)))
+    why = why_not_ready(status(voters=voters))
     assert ("catching up" not in why, not why) == (is_ready, is_ready)

@@ -1,4 +1,4 @@
-"""Links between members over real mTLS: order, bounds, greeting, reconnecting, and who is let in."""
+"""Links between voters over real mTLS: order, bounds, greeting, reconnecting, and who is let in."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from replication.node.peers import (
     read_page,
 )
 from replication.node.rpc import peer_service
-from replication.node.rpc.interceptor import Gatekeeper
+from replication.node.rpc.interceptor import AuthInterceptor
 from replication.node.rpc.peer_service import PeerService
 from replication.ordering.messages import BlockRequest, CommandOffer, Message, read_message
 from replication.v1 import peer_pb2
@@ -58,7 +58,8 @@ def test_frames_put_together_are_one_envelope() -> None:
 
 
 def test_a_queue_gives_out_in_order_and_in_bounded_pieces() -> None:
-    queue, sent = SendQueue(), frames(10, 1000)
+    queue = SendQueue()
+    sent = frames(10, 1000)
     for frame in sent:
         queue.put(frame)
     taken = []
@@ -80,7 +81,8 @@ def test_a_message_larger_than_a_piece_goes_alone() -> None:
 
 @pytest.mark.parametrize("size", [10, 10_000])
 def test_a_full_queue_drops_the_oldest(size: int) -> None:
-    queue, sent = SendQueue(), frames(20, size)
+    queue = SendQueue()
+    sent = frames(20, size)
     queue.limit(5 * (len(sent[0]) + MESSAGE_BYTES))
     for frame in sent:
         queue.put(frame)
@@ -109,7 +111,7 @@ def test_a_peer_that_is_away_costs_little() -> None:
 
 
 class Peer:
-    """One member: a server with the peer service, links to others, and what it has received."""
+    """One voter: a server with the peer service, links to others, and what it has received."""
 
     def __init__(self, net: Net, name: str) -> None:
         self.net = net
@@ -151,7 +153,7 @@ class Peer:
 
     async def serve(self) -> None:
         self.server = grpc.aio.server(
-            interceptors=[Gatekeeper(CLUSTER, lambda: trusting(self.net.authority[0]), CallMeter())],
+            interceptors=[AuthInterceptor(CLUSTER, lambda: trusting(self.net.authority[0]), CallMeter())],
             options=[("grpc.so_reuseport", 0)],
         )
         self.service.add_to(self.server)
@@ -169,7 +171,7 @@ class Peer:
 
 
 class Net:
-    """Members a, b, c of one cluster on this machine."""
+    """Voters a, b, c of one cluster on this machine."""
 
     def __init__(self) -> None:
         self.authority: tuple[bytes, bytes] = create_authority("test")
@@ -264,7 +266,7 @@ def test_a_slow_receiver_fills_a_bounded_queue_and_nothing_else() -> None:
     asyncio.run(work())
 
 
-@pytest.mark.parametrize("wrong", ["cluster", "version", "member"])
+@pytest.mark.parametrize("wrong", ["cluster", "version", "voter"])
 def test_a_wrong_greeting_is_refused(wrong: str, caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         net = Net()
@@ -277,7 +279,7 @@ def test_a_wrong_greeting_is_refused(wrong: str, caplog: pytest.LogCaptureFixtur
         async with running(net) as (a, b, _):
             a.connect(b)
             a.links.send("b", command(1))
-            words = {"cluster": "genesis file", "version": "release", "member": "certificate"}[wrong]
+            words = {"cluster": "genesis file", "version": "release", "voter": "certificate"}[wrong]
             await until(lambda: "no stream" in caplog.text and words in caplog.text)
             assert (a.connected, b.received) == ([], [])
 
@@ -299,7 +301,7 @@ def test_messages_before_the_greeting_are_refused() -> None:
     asyncio.run(work())
 
 
-def test_a_node_of_the_cluster_that_is_not_a_member_is_heard() -> None:
+def test_a_node_of_the_cluster_that_is_not_a_voter_is_heard() -> None:
     """The replica tells it how the epochs went."""
 
     async def work() -> None:
@@ -334,7 +336,7 @@ def test_blocks_of_nobody_and_of_a_silent_peer_are_an_error() -> None:
         async with running(Net()) as (a, b, c):
             a.connect(b, c)
             await until(lambda: len(a.connected) == 2)
-            with pytest.raises(PeerUnreachableError, match="not a member"):
+            with pytest.raises(PeerUnreachableError, match="not a voter"):
                 await a.links.fetch_blocks("z", 1)
             assert b.server is not None
             await b.server.stop(None)

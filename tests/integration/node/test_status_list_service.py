@@ -12,17 +12,18 @@ import pytest
 from tests.support.served_http import WAIT_SECONDS, ServedHttp
 
 from replication.node.rpc import status_list_service
-from replication.node.rpc.status_list_service import ListService
+from replication.node.rpc.status_list_service import StatusListService
 
 ROOM = 8
 
 
-class Files(ListService):
+class Files(StatusListService):
     """Has any file at once, but the head, which never changes. `waiting` counts who waits for that."""
 
     def __init__(self) -> None:
         super().__init__(None)  # type: ignore[arg-type]  # only `file` uses the driver
-        self.waiting, self.stopped = 0, asyncio.Event()
+        self.waiting = 0
+        self.stopped = asyncio.Event()
 
     async def file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
         if name == "head.json":

@@ -1,10 +1,10 @@
-"""Members agree, however many there are, in however many views, at all heights: a proof, checked by z3.
+"""Voters agree, however many there are, in however many views, at all heights: a proof, checked by z3.
 
-A *history* is all that the honest members ever sign. `RULES` says what holds of every history, each rule below the
-code that sees to it. Nothing else is assumed: faulty members sign what they like, and any coordinator may be one of
+A *history* is all that the honest voters ever sign. `RULES` says what holds of every history, each rule below the
+code that sees to it. Nothing else is assumed: faulty voters sign what they like, and any coordinator may be one of
 them. A statement is on disk before it is sent, so crashes and power cuts make no other histories.
 
-The proof is by induction over views. It names the few members, views and blocks that a disagreement needs, and applies
+The proof is by induction over views. It names the few voters, views and blocks that a disagreement needs, and applies
 the rules to them: z3 finds that they contradict each other. The other way round, a small cluster without one of the
 rules has a history in which it forks. Whoever changes what may be signed, or what must outlast a crash, changes the
 rules here first.
@@ -28,26 +28,26 @@ from z3 import And, Implies, Not, Or
 from replication.ordering.messages import Floor
 
 Rule: TypeAlias = Callable[..., Any]
-"""What holds for all members, quorums, timeout certificates, views, heights and blocks: a variable begins with the
+"""What holds for all voters, quorums, timeout certificates, views, heights and blocks: a variable begins with the
 letter of what it stands for.
 """
 
-Member, Quorum, Block, TimeoutCertificate = map(z3.DeclareSort, ("Member", "Quorum", "Block", "TimeoutCertificate"))
+Voter, Quorum, Block, TimeoutCertificate = map(z3.DeclareSort, ("Voter", "Quorum", "Block", "TimeoutCertificate"))
 View = Height = z3.IntSort()
 Bool = z3.BoolSort()
 
-# Of a quorum only its honest members are in the model. Two of them have a member that is `shared`.
-is_in = z3.Function("is_in", Member, Quorum, Bool)
-shared = z3.Function("shared", Quorum, Quorum, Member)
+# Of a quorum only its honest voters are in the model. Two of them have a voter that is `shared`.
+is_in = z3.Function("is_in", Voter, Quorum, Bool)
+shared = z3.Function("shared", Quorum, Quorum, Voter)
 
-# What a member signs. A TIMEOUT reports a height and the view of the lock above it, -1 for none. `is_late`: the COMMIT
+# What a voter signs. A TIMEOUT reports a height and the view of the lock above it, -1 for none. `is_late`: the COMMIT
 # for a view and height was signed after the TIMEOUT of the other view.
-prepare = z3.Function("prepare", Member, View, Height, Block, Bool)
-commit = z3.Function("commit", Member, View, Height, Block, Bool)
-timeout = z3.Function("timeout", Member, View, Bool)
-reported_height = z3.Function("reported_height", Member, View, Height)
-reported_lock = z3.Function("reported_lock", Member, View, View)
-is_late = z3.Function("is_late", Member, View, Height, View, Bool)
+prepare = z3.Function("prepare", Voter, View, Height, Block, Bool)
+commit = z3.Function("commit", Voter, View, Height, Block, Bool)
+timeout = z3.Function("timeout", Voter, View, Bool)
+reported_height = z3.Function("reported_height", Voter, View, Height)
+reported_lock = z3.Function("reported_lock", Voter, View, View)
+is_late = z3.Function("is_late", Voter, View, Height, View, Bool)
 
 # The certificates that there are, and the quorum that signed each.
 prepared = z3.Function("prepared", View, Height, Block, Bool)
@@ -62,8 +62,8 @@ height = z3.Function("height", TimeoutCertificate, Height)
 lock_view = z3.Function("lock_view", TimeoutCertificate, View)
 lock_block = z3.Function("lock_block", TimeoutCertificate, Block)
 
-shown = z3.Function("shown", Member, View, Height, TimeoutCertificate)
-"""By which certificate a member judged the block that it prepared."""
+shown = z3.Function("shown", Voter, View, Height, TimeoutCertificate)
+"""By which certificate a voter judged the block that it prepared."""
 
 
 def is_at_least(report: tuple[Any, Any], other: tuple[Any, Any]) -> Any:
@@ -72,7 +72,7 @@ def is_at_least(report: tuple[Any, Any], other: tuple[Any, Any]) -> Any:
 
 
 def reports_no_more(m: Any, t: Any) -> Any:
-    """The member gave up the view that a certificate ends, and reported no more than the highest in it."""
+    """The voter gave up the view that a certificate ends, and reported no more than the highest in it."""
     report = reported_height(m, ended(t)), reported_lock(m, ended(t))
     return And(timeout(m, ended(t)), is_at_least((height(t), lock_view(t)), report))
 
@@ -84,10 +84,10 @@ def admits(t: Any, h: Any, b: Any) -> Any:
 
 RULES: Final[dict[str, Rule]] = {
     # Epoch.quorum
-    "two quorums share an honest member": lambda q, q2: And(is_in(shared(q, q2), q), is_in(shared(q, q2), q2)),
-    # GuardedSigner.may_sign, by SignedState.prepare
+    "two quorums share an honest voter": lambda q, q2: And(is_in(shared(q, q2), q), is_in(shared(q, q2), q2)),
+    # SafetyRules.may_sign, by SafetyState.prepare
     "one PREPARE a position": lambda m, v, h, b, b2: Implies(And(prepare(m, v, h, b), prepare(m, v, h, b2)), b == b2),
-    # GuardedSigner.may_sign, by SignedState.commit
+    # SafetyRules.may_sign, by SafetyState.commit
     "one COMMIT a position": lambda m, v, h, b, b2: Implies(And(commit(m, v, h, b), commit(m, v, h, b2)), b == b2),
     # Replica._collect, check_certificate: only what is signed over one record adds up, and its view is in it
     "a prepare certificate": lambda m, v, h, b: Implies(
@@ -100,11 +100,11 @@ RULES: Final[dict[str, Rule]] = {
     "COMMIT answers a prepare certificate of its view": lambda m, v, h, b: Implies(
         commit(m, v, h, b), prepared(v, h, b)
     ),
-    # GuardedSigner.may_sign, by SignedState.given_up. (It refuses a late PREPARE too, which would do no harm.)
+    # SafetyRules.may_sign, by SafetyState.given_up. (It refuses a late PREPARE too, which would do no harm.)
     "no COMMIT in a view that was given up": lambda m, v, h, v2: Implies(
         And(timeout(m, v2), v <= v2), Not(is_late(m, v, h, v2))
     ),
-    # Replica._time_out, by SignedState.lock, which GuardedSigner.lock only raises
+    # Replica._time_out, by SafetyState.lock, which SafetyRules.lock only raises
     "a TIMEOUT reports the lock": lambda m, v, h, b, v2: Implies(
         And(commit(m, v, h, b), timeout(m, v2), Not(is_late(m, v, h, v2))),
         is_at_least((reported_height(m, v2), reported_lock(m, v2)), (h - 1, v)),
@@ -143,7 +143,7 @@ def is_possible(*claims: Any) -> bool:
 # ------------------------------------------------------------------------------------------------------------ the proof
 
 A, B = z3.Consts("A B", Block)
-M = z3.Const("M", Member)
+M = z3.Const("M", Voter)
 U, V, H, G = z3.Ints("U V H G")
 
 
@@ -170,10 +170,11 @@ def test_what_is_prepared_later_builds_on_what_is_committed() -> None:
 
 def test_no_two_blocks_are_committed_at_one_height() -> None:
     """Let A and B be committed at height H, B in the same view or later."""
-    a, b = (U, H, A), (V, H, B)
+    a = (U, H, A)
+    b = (V, H, B)
     quorums = [committers(*a), committers(*b), preparers(*a), preparers(*b)]
-    members = [shared(one, other) for one, other in combinations(quorums, 2)]
-    things = {"m": members, "q": quorums, "t": (), "v": [U, V], "h": [H], "b": [A, B]}
+    voters = [shared(one, other) for one, other in combinations(quorums, 2)]
+    things = {"m": voters, "q": quorums, "t": (), "v": [U, V], "h": [H], "b": [A, B]}
     rules = RULES | {"proven above": builds_on_a}
     assert not is_possible(*applied(rules, things), committed(*a), committed(*b), U >= 0, V >= U, A != B)
 
@@ -184,11 +185,11 @@ X, Y = z3.Consts("X Y", Block)
 
 
 def small_cluster(
-    rules: Mapping[str, Rule], views: int, members: int = 4, quorum: int = 3, heights: int = 1
+    rules: Mapping[str, Rule], views: int, voters: int = 4, quorum: int = 3, heights: int = 1
 ) -> list[Any]:
-    """The histories of a cluster with one faulty member, at its first heights."""
-    honest = [z3.Const(f"m{place}", Member) for place in range(members - 1)]
-    quorums = {places: z3.Const(f"q{places}", Quorum) for places in combinations(range(members), quorum)}
+    """The histories of a cluster with one faulty voter, at its first heights."""
+    honest = [z3.Const(f"m{place}", Voter) for place in range(voters - 1)]
+    quorums = {places: z3.Const(f"q{places}", Quorum) for places in combinations(range(voters), quorum)}
     certificates = [z3.Const(f"t{view}", TimeoutCertificate) for view in range(views - 1)]
     facts = [is_in(m, q) == (place in places) for places, q in quorums.items() for place, m in enumerate(honest)]
     facts += [ended(t) == view for view, t in enumerate(certificates)]
@@ -201,14 +202,14 @@ def small_cluster(
     return [*facts, *applied(rules, things)]
 
 
-def forks(rules: Mapping[str, Rule], views: int, members: int = 4, quorum: int = 3) -> bool:
+def forks(rules: Mapping[str, Rule], views: int, voters: int = 4, quorum: int = 3) -> bool:
     two = [And(committed(v, 1, X), committed(v2, 1, Y)) for v, v2 in product(range(views), repeat=2)]
-    return is_possible(*small_cluster(rules, views, members, quorum), Or(two))
+    return is_possible(*small_cluster(rules, views, voters, quorum), Or(two))
 
 
 def in_some_view(statement: Any, m: Any, v: Any, h: Any, b: Any) -> Any:
-    """The member has signed it in this view or an earlier one."""
-    earlier = z3.Function(f"earlier {statement}", Member, View, Height, Block, View)(m, v, h, b)
+    """The voter has signed it in this view or an earlier one."""
+    earlier = z3.Function(f"earlier {statement}", Voter, View, Height, Block, View)(m, v, h, b)
     return And(earlier >= 0, earlier <= v, statement(m, earlier, h, b))
 
 
@@ -255,7 +256,7 @@ MISTAKES: Final[dict[str, tuple[int, str, Rule]]] = {
     ),
     "the last PREPARE is lost in a crash, or with the disk": (2, "one PREPARE a position", nothing),
 }  # fmt: skip
-"""After how many views four members may fork, and which rule becomes what."""
+"""After how many views four voters may fork, and which rule becomes what."""
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
@@ -265,21 +266,22 @@ def test_a_mistake_forks_a_small_cluster(mistake: str) -> None:
     assert views == 2 or not forks(RULES | {name: rule}, views - 1)
 
 
-def test_quorums_of_2f_plus_1_fork_five_members() -> None:
-    """The certificates of four members, in a cluster of five."""
-    assert forks(RULES | {"two quorums share an honest member": nothing}, 2, members=5, quorum=3)
+def test_quorums_of_2f_plus_1_fork_five_voters() -> None:
+    """The certificates of four voters, in a cluster of five."""
+    assert forks(RULES | {"two quorums share an honest voter": nothing}, 2, voters=5, quorum=3)
 
 
 def test_without_a_mistake_a_small_cluster_carries_on_and_does_not_fork() -> None:
     """A block that was locked in view 0 is committed in view 2: the rules forbid no more than they have to."""
-    goes_on = And(committed(2, 1, X), commit(z3.Const("m0", Member), 0, 1, X), timeout(z3.Const("m0", Member), 0))
+    goes_on = And(committed(2, 1, X), commit(z3.Const("m0", Voter), 0, 1, X), timeout(z3.Const("m0", Voter), 0))
     assert is_possible(*small_cluster(RULES, 3), goes_on)
     assert not forks(RULES, 4)
 
 
 def test_a_floor_that_was_learned_admits_no_more_than_the_first() -> None:
     """`Replica._learn_floor` takes what others have prepared in a view for its floor."""
-    heights, blocks = range(1, 5), ("a", "b")
+    heights = range(1, 5)
+    blocks = ("a", "b")
     for first in [Floor(height - 1, block) for height in heights for block in (None, *blocks)]:
         for shown, later in product(product(heights, blocks), repeat=2):
             if first.admits(*shown) and Floor(shown[0] - 1, shown[1]).admits(*later):
@@ -289,11 +291,11 @@ def test_a_floor_that_was_learned_admits_no_more_than_the_first() -> None:
 # ---------------------------------------------------------------------------------------------------------------- FRESH
 
 Stamp = Instant = z3.IntSort()
-"""A time that a statement names (its letter is s), and a true time, which no member knows."""
+"""A time that a statement names (its letter is s), and a true time, which no voter knows."""
 
-fresh = z3.Function("fresh", Member, Height, Block, Stamp, Bool)
-fresh_at = z3.Function("fresh_at", Member, Height, Block, Stamp, Instant)
-commit_at = z3.Function("commit_at", Member, View, Height, Block, Instant)
+fresh = z3.Function("fresh", Voter, Height, Block, Stamp, Bool)
+fresh_at = z3.Function("fresh_at", Voter, Height, Block, Stamp, Instant)
+commit_at = z3.Function("commit_at", Voter, View, Height, Block, Instant)
 certified_fresh = z3.Function("certified_fresh", Height, Block, Stamp, Bool)
 fresh_signers = z3.Function("fresh_signers", Height, Block, Stamp, Quorum)
 final_at = z3.Function("final_at", View, Height, Block, Instant)
@@ -311,7 +313,7 @@ FRESH_RULES: Final[dict[str, Rule]] = {
     "FRESH names no later time than the clock": lambda m, h, b, s: Implies(
         fresh(m, h, b, s), s <= fresh_at(m, h, b, s) + CLOCK_BOUND
     ),
-    # Freshness.due_ms, by SignedState.commit, which outlasts a crash. FRESH itself need not be written down.
+    # Freshness.due_ms, by SafetyState.commit, which outlasts a crash. FRESH itself need not be written down.
     "no FRESH after a COMMIT above it": lambda m, h, b, s, v, h2, b2: Implies(
         And(fresh(m, h, b, s), commit(m, v, h2, b2), h2 > h), fresh_at(m, h, b, s) <= commit_at(m, v, h2, b2)
     ),

@@ -18,9 +18,9 @@ from replication.errors import OperatorError
 from replication.policy import engine as policies
 from replication.policy.engine import (
     CelPolicy,
-    Choice,
-    Incident,
     PolicyError,
+    PolicyInput,
+    PolicyResult,
     PythonPolicy,
     load_cel_policy,
     load_python_policy,
@@ -28,10 +28,12 @@ from replication.policy.engine import (
     report,
 )
 
-APPROVE, REJECT, ABSTAIN = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
+APPROVE = VoteValue.APPROVE
+REJECT = VoteValue.REJECT
+ABSTAIN = VoteValue.ABSTAIN
 
 
-def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> Incident:
+def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> PolicyInput:
     fields: dict[str, Any] = {
         "proposer": "node-2",
         "action": "quarantine",
@@ -43,7 +45,7 @@ def incident(evidence: dict[str, Any] | None = None, **changes: Any) -> Incident
         "created_ms": 0,
         "voter": "node-1",
     }
-    return Incident(**{**fields, **changes})
+    return PolicyInput(**{**fields, **changes})
 
 
 def rule(when: str, vote: str = "approve", reason: str = "because") -> str:
@@ -63,19 +65,19 @@ def matches(when: str, evidence: dict[str, Any] | None = None, **changes: Any) -
 
 def test_first_true_rule_decides() -> None:
     subject = policy(rule("false"), rule("evidence.x > 1", "reject", "second"), rule("true", "approve", "third"))
-    assert subject.judge(incident({"x": 2})).choice == Choice(REJECT, "second")
-    assert subject.judge(incident({"x": 1})).choice == Choice(APPROVE, "third")
+    assert subject.judge(incident({"x": 2})).choice == PolicyResult(REJECT, "second")
+    assert subject.judge(incident({"x": 1})).choice == PolicyResult(APPROVE, "third")
     assert subject.judge(incident({"x": 1})).rule == 3
 
 
-def test_no_rule_true_leaves_it_to_a_person() -> None:
+def test_no_rule_true_leaves_it_to_a_approver() -> None:
     assert policy(rule("false")).judge(incident()).choice is None
 
 
 def test_default() -> None:
     subject = policy(rule("evidence.x"), head="default = { vote = 'abstain', reason = 'no idea' }\n")
-    judgement = subject.judge(incident({"x": False}))
-    assert (judgement.choice, judgement.rule) == (Choice(ABSTAIN, "no idea"), None)
+    judgment = subject.judge(incident({"x": False}))
+    assert (judgment.choice, judgment.rule) == (PolicyResult(ABSTAIN, "no idea"), None)
 
 
 def test_vote_none_stops_the_search() -> None:
@@ -126,29 +128,29 @@ def test_expressions(when: str) -> None:
     ],
 )
 def test_error_does_not_match_and_is_reported(when: str, said: str) -> None:
-    judgement = policy(rule(when)).judge(incident({"s": "true", "n": 1, "list": []}))
-    assert judgement.choice is None
-    assert [diagnostic.rule for diagnostic in judgement.diagnostics] == [1]
-    assert said in str(judgement.diagnostics[0])
-    assert "\n" not in str(judgement.diagnostics[0])
+    judgment = policy(rule(when)).judge(incident({"s": "true", "n": 1, "list": []}))
+    assert judgment.choice is None
+    assert [diagnostic.rule for diagnostic in judgment.diagnostics] == [1]
+    assert said in str(judgment.diagnostics[0])
+    assert "\n" not in str(judgment.diagnostics[0])
 
 
 @pytest.mark.parametrize("when", ["evidence.x == 1", "!(evidence.x > 5)", "has(evidence.x.y)", "evidence.l[3] == 1"])
 def test_missing_key_does_not_match_and_is_no_error(when: str) -> None:
     subject = policy(rule(when, "reject"), rule("true"))
-    judgement = subject.judge(incident({"l": []}))
-    assert judgement.choice == Choice(APPROVE, "because"), "a later rule goes on as if nothing had been"
-    assert [diagnostic.missing for diagnostic in judgement.diagnostics] == [True]
+    judgment = subject.judge(incident({"l": []}))
+    assert judgment.choice == PolicyResult(APPROVE, "because"), "a later rule goes on as if nothing had been"
+    assert [diagnostic.missing for diagnostic in judgment.diagnostics] == [True]
 
 
 @pytest.mark.parametrize("vote", ["reject", "abstain", "none"])
-def test_after_a_broken_guard_nothing_approves(vote: str) -> None:
+def test_after_a_broken_enforcer_nothing_approves(vote: str) -> None:
     """A proposer that writes "lots" for a number must not get rid of the rule that would have said no."""
     subject = policy(rule("evidence.risk > 5", vote), rule("true"))
-    judgement = subject.judge(incident({"risk": "lots"}))
-    assert judgement.choice is None
-    assert "rule 1 before it could not be evaluated" in str(judgement.diagnostics[-1])
-    assert subject.judge(incident({"risk": 1})).choice == Choice(APPROVE, "because")
+    judgment = subject.judge(incident({"risk": "lots"}))
+    assert judgment.choice is None
+    assert "rule 1 before it could not be evaluated" in str(judgment.diagnostics[-1])
+    assert subject.judge(incident({"risk": 1})).choice == PolicyResult(APPROVE, "because")
 
 
 @pytest.mark.parametrize(
@@ -168,7 +170,7 @@ def test_a_missing_key_hides_no_value_of_the_wrong_type(when: str) -> None:
     subject = policy(rule(when.format(x="evidence.x", y="evidence.y"), "reject"), rule("true"))
     assert subject.judge(incident({"x": "1000"})).choice is None
     for harmless in ({"x": 5}, {}):
-        assert subject.judge(incident(harmless)).choice == Choice(APPROVE, "because")
+        assert subject.judge(incident(harmless)).choice == PolicyResult(APPROVE, "because")
 
 
 @pytest.mark.parametrize(
@@ -186,24 +188,26 @@ def test_nor_does_it_where_the_parts_cannot_be_evaluated_apart(when: str) -> Non
     assert policy(rule(when, "reject"), rule("true")).judge(incident(evidence)).choice is None
 
 
-def test_what_a_guard_has_not_reached_is_not_broken() -> None:
+def test_what_a_enforcer_has_not_reached_is_not_broken() -> None:
     when = "(type(evidence.x) == int && (evidence.x > 100 || evidence.y > 1)) || evidence.z"
     assert policy(rule(when, "reject"), rule("true")).judge(incident({"x": "1000"})).choice is not None
 
 
-def test_broken_guard_withholds_an_approving_default() -> None:
+def test_broken_enforcer_withholds_an_approving_default() -> None:
     subject = policy(rule("evidence.x > 1", "reject"), head="default = { vote = 'approve', reason = 'fine' }\n")
     assert subject.judge(incident({"x": "?"})).choice is None
-    assert subject.judge(incident({"x": 0})).choice == Choice(APPROVE, "fine")
+    assert subject.judge(incident({"x": 0})).choice == PolicyResult(APPROVE, "fine")
 
 
-def test_broken_guard_does_not_withhold_a_rejection() -> None:
+def test_broken_enforcer_does_not_withhold_a_rejection() -> None:
     subject = policy(rule("evidence.x > 1", "none"), rule("true", "reject"))
-    assert subject.judge(incident({"x": "?"})).choice == Choice(REJECT, "because")
+    assert subject.judge(incident({"x": "?"})).choice == PolicyResult(REJECT, "because")
 
 
 def test_broken_approving_rule_bars_nothing() -> None:
-    assert policy(rule("evidence.x > 1"), rule("true")).judge(incident({"x": "?"})).choice == Choice(APPROVE, "because")
+    assert policy(rule("evidence.x > 1"), rule("true")).judge(incident({"x": "?"})).choice == PolicyResult(
+        APPROVE, "because"
+    )
 
 
 def test_panic_of_the_engine_is_an_error_like_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,8 +224,8 @@ def test_panic_of_the_engine_is_an_error_like_any_other(monkeypatch: pytest.Monk
             raise PanicException("index out of bounds")
 
     monkeypatch.setattr(cel, "compile", lambda source: Panics())
-    judgement = policy(rule("true")).judge(incident())
-    assert (judgement.choice, "index out of bounds" in str(judgement.diagnostics[0])) == (None, True)
+    judgment = policy(rule("true")).judge(incident())
+    assert (judgment.choice, "index out of bounds" in str(judgment.diagnostics[0])) == (None, True)
 
 
 def test_interrupt_is_not_swallowed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -252,9 +256,9 @@ def test_a_rule_sees_all_that_it_reads(when: str) -> None:
 
 
 def test_evidence_that_cel_cannot_hold() -> None:
-    judgement = policy(rule("true"), rule("has(evidence.s)")).judge(incident({"s": "\ud800"}))
-    assert judgement.choice is None
-    assert "not fit for rules" in str(judgement.diagnostics[0])
+    judgment = policy(rule("true"), rule("has(evidence.s)")).judge(incident({"s": "\ud800"}))
+    assert judgment.choice is None
+    assert "not fit for rules" in str(judgment.diagnostics[0])
 
 
 # ------------------------------------------------------------------------------------------ cel: hostile cost
@@ -376,15 +380,15 @@ def returning(result: object) -> PythonPolicy:
     [
         (None, None),
         ("none", None),
-        ("approve", Choice(APPROVE)),
-        ("abstain", Choice(ABSTAIN)),
-        (REJECT, Choice(REJECT)),
-        (Choice(APPROVE, "why"), Choice(APPROVE, "why")),
+        ("approve", PolicyResult(APPROVE)),
+        ("abstain", PolicyResult(ABSTAIN)),
+        (REJECT, PolicyResult(REJECT)),
+        (PolicyResult(APPROVE, "why"), PolicyResult(APPROVE, "why")),
     ],
 )
-def test_python_results(result: object, choice: Choice | None) -> None:
-    judgement = returning(result).judge(incident())
-    assert (judgement.choice, judgement.diagnostics) == (choice, ())
+def test_python_results(result: object, choice: PolicyResult | None) -> None:
+    judgment = returning(result).judge(incident())
+    assert (judgment.choice, judgment.diagnostics) == (choice, ())
 
 
 class Unprintable:
@@ -392,7 +396,7 @@ class Unprintable:
         raise RuntimeError
 
 
-async def asynchronous(paper: Incident) -> str:
+async def asynchronous(paper: PolicyInput) -> str:
     return "approve"
 
 
@@ -404,38 +408,38 @@ BAD_REASON: Any = 7
     "result",
     [
         *(True, 1, "Approve", "", ("Approve", "why"), ("approve", 1), {"vote": "approve"}, [], Unprintable()),
-        *(Choice(BAD_VALUE, "x"), Choice(APPROVE, BAD_REASON)),
+        *(PolicyResult(BAD_VALUE, "x"), PolicyResult(APPROVE, BAD_REASON)),
     ],
 )
 def test_other_python_results_are_no_vote(result: object) -> None:
-    judgement = returning(result).judge(incident())
-    assert judgement.choice is None
-    assert "a policy returns a Choice" in str(judgement.diagnostics[0])
+    judgment = returning(result).judge(incident())
+    assert judgment.choice is None
+    assert "a policy returns a Choice" in str(judgment.diagnostics[0])
 
 
 def test_coroutine_is_no_vote() -> None:
-    judgement = PythonPolicy(lambda paper: asynchronous(paper)).judge(incident())
-    assert (judgement.choice, len(judgement.diagnostics)) == (None, 1)
+    judgment = PythonPolicy(lambda paper: asynchronous(paper)).judge(incident())
+    assert (judgment.choice, len(judgment.diagnostics)) == (None, 1)
 
 
 @pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(3), GeneratorExit(), RecursionError(), KeyError("x")])
 def test_exception_in_python_policy_is_no_vote(error: BaseException) -> None:
-    def fail(paper: Incident) -> None:
+    def fail(paper: PolicyInput) -> None:
         raise error
 
-    judgement = PythonPolicy(fail).judge(incident())
-    assert judgement.choice is None
-    assert type(error).__name__ in str(judgement.diagnostics[0])
+    judgment = PythonPolicy(fail).judge(incident())
+    assert judgment.choice is None
+    assert type(error).__name__ in str(judgment.diagnostics[0])
 
 
 def test_long_or_broken_reason_is_made_legal() -> None:
-    choice = returning(Choice(APPROVE, "é" * (MAX_TEXT + 1))).judge(incident()).choice
+    choice = returning(PolicyResult(APPROVE, "é" * (MAX_TEXT + 1))).judge(incident()).choice
     assert choice is not None
     assert choice.reason.endswith("é…")
     assert len(choice.reason) == MAX_TEXT
-    longest = Choice(APPROVE, "é" * MAX_TEXT)
+    longest = PolicyResult(APPROVE, "é" * MAX_TEXT)
     assert returning(longest).judge(incident()).choice == longest
-    assert returning(Choice(APPROVE, "a\ud800b")).judge(incident()).choice == Choice(APPROVE, "a?b")
+    assert returning(PolicyResult(APPROVE, "a\ud800b")).judge(incident()).choice == PolicyResult(APPROVE, "a?b")
 
 
 def test_loading_a_python_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -447,8 +451,8 @@ def test_loading_a_python_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.syspath_prepend(tmp_path)
 
     load = load_python_policy
-    assert load("acp_test_policy:decide").judge(incident()).choice == Choice(REJECT)
-    assert load("acp_test_policy:Holder.decide").judge(incident()).choice == Choice(REJECT)
+    assert load("acp_test_policy:decide").judge(incident()).choice == PolicyResult(REJECT)
+    assert load("acp_test_policy:Holder.decide").judge(incident()).choice == PolicyResult(REJECT)
     for entry, said in {
         "acp_test_policy:later": "async function",
         "acp_test_policy:N": "not a function",
@@ -484,9 +488,9 @@ def test_missing_keys_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_key_named_by_evidence_cannot_forge_a_line() -> None:
-    judgement = policy(rule("evidence[evidence.k] == 1")).judge(incident({"k": "a\nb" + "c" * 1000}))
-    assert str(judgement.diagnostics[0]).isprintable()
-    assert len(str(judgement.diagnostics[0])) < 300
+    judgment = policy(rule("evidence[evidence.k] == 1")).judge(incident({"k": "a\nb" + "c" * 1000}))
+    assert str(judgment.diagnostics[0]).isprintable()
+    assert len(str(judgment.diagnostics[0])) < 300
 
 
 def test_a_default_without_rules_loads_the_engine_before_the_first_incident() -> None:

@@ -14,7 +14,7 @@ from msgspec import Raw
 from replication.consensus import VoteValue
 from replication.node.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
-from replication.policy.engine import Choice, Incident, Judgement, PolicyError
+from replication.policy.engine import Judgment, PolicyError, PolicyInput, PolicyResult
 from replication.policy.settings import PolicySettings
 from replication.policy.worker import PolicyProcess, judging
 
@@ -32,8 +32,8 @@ def decide(incident):
         case "read":
             return sys.stdin.read() or "reject"
         case "pid":
-            from replication.policy.engine import Choice, VoteValue
-            return Choice(VoteValue.ABSTAIN, str(os.getpid()))
+            from replication.policy.engine import PolicyResult, VoteValue
+            return PolicyResult(VoteValue.ABSTAIN, str(os.getpid()))
     return incident.evidence["do"]
 """
 RULES = r"""
@@ -50,8 +50,8 @@ SLOW: dict[str, Any] = {"all": [1] * 1_000, "log": "a" * 60_000, "score": 1}
 """Half a minute for one rule, and less than a proposal may have."""
 
 
-def incident(proposer: str = "node-1", **evidence: object) -> Incident:
-    return Incident(proposer, "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
+def incident(proposer: str = "node-1", **evidence: object) -> PolicyInput:
+    return PolicyInput(proposer, "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
 
 
 @pytest.fixture
@@ -84,12 +84,12 @@ def test_a_python_policy_that_hangs_is_ended_and_the_next_incident_is_judged(
     assert gone.choice is None
     assert "ended its process (exit code 3)" in str(gone.diagnostics[0])
     assert "raised SystemExit" in str(raised.diagnostics[0])
-    assert (approved.choice, deaf.choice) == (Choice(VoteValue.APPROVE), Choice(VoteValue.REJECT))
+    assert (approved.choice, deaf.choice) == (PolicyResult(VoteValue.APPROVE), PolicyResult(VoteValue.REJECT))
     assert first.choice is not None
     assert last.choice is not None
     assert first.choice.reason != last.choice.reason
-    for judgement in (first, last):
-        assert not is_running(int(judgement.choice.reason if judgement.choice else 0))
+    for judgment in (first, last):
+        assert not is_running(int(judgment.choice.reason if judgment.choice else 0))
     captured = capfd.readouterr()
     assert captured.out == "", "stdout is for the answer of the tool"
     assert "noise on stdout" in captured.err
@@ -133,8 +133,9 @@ def test_rules_that_cannot_be_used(tmp_path: Path, rules: PolicySettings) -> Non
 def test_rules_that_take_long_stop_nobody_and_approve_nothing(rules: PolicySettings, tmp_path: Path) -> None:
     """A regular expression runs in native code that holds the interpreter lock: here, for half a minute."""
 
-    async def scenario() -> tuple[int, list[Judgement], list[Judgement]]:
-        process, rounds = PolicyProcess(rules, tmp_path, think_seconds=60.0), 0
+    async def scenario() -> tuple[int, list[Judgment], list[Judgment]]:
+        process = PolicyProcess(rules, tmp_path, timeout_seconds=60.0)
+        rounds = 0
         await process.start()
         (tmp_path / "rules.toml").write_text("what was loaded counts", encoding="utf-8")
         asked = [incident(all=[], score=1), incident(**SLOW), incident(all=[], score=1)]
@@ -146,10 +147,10 @@ def test_rules_that_take_long_stop_nobody_and_approve_nothing(rules: PolicySetti
         await process.end()
         return rounds, judging.result(), rest
 
-    rounds, judgements, rest = asyncio.run(scenario())
+    rounds, judgments, rest = asyncio.run(scenario())
     assert rounds > 10, "the loop went on"
-    first, slow = judgements
-    assert first.choice == rest[0].choice == Choice(VoteValue.APPROVE, "sure")
+    first, slow = judgments
+    assert first.choice == rest[0].choice == PolicyResult(VoteValue.APPROVE, "sure")
     assert slow.choice is None
     assert "needed more than 0.25 s" in str(slow.diagnostics[0])
 
@@ -166,12 +167,12 @@ class Slow(PolicyProcess):
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)
 
-    async def judge(self, incidents: Sequence[Incident]) -> list[Judgement]:
+    async def judge(self, incidents: Sequence[PolicyInput]) -> list[Judgment]:
         self.asked.append([str(item.evidence["name"]) for item in incidents])
         await self.go.acquire()
         found = []
         for item in incidents:
-            found.append(Judgement(None if item.evidence.get("slow") else Choice(VoteValue.APPROVE)))
+            found.append(Judgment(None if item.evidence.get("slow") else PolicyResult(VoteValue.APPROVE)))
             if item.evidence.get("slow"):
                 break
         return found
@@ -184,11 +185,11 @@ async def until(condition: object) -> None:
 
 @pytest.mark.parametrize("kind", ["cel", "python"])
 def test_proposers_take_turns(kind: str) -> None:
-    """One member has proposed fifty things; the votes on what others propose do not wait for them."""
+    """One voter has proposed fifty things; the votes on what others propose do not wait for them."""
 
     async def scenario() -> None:
         process = Slow(kind)
-        answers: dict[str, Choice | None] = {}
+        answers: dict[str, PolicyResult | None] = {}
         queue = PolicyQueue(process, lambda key: key != "gone", answers.__setitem__)
         queue.ask("first", incident("node-1", name="first"))
         await until(lambda: process.asked)
@@ -200,7 +201,7 @@ def test_proposers_take_turns(kind: str) -> None:
         process.go.release()
         process.go.release()
         await until(lambda: "honest" in answers)
-        assert answers["honest"] == Choice(VoteValue.APPROVE)
+        assert answers["honest"] == PolicyResult(VoteValue.APPROVE)
         assert list(answers).index("honest") <= 2, "at most one of the others' was in between"
         assert "gone" not in answers
         queue.close()
@@ -210,7 +211,8 @@ def test_proposers_take_turns(kind: str) -> None:
 
 def test_each_is_answered_once_in_order() -> None:
     async def scenario() -> None:
-        process, answers = Slow("cel"), []
+        process = Slow("cel")
+        answers = []
         queue = PolicyQueue(process, lambda key: True, lambda key, choice: answers.append((key, choice)))
         for number in range(20):
             queue.ask(str(number), incident(name=str(number), slow=number % 5 == 0))
@@ -222,10 +224,10 @@ def test_each_is_answered_once_in_order() -> None:
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def process_of(folder: Path, *conditions: str) -> PolicyProcess:
+def process_of(directory: Path, *conditions: str) -> PolicyProcess:
     rules = (f"[[rule]]\nwhen = '''{when} '''\nvote = 'approve'\nreason = 'yes'\n" for when in conditions)
-    (folder / "inline.toml").write_text("".join(rules))
-    return PolicyProcess(PolicySettings("cel", file="inline.toml"), folder)
+    (directory / "inline.toml").write_text("".join(rules))
+    return PolicyProcess(PolicySettings("cel", file="inline.toml"), directory)
 
 
 @pytest.mark.parametrize("place", ["%s == 1", "has({1: %s}.a)", "{%s: 1}.a", "[%s][0]", "size(%s) > 1", "(%s).size()"])
@@ -247,7 +249,7 @@ def test_inline_rules_say_what_the_child_says_of_what_is_small(tmp_path: Path) -
     process = process_of(tmp_path, "evidence.a > 1000")
     assert process.inline is not None
     texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'"%b"' % (b"x" * 2048)
-    *small, large = (Incident("g", "permit", "a", {"a": Raw(text)}, True, 0, 0, 0, "m") for text in texts)
+    *small, large = (PolicyInput("g", "permit", "a", {"a": Raw(text)}, True, 0, 0, 0, "m") for text in texts)
     with judging(PolicySettings("cel", file="inline.toml"), tmp_path) as (child, _):
         assert list(map(process.inline.judge, small)) == list(map(child, small))
     assert process.inline.judge(large) is None

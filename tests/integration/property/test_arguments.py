@@ -17,7 +17,7 @@ import pytest
 from pydantic import Field, ValidationError, create_model
 
 from replication.integrations._common import as_declared
-from replication.schema.permits import PermitRefusedError
+from replication.schema.permits import PermitDeniedError
 
 Mode = StrEnum("Mode", ["yes", "all"])
 
@@ -45,12 +45,13 @@ def test_pydantic_makes_no_number_or_boolean_of_anything_else_that_passes(nestin
     kinds += [Annotated[kind, field] for kind, field in constrained]
     values = [True, False, 0, 1, 1.0, 7, -2.5, None, [1], ["1"], ["yes"], "all", "2026-01-01", "a", ""]
     values += ["yes", "ON", "on", "t", "0", "1", "7", " 7 ", "7.0", "1_000", "-1e3", "inf", "-Infinity", "nan"]
-    passed, (nested_type, nested, inner) = 0, NESTINGS[nesting]
+    passed = 0
+    (nested_type, nested, inner) = NESTINGS[nesting]
     for pair in combinations(kinds, 2):
         model = create_model("Tool", x=(reduce(or_, map(nested_type, pair)), ...))
         schema = model.model_json_schema()
         for value in values:
-            with suppress(PermitRefusedError, ValidationError):
+            with suppress(PermitDeniedError, ValidationError):
                 got = inner(vars(model(**as_declared("a", "pay", {"x": nested(value)}, schema)))["x"])
                 passed += 1
                 got, sent = (got[0], value[0]) if isinstance(value, list) else (got, value)

@@ -1,4 +1,4 @@
-"""Random streams of commands, honest and not: whatever members send, the record verifies, and every node makes the same
+"""Random streams of commands, honest and not: whatever voters send, the record verifies, and every node makes the same
 one.
 """
 
@@ -14,7 +14,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tests.support.approvers import Phone
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
@@ -24,24 +24,24 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.state import Open, State
 from replication.ledger.validate import rulings
 from replication.ordering.application import Body, CommandError
-from replication.ordering.safety_rules import SignedState
-from replication.schema.epochs import Add, Amend, Approvable, Hire, Remove, Replace
+from replication.ordering.safety_rules import SafetyState
+from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules
 from replication.schema.records import (
     AddDevice,
-    AnswerRoot,
     Approval,
     Change,
-    Dismiss,
-    Enrol,
+    EnrollApprover,
     NewView,
+    Proposal,
     Rejoin,
     Relay,
+    RemoveApprover,
     RemoveDevice,
     Signed,
     SignedBallot,
-    SignedProposal,
-    SignedVote,
     Tally,
+    VerdictRoot,
+    Vote,
 )
 from replication.schema.voting_rules import Rules
 from replication.storage.database import Store
@@ -52,7 +52,7 @@ FEW = settings(max_examples=40)
 VALUES = ("approve", "approve", "reject", "abstain")
 KINDS = (
     *("propose", "propose", "vote", "vote", "vote", "decide", "decide", "close", "receipt", "again"),
-    *("change", "change", "change", "rejoin", "view", "person", "person", "answers"),
+    *("change", "change", "change", "rejoin", "view", "approver", "approver", "verdicts"),
     *("status", "status", "status"),
 )
 
@@ -71,15 +71,15 @@ class Stream:
     def __init__(self, seed: int, key: Callable[[str], Signer] = FastKey) -> None:
         self.rng = rng = random.Random(seed)
         self.rules = self.draw_rules({"m1", "m2"})
-        members = rng.choice((3, 4, 4, 5, 7))
-        weights = [rng.choice((1, 1, 2, 5)) for _ in range(members)]
-        self.book = Book(members, rules=self.rules, weights=weights, key=key)
-        self.proposals: list[SignedProposal] = []
+        voters = rng.choice((3, 4, 4, 5, 7))
+        weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
+        self.book = LedgerBuilder(voters, rules=self.rules, weights=weights, key=key)
+        self.proposals: list[Proposal] = []
         self.sent: list[Body] = []
         devices = ("anna", "phone"), ("anna", "laptop"), ("bob", "phone")
-        self.phones = [Phone(self.book.genesis.cluster, person, "", label, key) for person, label in devices]
+        self.phones = [Phone(self.book.genesis.cluster, approver, "", label, key) for approver, label in devices]
         if rng.random() < 0.5:
-            anna = self.book.proposal("membership", "anna", evidence=Enrol(self.phones[0].claim))
+            anna = self.book.proposal("governance", "anna", evidence=EnrollApprover(self.phones[0].claim))
             self.book.block(self.book.batch(anna), *self.book.votes(anna, " ".join(self.book.epoch.ids), reason="yes"))
 
     def draw_rules(self, night: set[str]) -> Rules:
@@ -103,7 +103,7 @@ class Stream:
             ),
         )
 
-    def run(self, blocks: int) -> Book:
+    def run(self, blocks: int) -> LedgerBuilder:
         for _ in range(blocks):
             commands = [command for _ in range(self.rng.randint(0, 6)) for command in self.draw()]
             self.sent += commands
@@ -118,14 +118,15 @@ class Stream:
         return True
 
     def draw(self) -> list[Body]:
-        book, rng = self.book, self.rng
+        book = self.book
+        rng = self.rng
         kind = rng.choice(KINDS)
-        member = rng.choice((*book.epoch.ids, *book.epoch.ids, "x1", "x2"))
+        voter = rng.choice((*book.epoch.ids, *book.epoch.ids, "x1", "x2"))
         if kind == "propose" or not self.proposals:
             proposal = book.proposal(
                 rng.choice(("quarantine", "terminate", "release", "restrict", "permit")),
                 rng.choice(("a", "b", "*", "")),
-                by=member,
+                by=voter,
                 window_ms=rng.choice((0, 0, 300)),
                 expiry_ms=rng.choice((0, 0, 500, 300)),
                 created_ms=book.now_ms + rng.choice((0, 0, 0, -700_000, 70_000)),
@@ -136,66 +137,70 @@ class Stream:
         if kind == "vote":
             revision = rng.choice((0, 0, 0, 1))
             height = rng.choice((0, 0, 0, book.height, book.height + 1, book.height + 2))
-            vote = SignedVote(
+            vote = Vote(
                 proposal.digest, rng.choice(VALUES), rng.choice(("", "seen it")), revision, book.now_ms, height=height
             )
-            return [book.ballot(member, vote)]
+            return [book.ballot(voter, vote)]
         if kind == "decide":
             return [*book.votes(proposal, approve=" ".join(book.epoch.ids), reason="clear")]
         if kind == "close":
-            return [book.close(proposal, by=rng.choice((proposal.proposer, member)))]
+            return [book.close(proposal, by=rng.choice((proposal.proposer, voter)))]
         if kind == "receipt":
-            return [book.receipt(member, proposal, rng.choice(("succeeded", "failed")))]
+            return [book.receipt(voter, proposal, rng.choice(("succeeded", "failed")))]
         if kind == "again":
             return [rng.choice(self.sent)] if self.sent else []
         if kind == "rejoin":
-            return [book.rejoin(member, rng.choice(("cd", "ef")) * 32)]
+            return [book.rejoin(voter, rng.choice(("cd", "ef")) * 32)]
         if kind == "view":
             view = rng.randrange(1, 5)
             return [book.say(book.epoch.ids[view % book.epoch.n], NewView, view=view, certificate="ab" * 32)]
-        if kind == "person":
-            return [book.relay(self.statement(proposal), by=member)]
-        if kind == "answers":
-            return [book.say(member, AnswerRoot, first=rng.randrange(9), size=rng.randint(1, 3), root="ab" * 32)]
-        return self.overlapping(self.status_change(member) if kind == "status" else self.change(member))
+        if kind == "approver":
+            return [book.relay(self.statement(proposal), by=voter)]
+        if kind == "verdicts":
+            return [book.say(voter, VerdictRoot, first=rng.randrange(9), size=rng.randint(1, 3), root="ab" * 32)]
+        return self.overlapping(self.status_change(voter) if kind == "status" else self.change(voter))
 
-    def overlapping(self, proposal: SignedProposal) -> list[Body]:
+    def overlapping(self, proposal: Proposal) -> list[Body]:
         """Half of them stay open, short of one vote or of all, while others about the same are decided."""
         book = self.book
         self.proposals.append(proposal)
         voters = book.epoch.ids[: self.rng.choice((book.epoch.n, book.epoch.n, book.epoch.quorum - 1, 0))]
         return [book.batch(proposal), *book.votes(proposal, approve=" ".join(voters), reason="yes")]
 
-    def status_change(self, member: str) -> SignedProposal:
+    def status_change(self, voter: str) -> Proposal:
         action = self.rng.choice(("quarantine", "terminate", "release", "release", "restrict"))
-        target, age_ms = self.rng.choice(("a", "a", "a", "a/b")), self.rng.choice((0, 0, 0, 500, 70_000))
+        target = self.rng.choice(("a", "a", "a", "a/b"))
+        age_ms = self.rng.choice((0, 0, 0, 500, 70_000))
         window_ms = self.rng.choice((0, 0, 30_000))
         seen = max(0, self.book.store.state.proposals + self.rng.choice((0, 0, 0, -2, 1))) * (action == "release")
         created_ms = self.book.now_ms - age_ms
-        return self.book.proposal(action, target, by=member, window_ms=window_ms, created_ms=created_ms, seen=seen)
+        return self.book.proposal(action, target, by=voter, window_ms=window_ms, created_ms=created_ms, seen=seen)
 
-    def change(self, member: str) -> SignedProposal:
-        book, rng, phone = self.book, self.rng, self.rng.choice(self.phones)
+    def change(self, voter: str) -> Proposal:
+        book = self.book
+        rng = self.rng
+        phone = self.rng.choice(self.phones)
         anybody = rng.choice((*book.epoch.ids, "x1", "x2"))
         choices: list[Any] = [
-            Add(book.member("x1")),
-            Hire(book.executor("x2")),
+            Add(book.voter("x1")),
+            AddExecutor(book.executor("x2")),
             Remove(anybody),
-            Replace(anybody, book.member(rng.choice((anybody, "x3")), weight=rng.choice((1, 4)))),
-            Amend(self.draw_rules({anybody, rng.choice((anybody, "m1", "@anna"))})),
-            Enrol(phone.claim),
-            rng.choice((Enrol(phone.claim), Dismiss(phone.person))),
+            Replace(anybody, book.voter(rng.choice((anybody, "x3")), weight=rng.choice((1, 4)))),
+            UpdateRules(self.draw_rules({anybody, rng.choice((anybody, "m1", "@anna"))})),
+            EnrollApprover(phone.claim),
+            rng.choice((EnrollApprover(phone.claim), RemoveApprover(phone.approver))),
         ]
         change = rng.choice(choices)
-        target = phone.person if isinstance(change, Enrol | Dismiss) else ""
-        return book.proposal("membership", target, by=member, evidence=change, window_ms=rng.choice((0, 0, 30_000)))
+        target = phone.approver if isinstance(change, EnrollApprover | RemoveApprover) else ""
+        return book.proposal("governance", target, by=voter, evidence=change, window_ms=rng.choice((0, 0, 30_000)))
 
-    def statement(self, proposal: SignedProposal) -> Any:
+    def statement(self, proposal: Proposal) -> Any:
         """What a device signs, whether it is enrolled or not."""
-        rng, people = self.rng, self.book.application.state.people
+        rng = self.rng
+        approvers = self.book.application.state.approvers
         phone = rng.choice(self.phones)
-        other = rng.choice([one for one in self.phones if one.person == phone.person])
-        sequence = people[phone.person].sequence if phone.person in people else 0
+        other = rng.choice([one for one in self.phones if one.approver == phone.approver])
+        sequence = approvers[phone.approver].sequence if phone.approver in approvers else 0
         word = phone.approval(proposal.digest, rng.choice(("approve", "approve", "reject")), rng.choice(("", "seen")))
         expires_ms = self.book.now_ms + rng.choice((30_000, 600_000, 600_000, 7_200_000))
         requests = phone.adds(other, sequence, expires_ms), phone.removes(other, sequence, expires_ms)
@@ -227,14 +232,15 @@ def test_every_record_and_every_decision_verifies(seed: int) -> None:
 @given(seeds)
 @FEW
 def test_nothing_critical_is_approved_by_fewer_than_a_quorum(seed: int) -> None:
-    """Any two groups that could approve share an honest member."""
+    """Any two groups that could approve share an honest voter."""
     book = Stream(seed).run(14)
     asked = {entry.proposal_id: entry.data.item for entry in book.entries("propose")}  # type: ignore[union-attr]
     for entry in book.entries("tally"):
-        proposal, tally = asked[entry.proposal_id], entry.data
+        proposal = asked[entry.proposal_id]
+        tally = entry.data
         assert isinstance(tally, Tally)
         faulty = max(f for f in range(tally.total_voters) if 3 * f < tally.total_voters)
-        if proposal.action in ("terminate", "release", "membership") or proposal.target == "*":
+        if proposal.action in ("terminate", "release", "governance") or proposal.target == "*":
             assert tally.is_critical
         if tally.decision == "approved":
             shared = 2 * tally.approve_count - tally.total_voters
@@ -246,8 +252,8 @@ def test_nothing_critical_is_approved_by_fewer_than_a_quorum(seed: int) -> None:
 def test_every_node_makes_the_same_record_whenever_it_starts(seed: int, restart: int) -> None:
     book = Stream(seed).run(14)
     connection = sqlite3.connect(":memory:", isolation_level=None)
-    Store.format(connection, book.genesis, SignedState())
-    twin = Book.__new__(Book)
+    Store.format(connection, book.genesis, SafetyState())
+    twin = LedgerBuilder.__new__(LedgerBuilder)
     twin.__dict__.update(book.__dict__)
     twin.store = Store.attach(connection, book.genesis)
     twin.application = VotingApplication(twin.store.state)
@@ -282,7 +288,7 @@ def test_a_start_from_a_checkpoint_has_the_state_of_a_running_node(
         state = running.draft(running.time_ms)
         found = {name: getattr(state, name) for name in compared} | {"listing": state.listing.root}
         for digest, item in state.open.items():
-            counted = item.poll.terms, item.poll.votes, item.poll.people, item.poll.decision(), item.poll.settled()
+            counted = item.poll.terms, item.poll.votes, item.poll.approvers, item.poll.decision(), item.poll.settled()
             found[digest] = {**vars_of(item), "poll": counted}
         return found
 
@@ -306,21 +312,23 @@ def test_a_verdict_is_for_good(seed: int) -> None:
     book = stream.run(6)
     admitted = [book.application.admit(encode(command)) for command in stream.sent if stream.is_admitted(command)]
     verdicts = [(command, book.application.verdicts(command)) for command in admitted]
-    changes, people = len(book.entries("membership")), book.application.state.people
+    changes = len(book.entries("governance"))
+    approvers = book.application.state.approvers
     stream.run(6)
-    later = [entry.data for entry in book.entries("membership")[changes:]]
+    later = [entry.data for entry in book.entries("governance")[changes:]]
     changed: list[Any] = [decode(bytes(data.change), Approvable) for data in later if isinstance(data, Change)]  # type: ignore[arg-type]
     gone = {change.id for change in changed if isinstance(change, Remove | Replace)}
     for command, before in verdicts:
         if isinstance(command.body, Signed) and isinstance(command.body.record, Rejoin):
-            continue  # each disk of a member replaces the last one: an older one is news to nobody, and to no avail
+            continue  # each disk of a voter replaces the last one: an older one is news to nobody, and to no avail
         if isinstance(command.body, Signed | SignedBallot) and command.body.signer in gone:
             continue  # votes belong to a name with its key, and end with either
-        said, state = getattr(command.body, "record", None), book.application.state
+        said = getattr(command.body, "record", None)
+        state = book.application.state
         said = said.statement.record if isinstance(said, Relay) else said
-        if isinstance(said, Approval) and state.people.get(said.person) != people.get(said.person):
-            continue  # as the word of a person does with its device
-        if isinstance(said, AnswerRoot | AddDevice | RemoveDevice):
+        if isinstance(said, Approval) and state.approvers.get(said.approver) != approvers.get(said.approver):
+            continue  # as the word of an approver does with its device
+        if isinstance(said, VerdictRoot | AddDevice | RemoveDevice):
             # Only the newest is remembered, so an older one is no longer known as a repetition. It still does nothing.
             assert before == [None] or command.epoch < state.epoch.number or not rulings(state, command)[0].has_effect
             continue
@@ -336,7 +344,7 @@ def test_a_verdict_is_for_good(seed: int) -> None:
 
 
 def test_streams_reach_everything() -> None:
-    """The properties above mean something only if the streams do all that members can do."""
+    """The properties above mean something only if the streams do all that voters can do."""
     entries = [entry for seed in range(40) for entry in Stream(seed).run(14).entries()]
     causes = {entry.data.cause for entry in entries if isinstance(entry.data, Tally)}
     assert causes == {"settled", "window", "closed", "expired", "released", "superseded"}
@@ -347,10 +355,10 @@ def test_streams_reach_everything() -> None:
         "tally",
         "expired",
         "execute",
-        "membership",
+        "governance",
         "coordinator",
         "evidence",
         "approval",
         "device",
-        "answers",
+        "verdicts",
     }

@@ -9,7 +9,7 @@ from itertools import cycle
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from replication.ordering.block_sync import ALONE_PATIENCE_MS, MAX_PATIENCE_MS, Sources
+from replication.ordering.block_sync import ALONE_PATIENCE_MS, MAX_PATIENCE_MS, BlockSync
 
 HEARTBEAT_MS = 200
 
@@ -21,7 +21,9 @@ faulty_answers = st.lists(st.tuples(st.sampled_from([10, 50, 999, 1_999, 10**9])
 
 def spend(answers: dict[str, Callable[[], Answer]], pages: int) -> tuple[Counter[str], int]:
     """Ask until the honest ones have given so many pages. Returns the time spent on each, and in all."""
-    sources, now_ms, height = Sources(), 0, 0
+    sources = BlockSync()
+    now_ms = 0
+    height = 0
     spent: Counter[str] = Counter()
     given: Counter[str] = Counter()
     while sum(given[peer] for peer in answers if peer.startswith("good")) < pages:
@@ -35,7 +37,8 @@ def spend(answers: dict[str, Callable[[], Answer]], pages: int) -> tuple[Counter
         took_ms, helped = answers[peer]()
         patience_ms = sources.patience_ms(peer, height, answers)
         if took_ms >= patience_ms:
-            took_ms, helped = patience_ms, False
+            took_ms = patience_ms
+            helped = False
         now_ms += took_ms
         spent[peer] += took_ms
         given[peer] += helped

@@ -18,7 +18,9 @@ from replication.consensus import Decision, VoteValue
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.consensus.rules import Electorate, Poll, VotingRules
 
-A, R, N = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
+N = VoteValue.ABSTAIN
 VALUES = [A, R, N]
 IDS = "abcdef"
 ALWAYS_CRITICAL = [frozenset[str](), frozenset({"restrict"})]
@@ -99,7 +101,9 @@ def situations(draw: st.DrawFn, voters: int = 5, *, plain: bool = False) -> tupl
 
 def oracle(setting: Setting, votes: Votes) -> Decision:
     """The rules of the vote, sentence by sentence."""
-    rules, approval, n = setting.rules, setting.rules.approval, len(setting.weights)
+    rules = setting.rules
+    approval = setting.rules.approval
+    n = len(setting.weights)
     faulty = max(f for f in range(n) if 3 * f + 1 <= n)
     counted = {voter: value for voter, value in votes.items() if approval.proposer_counts or voter != setting.proposer}
     approving = {voter for voter, value in counted.items() if value is A}
@@ -138,7 +142,8 @@ def completions(setting: Setting, votes: Votes) -> Iterable[Votes]:
 def test_every_decision_is_the_oracles_and_what_is_missing_is_why(situation: tuple[Setting, Votes]) -> None:
     setting, _ = situation
     for votes in completions(setting, {}):
-        poll, decision = setting.poll(votes), oracle(setting, votes)
+        poll = setting.poll(votes)
+        decision = oracle(setting, votes)
         assert poll.decision() is poll.result("prop-0001").decision is decision
         assert poll.quorum_met is (decision is not Decision.NO_QUORUM)
         assert (decision is Decision.APPROVED) is (poll.missing() == ())
@@ -222,7 +227,8 @@ def test_with_a_quorum_a_further_vote_moves_the_decision_only_its_own_way(situat
 @given(situations(voters=6), st.data())
 def test_neither_order_nor_earlier_votes_matter(situation: tuple[Setting, Votes], data: st.DataObject) -> None:
     setting, votes = situation
-    poll, other = setting.poll(votes), setting.poll({})
+    poll = setting.poll(votes)
+    other = setting.poll({})
     shuffled = data.draw(st.permutations(list(votes)), label="order")
     for voter_id in shuffled:
         for value in data.draw(st.lists(st.sampled_from(VALUES), max_size=2), label="earlier votes"):

@@ -15,7 +15,9 @@ from tests.support.voting_sessions import Clock
 from replication.consensus import ConsensusConfig, ConsensusProtocol, Decision, ProposalStatus, TallyResult, VoteValue
 from replication.consensus.errors import AlreadyVotedError, ProposalLimitError, ProposalNotOpenError
 
-A, R, N = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
+N = VoteValue.ABSTAIN
 ACTIONS = ["quarantine", "terminate", "escalate", "reboot"]
 MAX_ACTIVE = 3
 NUMBERS = st.integers(0, 2) | st.integers(0, 50)
@@ -63,7 +65,8 @@ class SessionMachine(RuleBasedStateMachine):
         for proposal in self.proposals:
             is_past = proposal.expires_at is not None and self.clock.now > proposal.expires_at
             if proposal.status == "open" and is_past:
-                proposal.status, proposal.decision = "expired", "no_quorum"
+                proposal.status = "expired"
+                proposal.decision = "no_quorum"
                 self.events += 1
 
     def count(self, status: str) -> int:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from tests.support.bad_names import BAD_FAMILIES
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 from tests.support.recorder import Recorder
 
 from replication.consensus.families import covers, descendant, is_agent, is_family, lineage
@@ -31,7 +31,7 @@ def test_lineage() -> None:
 
 @pytest.mark.usefixtures("fast_signatures")
 def test_nodes_and_verifier_agree_on_every_short_name() -> None:
-    proposal = Book().proposal()
+    proposal = LedgerBuilder().proposal()
     short = ("".join(letters) for length in range(6) for letters in product("a/.* ", repeat=length))
     for name in (*short, "a/" * 7 + "a", "a/" * 8 + "a"):
         with nullcontext() if is_family(name) else pytest.raises(VerificationError):
@@ -41,7 +41,7 @@ def test_nodes_and_verifier_agree_on_every_short_name() -> None:
 
 @pytest.mark.usefixtures("fast_signatures")
 def test_illegal_names_are_not_ordered() -> None:
-    made = Book()
+    made = LedgerBuilder()
     for name in BAD_FAMILIES:
         with pytest.raises(CommandError):
             made.block(made.batch(made.proposal("quarantine", target=name)))

@@ -16,7 +16,7 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
-from tests.support.ledger_builder import OPEN_ENDED, Book
+from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 from tests.support.status_lists import files_of, write_list
 
 from replication._util.codec import encode
@@ -25,7 +25,7 @@ from replication.ledger.application import VotingApplication
 from replication.ledger.execution import execute
 from replication.ledger.state import Open, State
 from replication.ordering.application import Body
-from replication.schema.records import SignedBallot, SignedProposal
+from replication.schema.records import Proposal, SignedBallot
 from replication.storage.database import Store
 from replication.verify import verify_export
 
@@ -54,7 +54,7 @@ class Effect:
         level = max((LEVELS.get(hold.action, 0) for hold in holds), default=0)
         return cls(level, frozenset(hold.proposal for hold in holds if hold.action == "restrict"))
 
-    def honors(self, hold: SignedProposal) -> bool:
+    def honors(self, hold: Proposal) -> bool:
         return hold.digest in self.restrictions if hold.action == "restrict" else self.level >= LEVELS[hold.action]
 
 
@@ -62,7 +62,7 @@ class Effect:
 class Tracked:
     """A proposal, and the facts about it that the properties refer to."""
 
-    proposal: SignedProposal
+    proposal: Proposal
     made_at: int
     """The height of the audit log when it was made."""
     committed_before: frozenset[str]
@@ -84,7 +84,7 @@ class Adversary:
 
     def __init__(self, seed: int, reached: Counter[str]) -> None:
         self.rng = random.Random(seed)
-        self.book = Book(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+        self.book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
         self.tracked: dict[str, Tracked] = {}
         self.reached = reached
 

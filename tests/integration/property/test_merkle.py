@@ -49,14 +49,16 @@ def test_roots_and_paths_are_the_oracles(leaves: list[bytes]) -> None:
 
 @given(leaf_lists)
 def test_every_path_leads_to_the_root(leaves: list[bytes]) -> None:
-    root, tree = oracle_root(leaves), merkle.Tree([merkle.leaf_hash(leaf) for leaf in leaves])
+    root = oracle_root(leaves)
+    tree = merkle.Tree([merkle.leaf_hash(leaf) for leaf in leaves])
     for index, leaf in enumerate(leaves):
         assert merkle.root_from_path(leaf, index, len(leaves), tree.path(index)) == root
 
 
 @given(leaf_lists, st.data())
 def test_a_tampered_proof_never_leads_to_the_root(leaves: list[bytes], data: st.DataObject) -> None:
-    size, root = len(leaves), oracle_root(leaves)
+    size = len(leaves)
+    root = oracle_root(leaves)
     index = data.draw(st.integers(0, size - 1), label="index")
     path = oracle_path(leaves, index)
     assert merkle.root_from_path(leaves[index] + b"\x00", index, size, path) != root
@@ -74,7 +76,8 @@ def test_a_tampered_proof_never_leads_to_the_root(leaves: list[bytes], data: st.
 @given(st.integers(1, 70), st.data())
 def test_a_proof_does_not_hold_at_another_place(size: int, data: st.DataObject) -> None:
     leaves = [number.to_bytes(2, "big") for number in range(size)]
-    index, other = data.draw(st.integers(0, size - 1)), data.draw(st.integers(0, size - 1))
+    index = data.draw(st.integers(0, size - 1))
+    other = data.draw(st.integers(0, size - 1))
     if index == other:
         return
     try:

@@ -17,16 +17,16 @@ from hypothesis import strategies as st
 from tests.support.certificates import issue
 
 from replication._util.codec import to_file
-from replication._util.names import is_member_id
+from replication._util.names import is_voter_id
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import check_certificate, create_authority
 from replication.crypto.roles import CertificateError, Role, identity_from_uris, server_name
-from replication.schema.epochs import Member, prove_possession
+from replication.schema.epochs import Voter, prove_possession
 from replication.schema.genesis import Founders, GenesisError, build_genesis, parse_genesis
 from replication.schema.voting_rules import Rules
 
 NONCE = "00" * 32
-MEMBER_IDS = st.text("aA14-_.", min_size=1, max_size=64).filter(is_member_id)
+VOTER_IDS = st.text("aA14-_.", min_size=1, max_size=64).filter(is_voter_id)
 """Of few characters, so that two of them often differ in case or in a dot only."""
 JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.sampled_from(["1/2", "00" * 32]),
@@ -49,8 +49,8 @@ def leaf_der() -> bytes:
 @cache
 def genesis() -> bytes:
     key = SigningKey(bytes(32))
-    member = Member("a", key.public_key, prove_possession(key, "a", NONCE), address="localhost:1")
-    return build_genesis(Founders("test", 1, NONCE, (member,), Rules(), authority()[0].decode()))
+    voter = Voter("a", key.public_key, prove_possession(key, "a", NONCE), address="localhost:1")
+    return build_genesis(Founders("test", 1, NONCE, (voter,), Rules(), authority()[0].decode()))
 
 
 def to_pem(der: bytes) -> bytes:
@@ -88,10 +88,10 @@ def test_uris_give_an_identity_or_their_own_error(uris: list[str]) -> None:
         assert identity_from_uris(uris).uri in uris
 
 
-@given(st.sets(MEMBER_IDS, min_size=2, max_size=2))
-def test_each_member_has_a_name_of_its_own_in_tls(ids: set[str]) -> None:
+@given(st.sets(VOTER_IDS, min_size=2, max_size=2))
+def test_each_voter_has_a_name_of_its_own_in_tls(ids: set[str]) -> None:
     """As TLS compares them: whatever the case, and a dot at the end is no part of it."""
-    names = [server_name(member).lower().rstrip(".") for member in ids]
+    names = [server_name(voter).lower().rstrip(".") for voter in ids]
     assert len(set(names)) == 2
     for name in names:
         assert len(name) <= 253
@@ -110,7 +110,7 @@ def test_garbage_is_no_genesis_file(raw: bytes) -> None:
 @given(st.data(), JSON_VALUES)
 def test_a_changed_genesis_file_parses_strictly_or_fails_with_its_own_error(data: st.DataObject, value: Any) -> None:
     content = json.loads(genesis())
-    place = data.draw(st.sampled_from([content, content["members"][0], content["rules"]]))
+    place = data.draw(st.sampled_from([content, content["voters"][0], content["rules"]]))
     place[data.draw(st.sampled_from(sorted(place)))] = value
     raw = to_file(content)
     with suppress(GenesisError):

@@ -28,9 +28,9 @@ from tests.support.served_console import Served, Visitor, served_console, servin
 from replication._util import listener
 from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode, main
-from replication.client import Client, open_folder
+from replication.client import Client, open_directory
 from replication.errors import OperatorError
-from replication.ui.console.approver_app import ConsoleFolder
+from replication.ui.console.approver_app import ConsoleDirectory
 from replication.ui.console.middleware import MAX_BODY_BYTES
 from replication.ui.console.server import Address
 
@@ -41,14 +41,14 @@ PAGE = "/proposals/prop-0001"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
     with FakeCluster(tmp_path_factory.mktemp("console") / "cluster") as cluster:
-        with Client(open_folder(cluster.directory)) as client:
+        with Client(open_directory(cluster.directory)) as client:
             client.propose("terminate", "agent-7", {EVIL: EVIL, "all": ["x" * 60_000, {"b": EVIL}]})
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def served(cluster: FakeCluster) -> Iterator[Served]:
-    with served_console(open_folder(cluster.directory).only("node-2")) as served:
+    with served_console(open_directory(cluster.directory).only("node-2")) as served:
         yield served
 
 
@@ -58,7 +58,8 @@ def visitor(served: Served) -> Visitor:
 
 
 def test_a_link_signs_in_once_and_only_by_its_button(served: Served) -> None:
-    visitor, secret = Visitor(served.url), served.entrance.invite("somebody")
+    visitor = Visitor(served.url)
+    secret = served.entrance.invite("somebody")
     assert visitor.ask("/").status == visitor.ask(PAGE).status == visitor.ask("/live").status == 403
     assert visitor.ask(f"/enter?link={secret}").status == 200  # as a chat program does that shows where links lead
     answer = visitor.sign_in(secret)
@@ -85,7 +86,8 @@ def test_only_its_own_pages_reach_it(visitor: Visitor) -> None:
 
 def test_whatever_else_is_served_on_this_host_gets_no_cookie(served: Served) -> None:
     """An agent serves what it has built, at all addresses; whoever opens it may be signed in here."""
-    jar, url = CookieJar(), urlsplit(served.url)
+    jar = CookieJar()
+    url = urlsplit(served.url)
     signing_in = Request(f"{served.url}/enter", urlencode({"link": served.secret}).encode())
     signing_in.add_header("Origin", f"{url.scheme}://{url.netloc}")
     with build_opener(HTTPCookieProcessor(jar)).open(signing_in) as answer:
@@ -100,10 +102,11 @@ def test_whatever_else_is_served_on_this_host_gets_no_cookie(served: Served) -> 
         assert (refused.status, url.path in refused.text) == (403, False), "nobody is told where it is"
 
 
-def test_strangers_hold_no_room_and_people_do(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_strangers_hold_no_room_and_approvers_do(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "REQUEST_SECONDS", 0.1)
     url = urlsplit(visitor.url)
-    person, stranger = HTTPConnection(url.netloc, timeout=60), HTTPConnection(url.netloc, timeout=60)
+    approver = HTTPConnection(url.netloc, timeout=60)
+    stranger = HTTPConnection(url.netloc, timeout=60)
 
     def ask(connection: HTTPConnection, cookie: str) -> int:
         connection.request("GET", f"{url.path}/", headers={"Cookie": cookie})
@@ -111,10 +114,10 @@ def test_strangers_hold_no_room_and_people_do(visitor: Visitor, monkeypatch: pyt
             assert answer.read()
             return answer.status
 
-    assert (ask(person, visitor.cookie), ask(stranger, "acp=x")) == (200, 403)
+    assert (ask(approver, visitor.cookie), ask(stranger, "acp=x")) == (200, 403)
     assert stranger.sock.recv(1) == b"", "closed"
-    assert ask(person, visitor.cookie) == 200, "on the same connection"
-    person.close()
+    assert ask(approver, visitor.cookie) == 200, "on the same connection"
+    approver.close()
     stranger.close()
 
 
@@ -147,7 +150,7 @@ def test_nonsense_is_refused(visitor: Visitor) -> None:
 
 
 def test_who_may_not_vote_reads_why(cluster: FakeCluster) -> None:
-    with served_console(open_folder(cluster.directory).only("node-3")) as served:
+    with served_console(open_directory(cluster.directory).only("node-3")) as served:
         visitor = served.visitor()
         denied = grpc.StatusCode.PERMISSION_DENIED
         cluster.fail_next("CastVote", denied, reason="MAY_NOT_VOTE", message="carol may not have node-3 vote.")
@@ -157,7 +160,7 @@ def test_who_may_not_vote_reads_why(cluster: FakeCluster) -> None:
         assert page.count("disabled") == 3
 
 
-def test_a_vote_is_cast_by_the_member_and_shown(visitor: Visitor, cluster: FakeCluster) -> None:
+def test_a_vote_is_cast_by_the_voter_and_shown(visitor: Visitor, cluster: FakeCluster) -> None:
     vote = {"key": visitor.key(PAGE), "vote": "approve", "reason": f" {EVIL} "}
     assert visitor.ask(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
     assert [said.voter_id for said in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
@@ -186,7 +189,7 @@ def test_a_readers_connection_is_not_cut_like_a_strangers(visitor: Visitor, monk
 
 
 def test_a_node_that_is_down(cluster: FakeCluster) -> None:
-    with served_console(open_folder(cluster.directory).only("node-4")) as served:
+    with served_console(open_directory(cluster.directory).only("node-4")) as served:
         visitor = served.visitor()
         assert visitor.ask(PAGE).status == 200
         cluster.stop("node-4")
@@ -213,7 +216,7 @@ def test_a_program_that_starts_the_console_reads_the_link(cluster: FakeCluster) 
         ("--node node-1 --listen 0.0.0.0:8443", "needs both"),
         ("--origin http://a --listen unix:s", "must be https"),
         ("--origin https://a --listen a:1", "Give --tls-cert"),
-        ("--origin https://a --listen unix:s --home {}/node-1", "no other power"),
+        ("--origin https://a --listen unix:s --node-dir {}/node-1", "no other power"),
         ("--origin https://a --listen unix:s --role admin", "no other power"),
         ("--origin https://a --listen a:1 --tls-cert c --proxy-header X-User", "Anybody could send"),
         (
@@ -231,8 +234,11 @@ def test_no_console_starts_unsafely(
 
 
 def test_a_proxy_is_believed_only_on_its_socket_or_with_its_certificate(cluster: FakeCluster, tmp_path: Path) -> None:
-    tls, clients = cluster.directory / "node-1" / "tls", cluster.directory / "clients"
-    handle, folder, port = open_folder(cluster.directory, "viewer"), ConsoleFolder(tmp_path), pick_free_ports(1)[0]
+    tls = cluster.directory / "node-1" / "tls"
+    clients = cluster.directory / "clients"
+    handle = open_directory(cluster.directory, "viewer")
+    directory = ConsoleDirectory(tmp_path)
+    port = pick_free_ports(1)[0]
     direct = Address(f"127.0.0.1:{port}", "https://votes.example", tls / "node.crt", tls / "node.key")
 
     def read(client: str, user: str = "dora@example.com") -> str:
@@ -247,25 +253,25 @@ def test_a_proxy_is_believed_only_on_its_socket_or_with_its_certificate(cluster:
             return connection.getresponse().read().decode()
         return "no connection"
 
-    with serving(handle, folder, direct):
+    with serving(handle, directory, direct):
         assert "<h1>Sign in" in read("viewer")
-    with serving(handle, folder, replace(direct, proxy_header="X-User", proxy_certificate=clients / "viewer.crt")):
+    with serving(handle, directory, replace(direct, proxy_header="X-User", proxy_certificate=clients / "viewer.crt")):
         assert "terminate agent-7" in read("viewer")
         assert read("") == read("admin") == "no connection", "although the same authority has issued that one"
-    with serving(handle, folder, Address(f"unix:{tmp_path}/s", direct.url, proxy_header="X-User")):
+    with serving(handle, directory, Address(f"unix:{tmp_path}/s", direct.url, proxy_header="X-User")):
         assert "Deciding takes an enrolled device" in read("socket")
         assert "<h1>Sign in" in read("socket", "")
         assert (tmp_path / "s").stat().st_mode & 0o777 == 0o660
     with pytest.raises(OperatorError, match="work only there"):
-        folder.settle("https://other.example")
+        directory.settle("https://other.example")
 
 
 def test_an_invitation_is_a_qr_code_and_ends(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ui.console.sessions.LINK_SECONDS", 0)
-    ConsoleFolder(tmp_path / "console").settle("https://votes.example")
-    assert main(["people", "invite", "anna", "--dir", str(tmp_path)]) == ExitCode.USAGE
+    ConsoleDirectory(tmp_path / "console").settle("https://votes.example")
+    assert main(["approvers", "invite", "anna", "--dir", str(tmp_path)]) == ExitCode.USAGE
     *lines, link = capsys.readouterr().out.replace("\n\n", "\n").splitlines()
     dark = [[int(sign not in light) for sign in line[4:-4]] for line in lines for light in ("█▀", "█▄")]
     assert dark[4:-5] == [list(row) for row in segno.make_qr(link).matrix]
@@ -281,12 +287,14 @@ def test_a_port_that_is_taken(cluster: FakeCluster, capsys: pytest.CaptureFixtur
 
 def test_a_page_has_the_most_urgent_and_leads_to_the_rest(tmp_path: Path) -> None:
     with FakeCluster(tmp_path / "cluster", nodes=1) as cluster:
-        with Client(open_folder(cluster.directory)) as client:
+        with Client(open_directory(cluster.directory)) as client:
             for number in range(120):
                 client.propose("restrict", window_ms=0, expiry_ms=1_000_000 - number)
             client.vote("prop-0120", "approve")
-        with served_console(open_folder(cluster.directory)) as served:
-            visitor, path, seen = served.visitor(), "/", list[str]()
+        with served_console(open_directory(cluster.directory)) as served:
+            visitor = served.visitor()
+            path = "/"
+            seen = list[str]()
             until(lambda: "prop-0119" in visitor.ask("/").text)
             for left in (70, 20, 0):
                 text = visitor.ask(path).text

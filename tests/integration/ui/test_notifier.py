@@ -20,7 +20,7 @@ from replication.api.messages import Decision, ExecutorInfo, Membership, Proposa
 from replication.client.errors import UnavailableError, UsageError
 from replication.errors import OperatorError
 from replication.ui.notify import notifier
-from replication.ui.notify.messages import Occasion, Settings, Speaker
+from replication.ui.notify.messages import EventType, NotificationBuilder, Settings
 from replication.ui.notify.notifier import Notifier, services
 
 MINUTE_MS = 60_000
@@ -36,7 +36,8 @@ class Record:
         self.is_away = False
 
     def open(self, number: int) -> str:
-        name, now_ms = f"prop-{number:04d}", time.time_ns() // 1_000_000
+        name = f"prop-{number:04d}"
+        now_ms = time.time_ns() // 1_000_000
         self.proposals[name] = ProposalInfo(
             *(name, "node-1", "terminate", f"a-{number}", {}, ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"),
             *("", now_ms, now_ms + 10 * MINUTE_MS, 0, 0),
@@ -52,7 +53,7 @@ class Record:
             raise UnavailableError("node-2 does not answer")
         return SimpleNamespace(can_progress=True, node_id="node-2")
 
-    async def members(self) -> Membership:
+    async def voters(self) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
 
     async def epochs_for(self, _: ProposalInfo) -> None:
@@ -81,11 +82,11 @@ def record() -> Record:
     return Record()
 
 
-async def run(record: Record, state: Path, *people: Webhook, until: Callable[[], bool], **settings: Any) -> None:
+async def run(record: Record, state: Path, *approvers: Webhook, until: Callable[[], bool], **settings: Any) -> None:
     """Notify until something is so."""
-    wanted = Settings(tuple(each.url for each in people), policy_seconds=0, **settings)
+    wanted = Settings(tuple(each.url for each in approvers), policy_seconds=0, **settings)
     work = asyncio.ensure_future(
-        Notifier(record, Speaker(wanted), services(wanted), state).run()  # type: ignore[arg-type]  # as much as is used
+        Notifier(record, NotificationBuilder(wanted), services(wanted), state).run()  # type: ignore[arg-type]  # as much as is used
     )
     async with asyncio.timeout(60):
         while not until():
@@ -102,17 +103,17 @@ def test_each_thing_is_said_once(record: Record, tmp_path: Path) -> None:
     def is_noted(name: str) -> bool:
         return state.exists() and name in state.read_text()
 
-    with webhook() as people:
+    with webhook() as approvers:
         first = record.open(1)
-        asyncio.run(run(record, state, people, until=lambda: is_noted(first)))
+        asyncio.run(run(record, state, approvers, until=lambda: is_noted(first)))
         record.approve(first)
         second = record.open(2)
-        asyncio.run(run(record, state, people, until=lambda: is_noted(second)))
+        asyncio.run(run(record, state, approvers, until=lambda: is_noted(second)))
         third = record.open(3)  # nothing else is left to say before it
-        asyncio.run(run(record, state, people, until=lambda: is_noted(third)))
-        assert people.titles == [WAITS(1), f"{WAITS(2)} (and 1 more)", WAITS(3)]
-        assert "terminate a-1: approved\n" in people.taken[1]["message"]
-        assert people.taken[0]["type"] == "warning"
+        asyncio.run(run(record, state, approvers, until=lambda: is_noted(third)))
+        assert approvers.titles == [WAITS(1), f"{WAITS(2)} (and 1 more)", WAITS(3)]
+        assert "terminate a-1: approved\n" in approvers.taken[1]["message"]
+        assert approvers.taken[0]["type"] == "warning"
     assert state.stat().st_mode & 0o777 == 0o600
     assert "127.0.0.1" not in state.read_text()
 
@@ -141,12 +142,18 @@ def test_who_is_away_holds_up_nobody_and_hears_what_is_still_so(
 
 def test_a_cluster_that_cannot_decide(record: Record, tmp_path: Path) -> None:
     record.is_away = True
-    with webhook() as people:
+    with webhook() as approvers:
         asyncio.run(
-            run(record, tmp_path / "s", people, until=lambda: bool(people.taken), events=(Occasion.CANNOT_DECIDE,))
+            run(
+                record,
+                tmp_path / "s",
+                approvers,
+                until=lambda: bool(approvers.taken),
+                events=(EventType.CANNOT_DECIDE,),
+            )
         )
-        assert people.titles == ["No decision is possible, as far as is known here"]
-        assert people.taken[0]["message"] == "node-2 does not answer\nacp doctor"
+        assert approvers.titles == ["No decision is possible, as far as is known here"]
+        assert approvers.taken[0]["message"] == "node-2 does not answer\nacp doctor"
 
 
 def test_an_address_is_not_shown_when_it_is_wrong(caplog: pytest.LogCaptureFixture) -> None:
@@ -158,7 +165,7 @@ def test_an_address_is_not_shown_when_it_is_wrong(caplog: pytest.LogCaptureFixtu
 def test_a_damaged_file_is_no_empty_one(record: Record, tmp_path: Path) -> None:
     (tmp_path / "state").write_text('{"a')
     with pytest.raises(OperatorError, match="is damaged"):
-        Notifier(record, Speaker(Settings(("x",))), [], tmp_path / "state")  # type: ignore[arg-type]  # not used
+        Notifier(record, NotificationBuilder(Settings(("x",))), [], tmp_path / "state")  # type: ignore[arg-type]  # not used
 
 
 def test_pagerduty_has_one_incident_a_proposal_and_each_is_resolved(
@@ -172,7 +179,7 @@ def test_pagerduty_has_one_incident_a_proposal_and_each_is_resolved(
         def events_until(noted: str) -> list[str]:
             """Each time from a notifier that has just started."""
             pager.taken.clear()
-            settings: dict[str, Any] = {"executor_seconds": 0, "events": tuple(Occasion)}
+            settings: dict[str, Any] = {"executor_seconds": 0, "events": tuple(EventType)}
             asyncio.run(
                 run(record, state, pager, until=lambda: state.exists() and noted in state.read_text(), **settings)
             )
@@ -180,7 +187,8 @@ def test_pagerduty_has_one_incident_a_proposal_and_each_is_resolved(
                 f"{one['event_action']} {one['dedup_key'].removeprefix('acp-cccccccccccc-')}" for one in pager.taken
             ]
 
-        first, second = record.open(1), record.open(2)
+        first = record.open(1)
+        second = record.open(2)
         assert events_until(second) == [f"trigger {first}", f"trigger {second}"]
         record.approve(first)
         assert events_until("not-carried-out") == [f"resolve {first}", f"trigger {first}"]

@@ -93,7 +93,8 @@ def test_nobody_may_shake_hands_for_long(tmp_path: Path) -> None:
 
 def test_files_run_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     """One line says so, and it goes on as soon as there are some again."""
-    accept, left = asyncio.SelectorEventLoop.sock_accept, [OSError(errno.EMFILE, "Too many open files")] * 20
+    accept = asyncio.SelectorEventLoop.sock_accept
+    left = [OSError(errno.EMFILE, "Too many open files")] * 20
 
     async def fail(loop: Any, listener: Any) -> Any:
         if left:
@@ -108,7 +109,8 @@ def test_files_run_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptur
 
 
 def test_who_is_being_served_when_it_stops_gets_the_answer() -> None:
-    begun, stopped = threading.Event(), asyncio.Event()
+    begun = threading.Event()
+    stopped = asyncio.Event()
 
     async def slow(scope: Message, receive: Receive, send: Send) -> None:
         begun.set()

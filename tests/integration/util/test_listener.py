@@ -48,7 +48,8 @@ def test_an_address_of_somebody_else(listen: str) -> None:
 def log() -> Iterator[io.StringIO]:
     """The root logger as a node sets it up; put back afterwards."""
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     stream = io.StringIO()
     configure_logging("info", "node-1", stream)
     yield stream
@@ -74,6 +75,7 @@ def test_every_event_is_one_line_whatever_is_in_it(log: io.StringIO) -> None:
 
 def test_the_time_is_utc_with_milliseconds() -> None:
     record = logging.LogRecord("x", logging.INFO, "", 0, "hello", (), None)
-    record.created, record.msecs = 1_700_000_000.25, 250.0
+    record.created = 1_700_000_000.25
+    record.msecs = 250.0
     line = LineFormatter("n").format(record)
     assert line == "time=2023-11-14T22:13:20.250Z level=info node=n at=x msg=hello"

@@ -1,4 +1,4 @@
-"""Certificates of decisions that lie, and decisions that members of another day have signed."""
+"""Certificates of decisions that lie, and decisions that voters of another day have signed."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import Book, certify, rich_book
+from tests.support.ledger_builder import LedgerBuilder, certify, rich_book
 from tests.support.values import changed_at, leaves, other_values
 
 from replication._util.codec import MalformedError, decode, encode
 from replication.crypto.merkle import merkle_root
 from replication.schema.epochs import Add, Remove
 from replication.schema.records import Commit, Tally
-from replication.verify import DecisionCertificate, Succession, VerificationError, verify_certificate, verify_export
+from replication.verify import DecisionCertificate, EpochChain, VerificationError, verify_certificate, verify_export
 
 BESIDE = ("entry", "proposed_ms")
 """Where and when something was put on record: only the record itself can prove that."""
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 @cache
-def book() -> Book:
+def book() -> LedgerBuilder:
     return rich_book()
 
 
@@ -37,7 +37,7 @@ def certificates() -> list[DecisionCertificate]:
     return [decode(book().certificate(number).strip(), DecisionCertificate) for number in numbers]
 
 
-def passes(found: DecisionCertificate, known: Succession | None = None) -> bool:
+def passes(found: DecisionCertificate, known: EpochChain | None = None) -> bool:
     try:
         verify_certificate(encode(found), book().genesis, known)
     except VerificationError:
@@ -60,7 +60,7 @@ def test_every_decision_proves_itself() -> None:
         assert (report.decision, report.cause) == (tally.decision, tally.cause)
         assert isinstance(certificate.commit.record, Commit)
         assert report.height == certificate.commit.record.height
-        assert report.authorises == (tally.decision == "approved")
+        assert report.authorizes == (tally.decision == "approved")
 
 
 def test_every_value_counts() -> None:
@@ -92,9 +92,10 @@ def test_no_part_fits_another_decision() -> None:
 
 
 def test_a_tally_that_a_quorum_signed_still_has_to_follow_from_the_votes() -> None:
-    """The members themselves cannot make a decision out of votes that do not decide it."""
+    """The voters themselves cannot make a decision out of votes that do not decide it."""
     for certificate in certificates():
-        tally, header = certificate.tally.data, certificate.commit.record.header
+        tally = certificate.tally.data
+        header = certificate.commit.record.header
         assert isinstance(tally, Tally)
         for path, value in leaves(json.loads(encode(tally))):
             if not path:
@@ -123,29 +124,31 @@ def test_fewer_than_a_quorum_prove_nothing() -> None:
     assert passes(replace(certificate, commit=certify(header, epoch, book().keys, epoch.ids)))
 
 
-# -------------------------------------------------------------------------------------------------- members that change
+# -------------------------------------------------------------------------------------------------- voters that change
 
 
 def test_replaced_keys_decide_nothing_for_those_who_know_better() -> None:
-    """The members of epoch 0 are replaced one by one. Later somebody holds all their old keys."""
-    old = Book()
+    """The voters of epoch 0 are replaced one by one. Later somebody holds all their old keys."""
+    old = LedgerBuilder()
     first = old.decide()
-    genesis, keys = old.genesis, old.keys
-    old.change(Add(old.member("x1")))
+    genesis = old.genesis
+    keys = old.keys
+    old.change(Add(old.voter("x1")))
     old.block(old.rejoin("x1"))
     old.change(Remove("m1"))
     last = old.decide("release", "agent-7", by="x1")
-    known = Succession(genesis)
+    known = EpochChain(genesis)
     assert verify_certificate(old.certificate(4), genesis, known).digest == last.digest
     assert known.latest.ids == ("m2", "m3", "m4", "x1")
 
-    forged = Book()
+    forged = LedgerBuilder()
     forged.keys = keys
     forged.now_ms = old.now_ms
     forged.decide("terminate", "agent-8")
     forged.decide("terminate", "agent-9")
-    early, late = forged.certificate(1), forged.certificate(2)
-    assert verify_certificate(late, genesis).authorises, "who knows the genesis file alone cannot tell"
+    early = forged.certificate(1)
+    late = forged.certificate(2)
+    assert verify_certificate(late, genesis).authorizes, "who knows the genesis file alone cannot tell"
     forged_heights = [verify_certificate(raw, genesis).height for raw in (early, late)]
     assert forged_heights == [1, 2]
     with pytest.raises(VerificationError, match="replaced keys"):
@@ -154,11 +157,12 @@ def test_replaced_keys_decide_nothing_for_those_who_know_better() -> None:
 
 
 def test_an_epoch_ends_in_one_way() -> None:
-    one, other = Book(), Book()
+    one = LedgerBuilder()
+    other = LedgerBuilder()
     for book_, gone in ((one, "m1"), (other, "m2")):
         book_.change(Remove(gone))
         book_.decide(by="m3")
-    known = Succession(one.genesis)
+    known = EpochChain(one.genesis)
     verify_certificate(one.certificate(2), one.genesis, known)
     with pytest.raises(VerificationError, match=r"ended otherwise|replaced keys"):
         verify_certificate(other.certificate(2), one.genesis, known)
@@ -167,26 +171,26 @@ def test_an_epoch_ends_in_one_way() -> None:
 
 
 def test_known_epochs_are_kept_as_a_file() -> None:
-    known = Succession(book().genesis)
-    assert not known.learn(Succession(book().genesis))
+    known = EpochChain(book().genesis)
+    assert not known.learn(EpochChain(book().genesis))
     verify_certificate(book().certificate(book().store.state.proposals), book().genesis, known)
-    again = Succession.read(known.text, book().genesis)
+    again = EpochChain.read(known.text, book().genesis)
     assert again.latest == known.latest == book().epochs[known.latest.number]
     damaged = known.text.replace(b'"height":', b'"height":1', 1)
     with pytest.raises(VerificationError):
-        Succession.read(damaged, book().genesis)
+        EpochChain.read(damaged, book().genesis)
 
 
 def test_who_comes_back_again_and_again_makes_no_certificate_longer() -> None:
-    """Each time ends an epoch. A single member could do so every minute."""
-    made = Book()
+    """Each time ends an epoch. A single voter could do so every minute."""
+    made = LedgerBuilder()
     made.decide()
     before = len(made.certificate(1))
     for number in range(20):
         made.block(made.rejoin("m1", f"{number:064x}"), after_ms=61_000)
     made.decide()
     assert made.epoch.number == 20
-    known = Succession(made.genesis)
+    known = EpochChain(made.genesis)
     report = verify_certificate(made.certificate(2), made.genesis, known)
     assert (report.epoch, known.latest.number) == (20, 0)
     assert len(made.certificate(2)) < 1.1 * before

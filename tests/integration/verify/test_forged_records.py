@@ -1,4 +1,4 @@
-"""Records that lie, though every block is signed by as many members as anybody could wish: the verifier's rules alone
+"""Records that lie, though every block is signed by as many voters as anybody could wish: the verifier's rules alone
 refuse them.
 """
 
@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import Book, Forgery, rich_book
+from tests.support.ledger_builder import Forgery, LedgerBuilder, rich_book
 from tests.support.values import changed_at, leaves, other_values
 
 from replication._util.codec import MalformedError, decode, encode
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 @cache
-def book() -> Book:
+def book() -> LedgerBuilder:
     return rich_book()
 
 
@@ -81,7 +81,8 @@ def test_every_value_of_every_kind_of_entry_is_bound() -> None:
             if path and not isinstance(value, dict | list):
                 seen[path[-1]].add(value)
     tried: Counter[tuple[Any, ...]] = Counter()
-    forged, passed = Counter[str](), []
+    forged = Counter[str]()
+    passed = []
     for entry in book().entries()[1:]:
         for path, value in leaves(json.loads(entry.line)):
             place = (entry.event_type, type(entry.data).__name__, *(key for key in path if not isinstance(key, int)))
@@ -194,9 +195,9 @@ def test_no_line_can_be_left_out_or_added() -> None:
 
 
 def test_nobody_can_be_quarantined_without_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though all members have agreed to it."""
+    """Though all voters have agreed to it."""
     monkeypatch.setattr(admission, "STATUS_ACTIONS", frozenset())
-    made = Book()
+    made = LedgerBuilder()
     made.decide(target="")
     with pytest.raises(VerificationError, match="no legal name"):
         verify_export(made.export(), made.genesis)

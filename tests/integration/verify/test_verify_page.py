@@ -16,9 +16,9 @@ from typing import Any, NoReturn
 import pytest
 from msgspec.structs import replace
 from tests.integration.property.test_audit_log import Stream
-from tests.support.approvers import Phone, people_book
+from tests.support.approvers import Phone, approvers_book
 from tests.support.bad_names import BAD_FAMILIES
-from tests.support.ledger_builder import Book, real_key, rich_book
+from tests.support.ledger_builder import LedgerBuilder, real_key, rich_book
 from tests.support.status_lists import files_of, fresh_of, names_beside, pin_of, quorum_of
 from tests.support.values import changed_at, leaves, other_values
 
@@ -32,7 +32,7 @@ from replication.verify import VerificationError, verify_certificate
 from replication.verify.status_list import HEAD_FILE, read_head
 
 PAGE = Path(__file__).parents[3] / "deploy" / "verify.html"
-Page = Callable[[Book, list[Any]], tuple[list[str], str]]
+Page = Callable[[LedgerBuilder, list[Any]], tuple[list[str], str]]
 CASES = 400
 PROGRAM = """
 const fs = require("fs"), vm = require("vm");
@@ -66,7 +66,7 @@ def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
     script = re.findall(r"<script>(.*)</script>", PAGE.read_text(encoding="utf-8"), re.DOTALL)[0]
     (tmp_path / "page.js").write_text(script)
 
-    def ask(book: Book, certificates: list[Any]) -> tuple[list[str], str]:
+    def ask(book: LedgerBuilder, certificates: list[Any]) -> tuple[list[str], str]:
         asked = json.dumps({"genesis": book.genesis.raw.decode(), "certificates": certificates})
         command = ["node", "-e", PROGRAM, str(tmp_path / "page.js")]
         answer = subprocess.run(command, input=asked, capture_output=True, text=True, check=False)
@@ -77,7 +77,7 @@ def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
     return ask
 
 
-def judge(book: Book, text: str) -> str:
+def judge(book: LedgerBuilder, text: str) -> str:
     """What the product says: the decision, or nothing for what proves none."""
     try:
         return verify_certificate(text, book.genesis).decision
@@ -85,7 +85,7 @@ def judge(book: Book, text: str) -> str:
         return ""
 
 
-def certificates(book: Book) -> list[str]:
+def certificates(book: LedgerBuilder) -> list[str]:
     """Of all that was decided."""
     rows = book.store.rows(0, 999)
     return [book.certificate(row.number).decode() for row in rows if row.tally is not None]
@@ -99,7 +99,8 @@ def forged(rng: random.Random, text: str) -> str:
 
 
 def test_it_agrees_on_good_and_forged_certificates(page: Page) -> None:
-    rng, book = random.Random(7), rich_book(real_key)
+    rng = random.Random(7)
+    book = rich_book(real_key)
     good = certificates(book)
     texts = [*good, *(forged(rng, rng.choice(good)) for _ in range(CASES)), '{"payloadType":"x"}']
     said, why = page(book, texts)
@@ -111,8 +112,8 @@ def test_it_agrees_on_good_and_forged_certificates(page: Page) -> None:
     print(f"{len(good)} good, {said.count('')} refused by both")
 
 
-def test_it_counts_as_the_members_do(page: Page) -> None:
-    """Whatever members say, under whatever rules."""
+def test_it_counts_as_the_voters_do(page: Page) -> None:
+    """Whatever voters say, under whatever rules."""
     for seed in range(15):
         book = Stream(seed, real_key).run(14)
         texts = certificates(book)
@@ -120,8 +121,8 @@ def test_it_counts_as_the_members_do(page: Page) -> None:
 
 
 def test_page_with_superseded_and_released_proposals_agrees_with_the_verifier(page: Page) -> None:
-    book = Book(5, key=real_key)
-    book.block(book.batch(book.proposal("membership", "", by="m2", evidence=Remove("m5"))))
+    book = LedgerBuilder(5, key=real_key)
+    book.block(book.batch(book.proposal("governance", "", by="m2", evidence=Remove("m5"))))
     book.change(Remove("m5"))
     book.block(book.batch(*(book.proposal(action) for action in ("quarantine", "terminate", "restrict"))))
     book.decide("release", "agent-7")
@@ -135,7 +136,7 @@ def test_page_with_an_approval_after_a_short_window_refuses_it(
     page: Page, rule_window_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.validate.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
-    book = Book(rules=Rules(default_window_ms=rule_window_ms), key=real_key)
+    book = LedgerBuilder(rules=Rules(default_window_ms=rule_window_ms), key=real_key)
     proposal = book.proposal(window_ms=200)
     book.block(book.batch(proposal), *book.votes(proposal, approve="m1 m2", reject="m3"))
     book.block(after_ms=201)
@@ -146,19 +147,21 @@ def test_page_with_an_approval_after_a_short_window_refuses_it(
 
 def test_page_with_a_release_of_future_holds_refuses_it(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._rule_seen", lambda *_: None)
-    book = Book(key=real_key)
+    book = LedgerBuilder(key=real_key)
     book.decide("release", seen=1)
     [text] = certificates(book)
     assert page(book, [text])[0] == [judge(book, text)] == [""]
 
 
-def test_members_may_be_called_as_what_objects_have(page: Page) -> None:
+def test_voters_may_be_called_as_what_objects_have(page: Page) -> None:
     names = ["constructor", "__proto__", "toString", "valueOf"]
     approval = ApprovalRules(
         groups={"constructor": frozenset(names[:2])},
         actions={"constructor": ActionRules(requires={"constructor": 2}), "escalate": ActionRules()},
     )
-    book = Book(4, keys={name: real_key(name) for name in names}, rules=Rules(default_window_ms=0, approval=approval))
+    book = LedgerBuilder(
+        4, keys={name: real_key(name) for name in names}, rules=Rules(default_window_ms=0, approval=approval)
+    )
     for action in ("terminate", "constructor", "escalate"):
         for reject in names:
             proposal = book.proposal(action, by=reject)
@@ -169,7 +172,8 @@ def test_members_may_be_called_as_what_objects_have(page: Page) -> None:
 
 
 def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    rng, book = random.Random(7), Book(5, key=real_key)
+    rng = random.Random(7)
+    book = LedgerBuilder(5, key=real_key)
     signed_ms = book.now_ms + 3_600_000  # so that only FRESH makes a list young
     monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms)
     empty = files_of(book)
@@ -183,15 +187,17 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
         book.decide("quarantine", name)
     before = files_of(book)
     book.change(Remove("m5"))
-    good, pin, fresh = files_of(book), pin_of(book), fresh_of(book, book.store.head()[0]).record
+    good = files_of(book)
+    pin = pin_of(book)
+    fresh = fresh_of(book, book.store.head()[0]).record
     cases: list[tuple[dict[str, Any], str]] = []
 
     def add(files: dict[str, bytes], agent: str = "crew/a/2", after_ms: int = 0) -> str:
-        (folder := tmp_path / str(len(cases))).mkdir()
+        (directory := tmp_path / str(len(cases))).mkdir()
         for name, raw in files.items():
-            (folder / name).write_bytes(raw)
+            (directory / name).write_bytes(raw)
         monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms + after_ms)
-        answer = Gate(book.genesis, folder).check(agent)
+        answer = Gate(book.genesis, directory).check(agent)
         asked = {
             "files": {name: raw.decode() for name, raw in files.items()},
             "agent": agent,
@@ -208,7 +214,7 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
     ]
     assert [add(good, "other", ms) for ms in (-10_001, -10_000, 60_000, 60_001)] == ["", "open", "open", ""]
     assert not any(add(good, name) for name in ("*", *BAD_FAMILIES))
-    wrong = (replace(fresh, block="0" * 64), replace(fresh, members=book.genesis.epoch.digest), replace(fresh, epoch=0))
+    wrong = (replace(fresh, block="0" * 64), replace(fresh, voters=book.genesis.epoch.digest), replace(fresh, epoch=0))
     for certificate in (None, quorum_of(book, fresh, ["m1", "m2"]), *(quorum_of(book, one) for one in wrong)):
         assert not add(with_head(good, fresh=certificate))
     assert not add(with_head(good, commit=None))
@@ -225,12 +231,13 @@ def test_the_page_needs_no_network() -> None:
     assert not re.search(r"https?:|\bsrc=|@import|fetch\(|import\(", page)
 
 
-def test_both_judges_want_the_signature_of_each_person_who_was_counted(page: Page) -> None:
-    book = people_book()
+def test_both_judges_want_the_signature_of_each_approver_who_was_counted(page: Page) -> None:
+    book = approvers_book()
     text = book.certificate(4).decode()
     whole = json.loads(text)
     anna, bob = whole["approvals"]
-    cluster, digest = book.genesis.cluster, bob["record"]["proposal"]
+    cluster = book.genesis.cluster
+    digest = bob["record"]["proposal"]
     others = (
         Phone(cluster, "bob", label="stolen").approval(digest),
         Phone(cluster, "bob").approval(digest, "reject"),

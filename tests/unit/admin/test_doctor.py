@@ -13,10 +13,10 @@ from replication.api.messages import (
     ClusterStatus,
     Counters,
     ExecutorInfo,
-    MemberInfo,
     Membership,
-    MemberState,
     Summary,
+    VoterInfo,
+    VoterState,
 )
 
 NOW_MS = 1_800_000_000_000
@@ -25,8 +25,8 @@ NODES = ("node-1", "node-2", "node-3", "node-4")
 
 
 def status(node: str, **changes: Any) -> ClusterStatus:
-    members = tuple(
-        MemberState(name, f"{name}:7001", True, 7, 20, "ab" * 32, 1, 0)  # reachable
+    voters = tuple(
+        VoterState(name, f"{name}:7001", True, 7, 20, "ab" * 32, 1, 0)  # reachable
         for name in NODES
     )
     made = ClusterStatus(
@@ -40,7 +40,7 @@ def status(node: str, **changes: Any) -> ClusterStatus:
         tally_quorum=3,
         commit_quorum=3,
         node_id=node,
-        members=members,
+        voters=voters,
         pending_commands=0,
         counters=Counters(),
         version="1.0",
@@ -54,7 +54,7 @@ def evidence(answers: dict[str, ClusterStatus] | None = None, **more: Any) -> Ob
     given = {node: status(node) for node in NODES} if answers is None else answers
     values: dict[str, Any] = {
         "answers": given,
-        "asked_ms": NOW_MS,
+        "requested_ms": NOW_MS,
         "failures": {},
         "cluster_id": "01" * 32,
         "client_expires_ms": NOW_MS + 100 * DAY_MS,
@@ -72,8 +72,8 @@ def unreachable(*gone: str) -> dict[str, ClusterStatus]:
     for node in NODES:
         if node not in gone:
             made = status(node)
-            members = tuple(replace(item, reachable=item.id not in gone) for item in made.members)
-            answers[node] = replace(made, members=members)
+            voters = tuple(replace(item, reachable=item.id not in gone) for item in made.voters)
+            answers[node] = replace(made, voters=voters)
     return answers
 
 
@@ -83,8 +83,8 @@ def only(found: Observations) -> tuple[str, str, str]:
     return finding.severity, finding.subject, finding.what
 
 
-def member(name: str, **changes: Any) -> MemberInfo:
-    return replace(MemberInfo(name, f"{name}:1", b"\x01" * 32, 1), **changes)
+def voter(name: str, **changes: Any) -> VoterInfo:
+    return replace(VoterInfo(name, f"{name}:1", b"\x01" * 32, 1), **changes)
 
 
 def summary(unconfirmed: int) -> Summary:
@@ -92,7 +92,7 @@ def summary(unconfirmed: int) -> Summary:
 
 
 def test_all_is_well() -> None:
-    membership = Membership(0, 0, tuple(member(name) for name in NODES))
+    membership = Membership(0, 0, tuple(voter(name) for name in NODES))
     assert diagnose(evidence(membership=membership, summary=summary(0))) == []
 
 
@@ -107,13 +107,13 @@ def test_one_of_four_is_gone() -> None:
         ("warning", "cluster"),
         ("warning", "node-4"),
     ]
-    assert "one more member lost" in found[0].what
+    assert "one more voter lost" in found[0].what
 
 
 def test_no_quorum() -> None:
     found = diagnose(evidence(unreachable("node-3", "node-4")))
     assert (found[0].severity, found[0].subject) == ("critical", "cluster")
-    assert "2 of 4 members are reachable and sign, 3 are needed" in found[0].what
+    assert "2 of 4 voters are reachable and sign, 3 are needed" in found[0].what
 
 
 def test_another_cluster() -> None:
@@ -123,19 +123,19 @@ def test_another_cluster() -> None:
 
 
 def test_divergent_heads() -> None:
-    own = status("node-2").members
+    own = status("node-2").voters
     lying = tuple(replace(item, audit_head="cd" * 32) if item.id == "node-2" else item for item in own)
-    severity, subject, what = only(evidence(changed("node-2", members=lying)))
+    severity, subject, what = only(evidence(changed("node-2", voters=lying)))
     assert (severity, subject) == ("critical", "cluster")
     assert "20 entries) end differently" in what
 
 
 def test_a_shorter_record_is_not_another_one() -> None:
-    own = status("node-2").members
+    own = status("node-2").voters
     behind = tuple(
         replace(item, height=6, audit_size=17, audit_head="cd" * 32) if item.id == "node-2" else item for item in own
     )
-    assert diagnose(evidence(changed("node-2", members=behind))) == []
+    assert diagnose(evidence(changed("node-2", voters=behind))) == []
 
 
 @pytest.mark.parametrize(("skew", "words"), [(2_500, "2.5 s ahead of"), (-61_000, "61.0 s behind")])
@@ -161,21 +161,21 @@ def test_certificates(days: float, severity: str, words: str) -> None:
     assert words in found[2]
 
 
-def test_a_member_that_signs_nothing() -> None:
-    found = diagnose(evidence(changed("node-4", why_silent="its disk was lost")))
+def test_a_voter_that_signs_nothing() -> None:
+    found = diagnose(evidence(changed("node-4", signing_disabled_reason="its disk was lost")))
     assert {item.subject for item in found} == {"node-4", "cluster"}
     assert any("its disk was lost" in item.what for item in found)
 
 
 def test_a_proven_liar() -> None:
-    membership = Membership(0, 0, (member("node-1", faulty=True, proven_by=44),))
+    membership = Membership(0, 0, (voter("node-1", faulty=True, proven_by=44),))
     severity, subject, what = only(evidence(membership=membership))
     assert (severity, subject) == ("critical", "node-1")
     assert "entry 44" in what
 
 
 def test_a_newcomer_that_does_not_come() -> None:
-    severity, subject, what = only(evidence(membership=Membership(0, 0, (), newcomers=(member("node-5"),))))
+    severity, subject, what = only(evidence(membership=Membership(0, 0, (), newcomers=(voter("node-5"),))))
     assert (severity, subject) == ("warning", "node-5")
     assert "has not joined yet" in what
 
@@ -197,26 +197,24 @@ def test_a_client_that_nobody_answers_since_its_certificate_ended() -> None:
 
 
 def test_what_was_approved_and_not_done_is_found_with_and_without_executors() -> None:
-    members = tuple(member(name) for name in NODES)
+    voters = tuple(voter(name) for name in NODES)
     for executors in ((ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS),), ()):
-        found = evidence(membership=Membership(0, 0, members, executors), summary=summary(3))
+        found = evidence(membership=Membership(0, 0, voters, executors), summary=summary(3))
         what = only(found)[2]
         assert "not carried out, as far as the record says: 3" in what
         assert ("no executor" in what) == (not executors)
-        assert diagnose(evidence(membership=Membership(0, 0, members, executors), summary=summary(0))) == []
+        assert diagnose(evidence(membership=Membership(0, 0, voters, executors), summary=summary(0))) == []
 
 
 def test_an_executor_that_does_not_ask_is_found() -> None:
     executors = (ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS - 61_000),)
-    assert "has not asked" in only(evidence(membership=Membership(0, 0, tuple(map(member, NODES)), executors)))[2]
+    assert "has not asked" in only(evidence(membership=Membership(0, 0, tuple(map(voter, NODES)), executors)))[2]
 
 
 def with_size(node: str, size: int, head: str = "ab" * 32) -> ClusterStatus:
     made = status(node)
-    members = tuple(
-        replace(item, audit_size=size, audit_head=head) if item.id == node else item for item in made.members
-    )
-    return replace(made, members=members)
+    voters = tuple(replace(item, audit_size=size, audit_head=head) if item.id == node else item for item in made.voters)
+    return replace(made, voters=voters)
 
 
 def test_every_node_is_asked_for_the_ends_of_all_shorter_records() -> None:
@@ -264,8 +262,8 @@ def test_a_node_that_does_not_show_what_it_says_it_has() -> None:
 
 
 @pytest.mark.parametrize(("excess_ms", "expected"), [(0, []), (1, [("critical", "node-3")])])
-@pytest.mark.parametrize("symptom", ["unrecorded_votes", "missing_evidence", "list_age_ms"])
+@pytest.mark.parametrize("symptom", ["unrecorded_votes", "missing_evidence", "status_list_age_ms"])
 def test_connected_node_without_progress_is_critical(symptom: str, excess_ms: int, expected: list[Any]) -> None:
-    value = 60_000 + excess_ms if symptom == "list_age_ms" else Backlog(2, STALLED_VOTE_MS + excess_ms)
-    findings = diagnose(evidence(changed("node-3", max_list_age_ms=60_000, **{symptom: value})))
+    value = 60_000 + excess_ms if symptom == "status_list_age_ms" else Backlog(2, STALLED_VOTE_MS + excess_ms)
+    findings = diagnose(evidence(changed("node-3", max_status_list_age_ms=60_000, **{symptom: value})))
     assert [(finding.severity, finding.subject) for finding in findings] == expected

@@ -38,7 +38,8 @@ SAMPLES: dict[str, Any] = {
 
 def sample(kind: Any, name: str = "") -> Any:
     """Some value of a type."""
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if origin is typing.Annotated:
         return sample(arguments[0], name) if name in SAMPLES or arguments[0] is not str else "ab" * 32
     if origin in (typing.Union, types.UnionType):
@@ -129,9 +130,11 @@ def test_every_call_says_who_may_make_it() -> None:
     for call in CALLS.values():
         assert call.roles
         writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "Refer"))
-        assert (Role.GUARD in call.roles) == (call.method == "Refer")
-        assert writes != (call.roles == set(Role) - {Role.GUARD}), f"{call.method}: all others may read, and some write"
+        assert (Role.ENFORCER in call.roles) == (call.method == "Refer")
+        assert writes != (call.roles == set(Role) - {Role.ENFORCER}), (
+            f"{call.method}: all others may read, and some write"
+        )
 
 
-def test_people_get_plain_json() -> None:
+def test_approvers_get_plain_json() -> None:
     assert plain(messages.Bloc(("a", "b"))) == {"voter_ids": ("a", "b")}

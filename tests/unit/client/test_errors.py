@@ -131,7 +131,7 @@ def test_unavailable_with_a_reason_of_the_node_keeps_its_words() -> None:
     ("error", "code"),
     [
         (errors.UsageError("x"), ExitCode.USAGE),
-        (errors.UnknownMemberError("x"), ExitCode.USAGE),
+        (errors.UnknownNodeError("x"), ExitCode.USAGE),
         (errors.ConnectionSettingsError("x"), ExitCode.OPERATOR),
         (errors.ConnectionRefusedByNodeError("x"), ExitCode.DENIED),
         (errors.ResponseError("x"), ExitCode.INTERNAL),

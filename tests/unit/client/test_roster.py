@@ -1,4 +1,4 @@
-"""Endpoints of members that came later: learned from nodes, believed in nothing but time."""
+"""Endpoints of voters that came later: learned from nodes, believed in nothing but time."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from replication.client import ClusterHandle, Endpoint
+from replication.client import ClientConfig, Endpoint
 from replication.client import transport as module
-from replication.client.errors import UnknownMemberError
+from replication.client.errors import UnknownNodeError
 from replication.client.transport import Roster
-from replication.schema.epochs import MAX_MEMBERS, Epoch, Member
+from replication.schema.epochs import MAX_VOTERS, Epoch, Voter
 from replication.schema.voting_rules import Rules
 
 GIVEN = (Endpoint("a.example:7001", "node-1"), Endpoint("b.example:7001", "node-2"))
-HANDLE = ClusterHandle(GIVEN, b"", b"", b"")
+HANDLE = ClientConfig(GIVEN, b"", b"", b"")
 
 
 def test_what_was_given_stays_and_comes_first() -> None:
@@ -30,8 +30,8 @@ def test_what_was_given_stays_and_comes_first() -> None:
 
 def test_no_node_makes_it_forget_whom_the_record_proves() -> None:
     roster = Roster(HANDLE)
-    members = [Member(f"node-{n}", bytes([n] * 32), b"", address=f"{'abc'[n - 1]}.example:7001") for n in (1, 2, 3)]
-    roster.know(Epoch(4, tuple(members), Rules()))
+    voters = [Voter(f"node-{n}", bytes([n] * 32), b"", address=f"{'abc'[n - 1]}.example:7001") for n in (1, 2, 3)]
+    roster.know(Epoch(4, tuple(voters), Rules()))
     proven = Endpoint("c.example:7001", "node-3")
     for lie in ([], [("node-3", "evil.example:1")]):
         roster.learn(lie)
@@ -44,14 +44,14 @@ def test_what_is_no_address_is_left_out() -> None:
     roster = Roster(HANDLE)
     roster.learn([("", "c.example:7001"), ("x=y", "c:1"), ("node-3", "nowhere"), ("node-4", "d:0"), ("node-5", "")])
     assert list(roster.endpoints) == [*GIVEN]
-    roster.learn((f"node-{number}", f"h{number}:1") for number in range(9, 9 + 10 * MAX_MEMBERS))
-    assert len(roster.endpoints) == 2 + MAX_MEMBERS
+    roster.learn((f"node-{number}", f"h{number}:1") for number in range(9, 9 + 10 * MAX_VOTERS))
+    assert len(roster.endpoints) == 2 + MAX_VOTERS
 
 
 def test_who_is_missing() -> None:
     roster = Roster(HANDLE)
     assert (roster.lacks("node-1"), roster.lacks("node-3")) == (False, True)
-    with pytest.raises(UnknownMemberError, match="Known members: node-1, node-2"):
+    with pytest.raises(UnknownNodeError, match="Known voters: node-1, node-2"):
         roster.endpoints_of("node-3")
     roster.learn([("node-3", "c.example:7001")])
     assert not roster.lacks("node-3")
@@ -64,11 +64,11 @@ def test_the_list_grows_old(monkeypatch: pytest.MonkeyPatch) -> None:
     assert roster.is_due
 
 
-def test_a_client_of_one_member_learns_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_of_one_voter_learns_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "LEARN_SECONDS", 0.0)
     for handle in (HANDLE.only("node-1"), replace(HANDLE, may_learn=False)):
         roster = Roster(handle)
         roster.learn([("node-3", "c.example:7001")])
-        roster.know(Epoch(0, (Member("node-3", bytes(32), b"", address="c.example:7001"),), Rules()))
+        roster.know(Epoch(0, (Voter("node-3", bytes(32), b"", address="c.example:7001"),), Rules()))
         assert roster.endpoints == handle.endpoints
         assert (roster.is_due, roster.lacks("node-3")) == (False, False)

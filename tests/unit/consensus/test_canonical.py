@@ -20,7 +20,7 @@ from replication.consensus.canonical import (
 from replication.consensus.errors import CanonicalJSONError, InvalidEvidenceError
 
 
-class Colour(enum.StrEnum):
+class Color(enum.StrEnum):
     RED = "red"
 
 
@@ -53,7 +53,7 @@ class Level(enum.IntEnum):
         ({"b": 1, "a": {"d": None, "c": [1.5]}}, '{"a":{"c":[1.5],"d":null},"b":1}'),
         ({"\ufb33": 1, "\U0001f600": 2}, '{"\U0001f600":2,"\ufb33":1}'),
         (OrderedDict(b=1, a=2), '{"a":2,"b":1}'),
-        ({Colour.RED: Colour.RED, "level": Level.HIGH}, '{"level":3,"red":"red"}'),
+        ({Color.RED: Color.RED, "level": Level.HIGH}, '{"level":3,"red":"red"}'),
     ],
 )
 def test_known_bytes(value: object, text: str) -> None:
@@ -118,16 +118,16 @@ def test_is_text() -> None:
 
 
 def test_the_copy_of_evidence_is_deep_and_plain() -> None:
-    inner = {"tuple": (1, 2.5), "colour": Colour.RED, "level": Level.HIGH, "flag": True, "none": None}
-    evidence = {"list": [inner], Colour.RED: 1e20}
+    inner = {"tuple": (1, 2.5), "color": Color.RED, "level": Level.HIGH, "flag": True, "none": None}
+    evidence = {"list": [inner], Color.RED: 1e20}
     copy = copy_evidence(evidence)
     assert copy == {
-        "list": [{"tuple": [1, 2.5], "colour": "red", "level": 3, "flag": True, "none": None}],
+        "list": [{"tuple": [1, 2.5], "color": "red", "level": 3, "flag": True, "none": None}],
         "red": 1e20,
     }
     assert canonical_json(copy) == canonical_json(evidence)
     assert copy["list"][0] is not inner
-    assert type(copy["list"][0]["colour"]) is str
+    assert type(copy["list"][0]["color"]) is str
     assert type(copy["list"][0]["level"]) is int
     assert copy["list"][0]["flag"] is True
     assert {type(key) for key in copy} == {str}

@@ -191,7 +191,7 @@ def test_a_chain_rewritten_without_a_flaw_is_found(
     assert not chain.verify()
 
 
-def test_an_entry_added_behind_the_guards_back_is_found() -> None:
+def test_an_entry_added_behind_the_enforcers_back_is_found() -> None:
     chain = chain_of(3)
     log = chain.entries
     log.append(following(log, log[0]))

@@ -12,7 +12,8 @@ import pytest
 from replication.consensus import ConsensusConfig
 from replication.consensus.approval import ApprovalRules
 
-NAN, INF = math.nan, math.inf
+NAN = math.nan
+INF = math.inf
 HUGE = pytest.param(10**5000, id="huge")
 SHARES = ["quorum_fraction", "majority_threshold", "supermajority_threshold"]
 

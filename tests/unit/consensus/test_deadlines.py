@@ -12,7 +12,8 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 @pytest.mark.parametrize("seed", range(10))
 def test_whatever_is_decided_in_between_the_open_ones_expire_in_order(seed: int) -> None:
-    generator, clock = random.Random(seed), Clock(0)
+    generator = random.Random(seed)
+    clock = Clock(0)
     session = ConsensusProtocol(["a"], config=ConsensusConfig(max_active_proposals=1000), clock=clock)
     expiries: dict[str, tuple[float, int]] = {}  # of the open proposals
     for number in range(300):

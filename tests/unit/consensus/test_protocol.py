@@ -28,7 +28,8 @@ from replication.consensus import (
 from replication.consensus.analysis import find_blocs
 from replication.consensus.errors import ProposalLimitError, VotingBlocsTruncatedWarning
 
-A, R = VoteValue.APPROVE, VoteValue.REJECT
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
 FIVE = ["a", "b", "c", "d", "e"]
 
 

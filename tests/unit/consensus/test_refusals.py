@@ -25,7 +25,8 @@ from replication.consensus.errors import (
     UnknownVoterError,
 )
 
-A, R = VoteValue.APPROVE, VoteValue.REJECT
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
 VOTERS = ["a", "b", "c", "d"]
 OPEN, DECIDED, APPROVED, EXECUTED, EXPIRED = (f"prop-000{number}" for number in range(1, 6))
 HUGE = 10**400

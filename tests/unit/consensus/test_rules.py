@@ -21,7 +21,9 @@ from replication.consensus.rules import (
     max_byzantine_faults,
 )
 
-A, R, N = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
+N = VoteValue.ABSTAIN
 RULES = VotingRules(Fraction(1, 2), Fraction(1, 2), Fraction(2, 3))
 LAX = VotingRules(Fraction(1, 100), Fraction(1, 100), Fraction(1, 100))
 

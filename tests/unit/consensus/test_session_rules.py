@@ -13,7 +13,9 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol, Decision, 
 from replication.consensus.approval import MAX_ACTIONS, MAX_GROUPS, ActionRules, ApprovalRules, GroupRule
 from replication.consensus.errors import InvalidConfigError, ReasonRequiredError, TargetLockedError
 
-A, R, N = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
+N = VoteValue.ABSTAIN
 VOTERS = ("anna", "ben", "cleo", "dan")
 HUMANS = {"human": frozenset({"cleo", "dan"})}
 

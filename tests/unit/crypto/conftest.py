@@ -1,4 +1,4 @@
-"""An authority that the tests of this folder share."""
+"""An authority that the tests of this directory share."""
 
 from __future__ import annotations
 

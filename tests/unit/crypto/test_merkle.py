@@ -44,7 +44,8 @@ def test_all_paths_at_once_are_those_of_each_leaf() -> None:
 
 
 def test_leaves_and_nodes_are_hashed_apart() -> None:
-    left, right = merkle.leaf_hash(b"l"), merkle.leaf_hash(b"r")
+    left = merkle.leaf_hash(b"l")
+    right = merkle.leaf_hash(b"r")
     assert left == sha256(b"\x00l").digest()
     assert merkle.node_hash(left, right) == sha256(b"\x01" + left + right).digest()
     # The classic attack: a leaf whose data are two child hashes must not have the hash of their parent.

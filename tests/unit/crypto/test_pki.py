@@ -86,8 +86,8 @@ def test_the_shape_of_a_nodes_certificate(authority: Authority) -> None:
         ExtendedKeyUsageOID.SERVER_AUTH,
         ExtendedKeyUsageOID.CLIENT_AUTH,
     }
-    names = [x509.UniformResourceIdentifier(URI), x509.DNSName("node-1.member.acp")]
-    assert list(san(pem)) == names, "the member, and no host"
+    names = [x509.UniformResourceIdentifier(URI), x509.DNSName("node-1.voter.acp")]
+    assert list(san(pem)) == names, "the voter, and no host"
     authority_key = x509.load_pem_x509_certificate(authority[0])
     assert (
         extension(certificate, x509.AuthorityKeyIdentifier).value.key_identifier
@@ -105,23 +105,23 @@ def test_clients_only_connect(authority: Authority, role: Role) -> None:
 
 
 @pytest.mark.parametrize(
-    ("member", "name"),
+    ("voter", "name"),
     [
-        ("node-1", "node-1.member.acp"),
-        ("x" * 63, "x" * 63 + ".member.acp"),
-        ("hex", "hex.member.acp"),
-        ("N1", "4e31.hex.member.acp"),
-        ("n_1", "6e5f31.hex.member.acp"),
-        ("a.b", "612e62.hex.member.acp"),
-        ("-a", "2d61.hex.member.acp"),
-        ("y" * 64, "79" * 31 + "7." + "97" * 31 + "9.79.hex.member.acp"),
+        ("node-1", "node-1.voter.acp"),
+        ("x" * 63, "x" * 63 + ".voter.acp"),
+        ("hex", "hex.voter.acp"),
+        ("N1", "4e31.hex.voter.acp"),
+        ("n_1", "6e5f31.hex.voter.acp"),
+        ("a.b", "612e62.hex.voter.acp"),
+        ("-a", "2d61.hex.voter.acp"),
+        ("y" * 64, "79" * 31 + "7." + "97" * 31 + "9.79.hex.voter.acp"),
     ],
 )
-def test_a_members_name_in_tls_follows_from_its_id(authority: Authority, member: str, name: str) -> None:
-    assert server_name(member) == name
-    pem, _ = issue(*authority, CLUSTER, Role.NODE, member)
+def test_a_voters_name_in_tls_follows_from_its_id(authority: Authority, voter: str, name: str) -> None:
+    assert server_name(voter) == name
+    pem, _ = issue(*authority, CLUSTER, Role.NODE, voter)
     assert san(pem).get_values_for_type(x509.DNSName) == [name]
-    assert check(pem, authority).name == member
+    assert check(pem, authority).name == voter
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "a b", ".", "..", "x" * 65, "a\n"])
@@ -308,8 +308,9 @@ def test_another_authoritys_certificate_is_foreign_even_under_the_same_name(auth
 
 def test_one_authority_follows_another(authority: Authority) -> None:
     """Under the same name, as it is in a cluster: the issuer is known by its key."""
-    follower, stranger = create_authority("test cluster"), create_authority("test cluster")
-    both = follower[0] + b"what people write between them\n" + authority[0]
+    follower = create_authority("test cluster")
+    stranger = create_authority("test cluster")
+    both = follower[0] + b"what approvers write between them\n" + authority[0]
     for issuer in (authority, follower):
         pem, _ = issue(*issuer, CLUSTER, Role.NODE, "node-1")
         assert check(pem, (both, b"")).name == "node-1"
@@ -410,7 +411,7 @@ def test_a_key_of_another_certificate_is_refused(authority: Authority) -> None:
 
 
 def names_of(*more: x509.GeneralName) -> x509.SubjectAlternativeName:
-    own = [x509.UniformResourceIdentifier(URI), x509.DNSName("node-1.member.acp")]
+    own = [x509.UniformResourceIdentifier(URI), x509.DNSName("node-1.voter.acp")]
     return x509.SubjectAlternativeName([*own, *more])
 
 
@@ -464,7 +465,7 @@ def test_the_forger_can_make_a_good_certificate(authority: Authority) -> None:
         ),
         ({"names": x509.SubjectAlternativeName([x509.UniformResourceIdentifier(URI)])}, "SubjectAlternativeName"),
         (
-            {"names": names_of(x509.DNSName("node-2.member.acp"))},
+            {"names": names_of(x509.DNSName("node-2.voter.acp"))},
             "SubjectAlternativeName of the certificate is not that of node node-1",
         ),
         ({"names": names_of(x509.DNSName("localhost"))}, "SubjectAlternativeName"),

@@ -67,7 +67,7 @@ def call(
     authority: bytes,
     *,
     client_trusts: bytes | None = None,
-    name: str | None = "node-1.member.acp",
+    name: str | None = "node-1.voter.acp",
 ) -> str:
     """Starts a server, asks it who is calling, and gives the answer. Without a `name` it has to be what the
     address says.
@@ -92,18 +92,18 @@ def test_the_server_reads_the_clients_role(authority: Pair, node: Pair, role: Ro
     assert call(node, client, authority[0]) == Identity(CLUSTER, role, "caller").uri
 
 
-@pytest.mark.parametrize("member", ["node-1", "A", "a.b", "n_1", "-", "...", "x" * 64, "X" * 64])
-def test_every_id_can_be_proven(authority: Pair, member: str) -> None:
-    server = issue(*authority, CLUSTER, Role.NODE, member)
-    assert call(server, server, authority[0], name=server_name(member)).endswith(f"/node/{member}")
+@pytest.mark.parametrize("voter", ["node-1", "A", "a.b", "n_1", "-", "...", "x" * 64, "X" * 64])
+def test_every_id_can_be_proven(authority: Pair, voter: str) -> None:
+    server = issue(*authority, CLUSTER, Role.NODE, voter)
+    assert call(server, server, authority[0], name=server_name(voter)).endswith(f"/node/{voter}")
 
 
 @pytest.mark.parametrize(
-    ("member", "other"),
+    ("voter", "other"),
     [("node-1", "node-2"), ("A", "a"), ("a", "A"), ("a.", "a"), ("a", "a."), ("localhost", "node-1")],
 )
-def test_a_member_cannot_pass_for_another(authority: Pair, member: str, other: str) -> None:
-    server = issue(*authority, CLUSTER, Role.NODE, member)
+def test_a_voter_cannot_pass_for_another(authority: Pair, voter: str, other: str) -> None:
+    server = issue(*authority, CLUSTER, Role.NODE, voter)
     refused(server, server, authority[0], name=server_name(other))
 
 

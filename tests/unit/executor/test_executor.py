@@ -1,4 +1,4 @@
-"""An executor among members of which some lie, lag behind or hang: no member's word is enough for anything,
+"""An executor among voters of which some lie, lag behind or hang: no voter's word is enough for anything,
 nothing is done twice, and who was released is not ended by an old decision.
 """
 
@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pytest
 from tests.support import record_nodes
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 from tests.support.record_nodes import EXECUTOR_KEY, RecordNodes, never
 
 from acp_harness.simulation.signatures import FastKey
@@ -24,7 +24,7 @@ from replication.client.async_client import AsyncClient
 from replication.client.errors import (
     ConflictError,
     UnavailableError,
-    UnknownMemberError,
+    UnknownNodeError,
 )
 from replication.errors import StorageError
 from replication.executor import executor as module
@@ -32,17 +32,18 @@ from replication.executor.executor import Act, Executor, Order, Result
 from replication.executor.journal import ActionLog
 from replication.gate import sync
 from replication.gate.sources import nodes_of
-from replication.gate.sync import Follower, Progress
+from replication.gate.sync import Progress, StatusListSync
 from replication.schema.epochs import Remove
 from replication.verify import verify_certificate
 
-MEMBERS = ("m1", "m2", "m3", "m4")
-LIAR, LATE = "m1", "m2"
+VOTERS = ("m1", "m2", "m3", "m4")
+LIAR = "m1"
+LATE = "m2"
 
 
 @dataclass
 class Bench:
-    """The executor, its members, and what it did."""
+    """The executor, its voters, and what it did."""
 
     nodes: RecordNodes
     log: ActionLog
@@ -68,13 +69,13 @@ class Bench:
             key,
             self.log,
             act or self.act,
-            Follower(self.nodes.book.genesis),
+            StatusListSync(self.nodes.book.genesis),
             actions=actions,
             retry=retry,
         )
 
     def rounds(self, count: int = 1, **options: Any) -> Executor:
-        """Have one executor look at all members so often."""
+        """Have one executor look at all voters so often."""
         executor = self.executor(**options)
 
         async def work() -> None:
@@ -96,7 +97,7 @@ def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None
 
 
 async def one_round(executor: Executor) -> None:
-    """Ask each member for the list, act, and report."""
+    """Ask each voter for the list, act, and report."""
     following = executor.follower
     for source in nodes_of(executor.client, following.known.latest):
         await following._attempt(following.sources.setdefault(source.name, Progress(source)))
@@ -122,7 +123,7 @@ async def at_work(executor: Executor) -> AsyncIterator[None]:
 
 
 def down(*_question: object) -> None:
-    """The answer of a member that is gone."""
+    """The answer of a voter that is gone."""
     raise UnavailableError("down")
 
 
@@ -144,7 +145,7 @@ def test_a_receipt_of_a_slow_clock_counts(bench: Bench) -> None:
     assert (bench.acts, bench.nodes.status(proposal)) == (["terminate agent-7"], "executed")
 
 
-def test_one_member_hides_nothing(bench: Bench) -> None:
+def test_one_voter_hides_nothing(bench: Bench) -> None:
     bench.nodes.behind = {LIAR}
     bench.nodes.lies[LIAR, "certificate"] = lambda _: "{}"
     bench.nodes.decide("terminate agent-7")
@@ -164,8 +165,8 @@ def test_a_forged_certificate_holds_up_nothing(bench: Bench, caplog: pytest.LogC
 
 def test_nothing_is_done_without_the_evidence(bench: Bench) -> None:
     whole = bench.nodes.text(bench.nodes.decide("terminate agent-7"))
-    for member in MEMBERS:
-        bench.nodes.lies[member, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", whole)
+    for voter in VOTERS:
+        bench.nodes.lies[voter, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", whole)
     bench.rounds()
     assert bench.acts == []
     bench.nodes.lies = {(LIAR, "certificate"): bench.nodes.lies[LIAR, "certificate"]}
@@ -177,8 +178,8 @@ def test_the_certificate_of_another_decision_is_not_acted_upon(bench: Bench) -> 
     bench.nodes.decide("terminate agent-7")
     other = bench.nodes.decide("quarantine agent-8")
     text = bench.nodes.text(other)
-    for member in MEMBERS:
-        bench.nodes.lies[member, "certificate"] = lambda _: text
+    for voter in VOTERS:
+        bench.nodes.lies[voter, "certificate"] = lambda _: text
     bench.rounds(2)
     assert (bench.acts, bench.nodes.questions("report")) == ([], [])
 
@@ -207,12 +208,12 @@ def test_what_the_list_carries_out_and_what_was_rejected_is_not_acted_upon(bench
     assert (bench.acts, {bench.nodes.status(proposal) for proposal in proposals}) == ([], {"executed"})
 
 
-def test_one_member_alone_has_nothing_done(bench: Bench) -> None:
+def test_one_voter_alone_has_nothing_done(bench: Bench) -> None:
     """To an executor that starts, it shows a list from just before a release; and it is the first to answer."""
     bench.nodes.decide("terminate agent-7")
     bench.nodes.behind = {LIAR}
     bench.nodes.decide("release agent-7")
-    bench.nodes.lies = {(member, "list"): down for member in MEMBERS[1:]}
+    bench.nodes.lies = {(voter, "list"): down for voter in VOTERS[1:]}
     bench.rounds()
     bench.nodes.lies.clear()
     bench.rounds()
@@ -220,14 +221,15 @@ def test_one_member_alone_has_nothing_done(bench: Bench) -> None:
 
 
 def test_a_release_stops_an_order_whose_certificate_is_on_its_way(bench: Bench) -> None:
-    executor, text = bench.executor(), bench.nodes.text(bench.nodes.decide("terminate agent-7"))
+    executor = bench.executor()
+    text = bench.nodes.text(bench.nodes.decide("terminate agent-7"))
 
     async def late(_proposal: str) -> str:
         bench.nodes.decide("release agent-7")
         await executor.follower.pull(Progress(executor.follower.sources[LATE].source))
         return text
 
-    bench.nodes.lies = {(member, "certificate"): late for member in MEMBERS}
+    bench.nodes.lies = {(voter, "certificate"): late for voter in VOTERS}
     asyncio.run(one_round(executor))
     assert (bench.acts, len(bench.nodes.questions("certificate"))) == ([], 2)
 
@@ -250,11 +252,11 @@ def test_an_order_that_waits_for_a_retry_is_not_overtaken(bench: Bench, monkeypa
 
 def test_retired_keys_cannot_put_another_decision_under_its_id(bench: Bench) -> None:
     proposal = bench.nodes.decide("terminate agent-7")
-    thief = Book()
+    thief = LedgerBuilder()
     others = [thief.proposal("terminate", "agent-8") for _ in range(2)]
     thief.block(thief.batch(*others), *thief.votes(others[1], approve="m1 m2 m3"))
     forged = thief.certificate(2).decode()
-    bench.nodes.lies = {(member, "certificate"): lambda _: forged for member in MEMBERS}
+    bench.nodes.lies = {(voter, "certificate"): lambda _: forged for voter in VOTERS}
     assert verify_certificate(forged, thief.genesis, bench.rounds().follower.known).proposal_id == proposal
     assert bench.acts == []
 
@@ -262,10 +264,10 @@ def test_retired_keys_cannot_put_another_decision_under_its_id(bench: Bench) -> 
 # --------------------------------------------------------------------------------------------------- receipts
 
 
-def test_a_member_that_swallows_a_receipt_has_nothing_done_again(bench: Bench) -> None:
+def test_a_voter_that_swallows_a_receipt_has_nothing_done_again(bench: Bench) -> None:
     proposal = bench.nodes.decide("terminate agent-7")
-    for member in MEMBERS:
-        bench.nodes.lies[member, "report"] = lambda _: None
+    for voter in VOTERS:
+        bench.nodes.lies[voter, "report"] = lambda _: None
     executor = bench.executor()
     asyncio.run(one_round(executor))
     assert (bench.acts, bench.nodes.status(proposal)) == (["terminate agent-7"], "decided")
@@ -280,8 +282,8 @@ def test_a_member_that_swallows_a_receipt_has_nothing_done_again(bench: Bench) -
 def test_a_receipt_that_nobody_took_is_brought_later_and_after_a_restart(bench: Bench) -> None:
     proposal = bench.nodes.decide("terminate agent-7")
 
-    for member in MEMBERS:
-        bench.nodes.lies[member, "report"] = down
+    for voter in VOTERS:
+        bench.nodes.lies[voter, "report"] = down
     bench.rounds()
     assert len(bench.log.undelivered()) == 1
     bench.nodes.lies.clear()
@@ -297,8 +299,8 @@ def test_a_proposal_that_takes_no_more_receipts_is_acted_upon_once(bench: Bench)
     def full(_receipt: object) -> None:
         raise ConflictError("full", reason="TOO_MANY_RECEIPTS")
 
-    for member in MEMBERS:
-        bench.nodes.lies[member, "report"] = full
+    for voter in VOTERS:
+        bench.nodes.lies[voter, "report"] = full
     bench.rounds(5)
     assert bench.acts == ["terminate agent-7"]
 
@@ -360,13 +362,15 @@ class Floor:
 def test_a_slow_action_holds_up_only_its_target(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """What was decided about it meanwhile follows at once: nobody has to look again."""
     monkeypatch.setattr(module, "POLL_SECONDS", 600)
-    floor, nodes = Floor(), bench.nodes
+    floor = Floor()
+    nodes = bench.nodes
 
     async def run() -> None:
         async with at_work(bench.executor(floor.act)):
             first = nodes.decide("terminate agent-1")
             await comes(lambda: floor.begun == ["terminate agent-1"])
-            second, other = nodes.decide("escalate agent-1"), nodes.decide("terminate agent-2")
+            second = nodes.decide("escalate agent-1")
+            other = nodes.decide("terminate agent-2")
             await comes(lambda: "terminate agent-2" in floor.acting)
             floor.acting["terminate agent-2"].set()
             await comes(lambda: nodes.status(other) == "executed")
@@ -384,14 +388,15 @@ def test_a_slow_action_holds_up_only_its_target(bench: Bench, monkeypatch: pytes
 
 def test_so_many_actions_at_a_time_and_no_more(bench: Bench) -> None:
     count = module.AT_ONCE + 3
-    floor, nodes = Floor(), bench.nodes
+    floor = Floor()
+    nodes = bench.nodes
     proposals = [nodes.decide(f"terminate agent-{number}") for number in range(count)]
 
     async def run() -> None:
         async with at_work(bench.executor(floor.act)):
             await comes(lambda: len(floor.acting) == module.AT_ONCE)
             looks = len(nodes.questions("list"))
-            await comes(lambda: len(nodes.questions("list")) > looks + 2 * len(MEMBERS))
+            await comes(lambda: len(nodes.questions("list")) > looks + 2 * len(VOTERS))
             assert len(floor.begun) == module.AT_ONCE
             while any(nodes.status(proposal) != "executed" for proposal in proposals):
                 for event in floor.acting.values():
@@ -415,10 +420,10 @@ def test_a_disk_that_fails_during_an_action_ends_the_executor(bench: Bench, monk
     assert caught.group_contains(StorageError)
 
 
-# ------------------------------------------------------------------------ members that lie, hang, come and go
+# ------------------------------------------------------------------------ voters that lie, hang, come and go
 
 
-def test_a_member_that_hangs_holds_up_nothing(bench: Bench) -> None:
+def test_a_voter_that_hangs_holds_up_nothing(bench: Bench) -> None:
     for method in ("list", "certificate", "report"):
         bench.nodes.lies.clear()
         bench.nodes.lies[LIAR, method] = never
@@ -431,22 +436,24 @@ def test_a_member_that_hangs_holds_up_nothing(bench: Bench) -> None:
         asyncio.run(run())
 
 
-def test_a_member_that_leaves_ends_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    """Whenever that is, the client then knows no such member."""
-    floor, nodes = Floor(), bench.nodes
+def test_a_voter_that_leaves_ends_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
+    """Whenever that is, the client then knows no such voter."""
+    floor = Floor()
+    nodes = bench.nodes
 
     def unknown(*_question: object) -> None:
-        raise UnknownMemberError("there is no such member")
+        raise UnknownNodeError("there is no such voter")
 
     async def run() -> None:
         async with at_work(bench.executor(floor.act)):
-            first, second = nodes.decide("terminate agent-1"), nodes.decide("terminate agent-2")
+            first = nodes.decide("terminate agent-1")
+            second = nodes.decide("terminate agent-2")
             await comes(lambda: len(floor.acting) == 2)
             for method in ("list", "certificate", "report"):
                 nodes.lies[LIAR, method] = unknown
             floor.acting["terminate agent-1"].set()
             await comes(lambda: nodes.status(first, LATE) == "executed")
-            await comes(lambda: "there is no such member" in caplog.text)
+            await comes(lambda: "there is no such voter" in caplog.text)
             nodes.change(Remove(LIAR))
             floor.acting["terminate agent-2"].set()
             await comes(lambda: nodes.status(second, LATE) == "executed")
@@ -458,10 +465,10 @@ def test_a_member_that_leaves_ends_nothing(bench: Bench, caplog: pytest.LogCaptu
     asyncio.run(run())
 
 
-def test_members_that_came_later_are_followed(bench: Bench) -> None:
+def test_voters_that_came_later_are_followed(bench: Bench) -> None:
     async def run() -> None:
         async with at_work(bench.executor()):
-            await comes(lambda: set(MEMBERS) <= {who for who, _ in bench.nodes.asked})
+            await comes(lambda: set(VOTERS) <= {who for who, _ in bench.nodes.asked})
             bench.nodes.add("m5")
             await comes(lambda: bench.nodes.questions("list", "m5"))
 

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from replication.integrations import _common
-from replication.integrations._common import Asking, as_declared
-from replication.permits.client import Monitors
-from replication.schema.permits import PermitRefusedError
+from replication.integrations._common import ToolFilter, as_declared
+from replication.permits.client import PermitClient
+from replication.schema.permits import PermitDeniedError
 
 PAYEE = {"type": "object", "properties": {"kind": {"const": "bank"}, "fee": {"type": "number", "default": 2.5}}}
 LOOK, WIPE = ({"properties": {"path": {}, "dry": {"default": dry}}} for dry in (True, False))
@@ -68,11 +68,12 @@ def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, mon
     def terms() -> dict[str, Any]:
         return {"items": {"oneOf": [{"$ref": f"#/$defs/{op}"} for op in ops]}}
 
-    ops, steps = ("and", "or", "not"), count()
+    ops = ("and", "or", "not")
+    steps = count()
     kinds = {op: {"properties": {"args": terms(), "op": {"const": op}}} for op in ops}
     value = reduce(lambda inner, _: {"args": [inner], "op": "and"}, range(7), leaf)
     monkeypatch.setattr(_common, "_check_type", lambda *it, real=_common._check_type: (next(steps), real(*it)))
-    with pytest.raises(PermitRefusedError, match="may not call") if leaf["op"] == "xor" else nullcontext():
+    with pytest.raises(PermitDeniedError, match="may not call") if leaf["op"] == "xor" else nullcontext():
         assert as_declared("a", "find", value, {**kinds["and"], "$defs": kinds}) == value
     assert next(steps) < 8 * 40
 
@@ -89,11 +90,12 @@ def test_a_long_key_is_not_kept_for_each_item() -> None:
 
 def test_no_schema_lets_an_agent_choose_the_cost() -> None:
     """Both would double the steps with each level."""
-    again, value = {"$ref": "#/$defs/node"}, reduce(lambda inner, _: {"a": inner}, range(40), dict[str, Any]())
+    again = {"$ref": "#/$defs/node"}
+    value = reduce(lambda inner, _: {"a": inner}, range(40), dict[str, Any]())
     patterns = {"patternProperties": {"^a": again, "^b": again}}
     assert as_declared("a", "find", value, {**patterns, "$defs": {"node": patterns}}) == value
     twice = {"properties": {"a": again}, "anyOf": [{"properties": {"a": again}}, {"type": "null"}]}
-    with pytest.raises(PermitRefusedError, match="too many steps"):
+    with pytest.raises(PermitDeniedError, match="too many steps"):
         as_declared("a", "find", value, {**twice, "$defs": {"node": twice}})
 
 
@@ -120,12 +122,12 @@ def test_no_schema_lets_an_agent_choose_the_cost() -> None:
     ],
 )
 def test_what_a_framework_would_convert_is_refused(sent: Any, why: str) -> None:
-    with pytest.raises(PermitRefusedError, match=f"a may not call pay: .*{why}"):
+    with pytest.raises(PermitDeniedError, match=f"a may not call pay: .*{why}"):
         as_declared("a", "pay", sent, SCHEMA)
 
 
 def test_a_tool_is_found_under_its_other_spellings() -> None:
-    with Monitors.at("unix:nowhere") as monitors:
-        _common = Asking(monitors, {"bash", "Pay"})
+    with PermitClient.at("unix:nowhere") as monitors:
+        _common = ToolFilter(monitors, {"bash", "Pay"})
         assert all(map(_common.monitors_for, ("Bash", "pay", "mcp__bank__pay")))
         assert not any(map(_common.monitors_for, ("repay", "mcp__pay__read")))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from tests.support.ledger_builder import OPEN_ENDED, Book
+from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
@@ -14,9 +14,9 @@ from replication.consensus.holds import HOLD_ACTIONS
 from replication.ledger.results import Reason
 from replication.ledger.validate import rule_vote
 from replication.ordering.application import Body, CommandError
-from replication.schema.epochs import Amend
-from replication.schema.records import Equivocation, SignedProposal, SignedVote
-from replication.schema.status_list import MAX_RESTRICTIONS, Due
+from replication.schema.epochs import UpdateRules
+from replication.schema.records import Equivocation, Proposal, Vote
+from replication.schema.status_list import MAX_RESTRICTIONS, PendingAction
 from replication.verify import VerificationError, verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -29,9 +29,9 @@ every_hold = pytest.mark.parametrize("action", HOLD_ACTIONS)
 
 
 @pytest.fixture
-def book(fast_signatures: None) -> Iterator[Book]:
+def book(fast_signatures: None) -> Iterator[LedgerBuilder]:
     """A new audit log. After the test, the independent verifier must accept it and all its decision certificates."""
-    book = Book(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
     yield book
     verify_export(book.export(), book.genesis)
     for row in book.store.rows(0, 20):
@@ -39,23 +39,23 @@ def book(fast_signatures: None) -> Iterator[Book]:
             verify_certificate(book.certificate(row.number), book.genesis)
 
 
-def holds(book: Book, target: str = AGENT) -> list[str]:
+def holds(book: LedgerBuilder, target: str = AGENT) -> list[str]:
     """Return the holds in force on a target, such as "quarantine 1"."""
     return [f"{hold.action} {hold.number}" for hold in book.store.state.listing.holds(target)]
 
 
-def cause(book: Book, proposal: SignedProposal) -> str:
+def cause(book: LedgerBuilder, proposal: Proposal) -> str:
     """Return the cause of a proposal's tally, or "open"."""
     finished = book.store.state.finished(proposal.digest)
     return "open" if finished is None else finished.cause
 
 
-def reasons(book: Book, *commands: Body) -> list[str]:
+def reasons(book: LedgerBuilder, *commands: Body) -> list[str]:
     """Commit a block, and return the refusal reason for each item in it. An item that took effect has ""."""
     return [outcome.reason for outcomes in book.block(*commands).outcomes.values() for outcome in outcomes]
 
 
-def one_vote_short(book: Book, action: str, target: str = AGENT) -> SignedProposal:
+def one_vote_short(book: LedgerBuilder, action: str, target: str = AGENT) -> Proposal:
     """Commit a proposal with two approvals. The faulty voter m4 can add the deciding vote at any time."""
     proposal = book.proposal(action, target)
     book.block(book.batch(proposal), *book.votes(proposal, approve="m1 m2"))
@@ -65,18 +65,18 @@ def one_vote_short(book: Book, action: str, target: str = AGENT) -> SignedPropos
 # ----------------------------------------------------------------------------------------------- only a release loosens
 
 
-def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(book: Book) -> None:
+def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(book: LedgerBuilder) -> None:
     book.decide("quarantine")
     book.decide("restrict")
     assert holds(book) == ["quarantine 1", "restrict 2"]
     assert book.store.state.blocking_hold(AGENT) is not None
 
 
-def test_restrict_with_approvers_required_for_release_does_not_bypass_them(book: Book) -> None:
+def test_restrict_with_approvers_required_for_release_does_not_bypass_them(book: LedgerBuilder) -> None:
     book.decide("quarantine")
     actions = {"release": ActionRules(requires={"reviewers": 1})}
     approval = ApprovalRules(groups={"reviewers": frozenset({"@anna"})}, actions=actions)
-    book.change(Amend(replace(OPEN_ENDED, approval=approval)))
+    book.change(UpdateRules(replace(OPEN_ENDED, approval=approval)))
     release = book.decide("release")
     book.decide("restrict")
     assert cause(book, release) == "open"
@@ -84,7 +84,7 @@ def test_restrict_with_approvers_required_for_release_does_not_bypass_them(book:
 
 
 @every_hold
-def test_new_hold_leaves_other_proposals_open(book: Book, action: str) -> None:
+def test_new_hold_leaves_other_proposals_open(book: LedgerBuilder, action: str) -> None:
     others = [one_vote_short(book, other) for other in (*HOLD_ACTIONS, "release")]
     book.decide(action)
     assert [cause(book, other) for other in others] == ["open"] * 4
@@ -95,7 +95,9 @@ def test_new_hold_leaves_other_proposals_open(book: Book, action: str) -> None:
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_release_with_a_withheld_vote_keeps_newer_holds(book: Book, action: str, *, in_one_block: bool) -> None:
+def test_release_with_a_withheld_vote_keeps_newer_holds(
+    book: LedgerBuilder, action: str, *, in_one_block: bool
+) -> None:
     book.decide("quarantine")
     release = one_vote_short(book, "release")
     newer = book.proposal(action, by="m2")
@@ -106,7 +108,7 @@ def test_release_with_a_withheld_vote_keeps_newer_holds(book: Book, action: str,
 
 
 @every_hold
-def test_release_ordered_late_keeps_holds_that_it_has_not_seen(book: Book, action: str) -> None:
+def test_release_ordered_late_keeps_holds_that_it_has_not_seen(book: LedgerBuilder, action: str) -> None:
     """A faulty coordinator keeps the release out of the audit log until there is a new incident."""
     book.decide("quarantine")
     release = book.proposal("release")
@@ -118,7 +120,9 @@ def test_release_ordered_late_keeps_holds_that_it_has_not_seen(book: Book, actio
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_release_voids_the_proposed_holds_that_it_has_seen(book: Book, action: str, *, in_one_block: bool) -> None:
+def test_release_voids_the_proposed_holds_that_it_has_seen(
+    book: LedgerBuilder, action: str, *, in_one_block: bool
+) -> None:
     """Otherwise the withheld vote would undo the release."""
     older = one_vote_short(book, action)
     release = book.proposal("release")
@@ -130,21 +134,21 @@ def test_release_voids_the_proposed_holds_that_it_has_seen(book: Book, action: s
     assert cause(book, older) == "released"
 
 
-def test_release_that_is_rejected_voids_nothing(book: Book) -> None:
+def test_release_that_is_rejected_voids_nothing(book: LedgerBuilder) -> None:
     older = one_vote_short(book, "quarantine")
     book.decide("release", reject=True)
     assert cause(book, older) == "open"
 
 
 @pytest.mark.parametrize("released", ["*", "crew", "crew/1/a", "crew/2"])
-def test_release_of_another_name_ends_nothing(book: Book, released: str) -> None:
+def test_release_of_another_name_ends_nothing(book: LedgerBuilder, released: str) -> None:
     book.decide("quarantine", "crew/1")
     pending = one_vote_short(book, "terminate", "crew/1")
     book.decide("release", released)
     assert (holds(book, "crew/1"), cause(book, pending)) == (["quarantine 1"], "open")
 
 
-def test_release_with_a_lower_seen_keeps_the_newer_restriction(book: Book) -> None:
+def test_release_with_a_lower_seen_keeps_the_newer_restriction(book: LedgerBuilder) -> None:
     """This is how an agent moves from a quarantine to a restriction, without a moment in which it is unrestricted."""
     book.decide("quarantine")
     book.decide("restrict")
@@ -152,7 +156,7 @@ def test_release_with_a_lower_seen_keeps_the_newer_restriction(book: Book) -> No
     assert holds(book) == ["restrict 2"]
 
 
-def test_two_releases_in_one_block_void_up_to_the_higher_seen(book: Book) -> None:
+def test_two_releases_in_one_block_void_up_to_the_higher_seen(book: LedgerBuilder) -> None:
     pending = one_vote_short(book, "quarantine")
     releases = [book.proposal("release", seen=seen) for seen in (1, 0)]
     book.block(book.batch(*releases))
@@ -161,7 +165,7 @@ def test_two_releases_in_one_block_void_up_to_the_higher_seen(book: Book) -> Non
 
 
 @pytest.mark.parametrize("action", ["quarantine", "terminate"])
-def test_older_hold_approved_last_does_not_replace_the_newer(book: Book, action: str) -> None:
+def test_older_hold_approved_last_does_not_replace_the_newer(book: LedgerBuilder, action: str) -> None:
     older = one_vote_short(book, action)
     release = one_vote_short(book, "release")
     book.decide(action)
@@ -170,14 +174,14 @@ def test_older_hold_approved_last_does_not_replace_the_newer(book: Book, action:
     assert holds(book) == [f"{action} 3"]
 
 
-def test_release_of_a_terminate_cancels_its_execution(book: Book) -> None:
+def test_release_of_a_terminate_cancels_its_execution(book: LedgerBuilder) -> None:
     book.decide("terminate")
-    assert book.store.state.listing.get(Due, "prop-0001") is not None
+    assert book.store.state.listing.get(PendingAction, "prop-0001") is not None
     book.decide("release")
-    assert book.store.state.listing.get(Due, "prop-0001") is None
+    assert book.store.state.listing.get(PendingAction, "prop-0001") is None
 
 
-def test_release_with_seen_beyond_the_audit_log_is_refused(book: Book) -> None:
+def test_release_with_seen_beyond_the_audit_log_is_refused(book: LedgerBuilder) -> None:
     book.decide("quarantine")
     assert reasons(book, book.batch(book.proposal("release", seen=2))) == [Reason.SEEN_TOO_HIGH]
     assert reasons(book, book.batch(book.proposal("release", seen=1))) == [""]
@@ -185,7 +189,7 @@ def test_release_with_seen_beyond_the_audit_log_is_refused(book: Book) -> None:
 
 def test_verifier_with_seen_beyond_the_audit_log_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._rule_seen", lambda *_: None)
-    book = Book()
+    book = LedgerBuilder()
     book.decide("release", seen=1)
     with pytest.raises(VerificationError, match="seen"):
         verify_export(book.export(), book.genesis)
@@ -196,7 +200,7 @@ def test_verifier_with_seen_beyond_the_audit_log_fails(monkeypatch: pytest.Monke
 # --------------------------------------------------------------------------------------------------------- restrictions
 
 
-def test_restrictions_beyond_a_voters_share_are_refused_for_that_voter_only(book: Book) -> None:
+def test_restrictions_beyond_a_voters_share_are_refused_for_that_voter_only(book: LedgerBuilder) -> None:
     book.decide("restrict")
     pending = [book.proposal("restrict") for _ in range(SHARE)]
     assert reasons(book, book.batch(*pending)) == [""] * (SHARE - 1) + [Reason.TOO_MANY_RESTRICTIONS]
@@ -208,7 +212,7 @@ def test_restrictions_beyond_a_voters_share_are_refused_for_that_voter_only(book
 
 def test_verifier_with_too_many_restrictions_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._rule_restrictions", lambda *_: None)
-    book = Book(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
     book.block(book.batch(*(book.proposal("restrict") for _ in range(SHARE + 1))))
     with pytest.raises(VerificationError, match="restrictions"):
         verify_export(book.export(), book.genesis)
@@ -217,13 +221,13 @@ def test_verifier_with_too_many_restrictions_fails(monkeypatch: pytest.MonkeyPat
 # ---------------------------------------------------------------------------------------------------------- early votes
 
 
-def test_early_votes_in_the_block_of_their_agenda_decide(book: Book) -> None:
+def test_early_votes_in_the_block_of_their_agenda_decide(book: LedgerBuilder) -> None:
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, approve="m2 m3 m4", height=book.height + 1))
     assert holds(book) == ["quarantine 1"]
 
 
-def test_early_votes_saved_until_after_a_release_do_not_count(book: Book) -> None:
+def test_early_votes_saved_until_after_a_release_do_not_count(book: LedgerBuilder) -> None:
     saved = book.proposal()
     early_votes = book.votes(saved, approve="m2 m3 m4", height=book.height + 1)
     book.decide("quarantine")
@@ -232,7 +236,7 @@ def test_early_votes_saved_until_after_a_release_do_not_count(book: Book) -> Non
     assert holds(book) == []
 
 
-def test_early_vote_before_its_block_may_count_later(book: Book) -> None:
+def test_early_vote_before_its_block_may_count_later(book: LedgerBuilder) -> None:
     """A node that is one block behind must not discard it."""
     proposal = one_vote_short(book, "quarantine")
     [ballot] = book.votes(proposal, approve="m3", height=book.height + 2)
@@ -241,7 +245,7 @@ def test_early_vote_before_its_block_may_count_later(book: Book) -> None:
 
 
 @pytest.mark.parametrize(("waited_ms", "expected"), [(15_000, ["quarantine 1"]), (15_001, [])])
-def test_early_votes_saved_in_an_idle_cluster_expire(book: Book, waited_ms: int, expected: list[str]) -> None:
+def test_early_votes_saved_in_an_idle_cluster_expire(book: LedgerBuilder, waited_ms: int, expected: list[str]) -> None:
     saved = book.proposal()
     commands: list[Body] = [book.batch(saved), *book.votes(saved, approve="m2 m3 m4", height=book.height + 1)]
     admitted = [book.application.admit(encode(command)) for command in commands]
@@ -255,17 +259,17 @@ def test_verifier_with_an_early_vote_that_missed_its_block_fails(
     height: int, waited_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.validate.rule_early_vote", lambda *_: None)
-    book = Book()
+    book = LedgerBuilder()
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, approve="m2", height=height), after_ms=waited_ms)
     with pytest.raises(VerificationError):
         verify_export(book.export(), book.genesis)
 
 
-def test_ordinary_vote_that_differs_from_a_missed_early_vote_is_no_equivocation(book: Book) -> None:
+def test_ordinary_vote_that_differs_from_a_missed_early_vote_is_no_equivocation(book: LedgerBuilder) -> None:
     digest = book.proposal().digest
     early, ordinary, other_early = (
-        book.ballot("m2", SignedVote(digest, value, height=height)).excerpt(0)
+        book.ballot("m2", Vote(digest, value, height=height)).excerpt(0)
         for value, height in (("approve", 1), ("reject", 0), ("reject", 1))
     )
     with pytest.raises(CommandError):

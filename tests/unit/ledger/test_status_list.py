@@ -9,14 +9,22 @@ from itertools import product
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import Book, Forgery
+from tests.support.ledger_builder import Forgery, LedgerBuilder
 from tests.support.status_lists import names_beside
 
 from replication._util.codec import encode
 from replication._util.limits import MAX_INTEGER
 from replication.crypto.merkle import merkle_root
 from replication.ledger.devices import MAX_DEVICES, MAX_PLACES
-from replication.schema.status_list import EMPTY, MAX_BUCKET_ITEMS, Due, Hold, ListedDevice, Listing, Person
+from replication.schema.status_list import (
+    EMPTY,
+    MAX_BUCKET_ITEMS,
+    Approver,
+    Hold,
+    ListedDevice,
+    PendingAction,
+    StatusList,
+)
 from replication.storage import database
 from replication.storage.scrubber import audit
 from replication.verify import VerificationError, verify_export
@@ -25,7 +33,7 @@ from replication.verify.status_list import max_bytes
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-def items(book: Book) -> list[str]:
+def items(book: LedgerBuilder) -> list[str]:
     found = [item for bucket in book.store.state.listing.buckets for item in json.loads(bucket.text)]
     return sorted(f"{item['type']} {item['action']} {item['proposal_id'][-1]}" for item in found)
 
@@ -45,7 +53,7 @@ def items(book: Book) -> list[str]:
     ],
 )
 def test_what_decisions_put_on_the_list(actions: str, listed: list[str]) -> None:
-    book = Book()
+    book = LedgerBuilder()
     for action in actions.split():
         book.decide(action)
     book.decide("release", reject=True)
@@ -53,10 +61,10 @@ def test_what_decisions_put_on_the_list(actions: str, listed: list[str]) -> None
 
 
 def test_only_a_success_ends_what_is_due_and_no_receipt_ends_a_hold() -> None:
-    book = Book()
+    book = LedgerBuilder()
     proposal = book.decide("terminate", "crew")
     book.block(book.receipt("m1", proposal, "partial"))
-    assert book.store.state.listing.get(Due, "prop-0001")
+    assert book.store.state.listing.get(PendingAction, "prop-0001")
     book.block(book.receipt("m1", proposal))
     assert items(book) == ["hold terminate 1"]
     assert book.store.state.blocking_hold("crew/2/a")
@@ -64,7 +72,7 @@ def test_only_a_success_ends_what_is_due_and_no_receipt_ends_a_hold() -> None:
 
 
 def test_the_verifier_makes_the_same_list_of_any_three_decisions() -> None:
-    book = Book(1)
+    book = LedgerBuilder(1)
     for number, actions in enumerate(product(("quarantine", "terminate", "restrict", "release"), repeat=3)):
         for action in actions:
             book.decide(action, f"agent-{number}")
@@ -72,7 +80,7 @@ def test_the_verifier_makes_the_same_list_of_any_three_decisions() -> None:
 
 
 def test_a_quorum_cannot_sign_a_list_that_does_not_follow_from_the_record() -> None:
-    book = Book()
+    book = LedgerBuilder()
     book.decide()
     forgery = Forgery.of(book)
     header, entries = forgery.blocks[1]
@@ -82,17 +90,17 @@ def test_a_quorum_cannot_sign_a_list_that_does_not_follow_from_the_record() -> N
 
 
 def test_the_root_is_as_documented_whatever_the_order_of_changes() -> None:
-    people = [Person(f"p{number}", (), 0, 0) for number in range(600)]
+    approvers = [Approver(f"p{number}", (), 0, 0) for number in range(600)]
     listing = EMPTY.with_item(Hold("quarantine", "p1", "prop-0001", "0" * 64, 1, 1, "m1"))
-    for person in reversed(people):
-        listing = listing.with_item(person)
+    for approver in reversed(approvers):
+        listing = listing.with_item(approver)
     buckets: list[list[object]] = [[] for _ in range(256)]
-    for name in sorted(person.name for person in people):
+    for name in sorted(approver.name for approver in approvers):
         buckets[sha256(name.encode()).digest()[0]].append(
-            {"added": 0, "devices": [], "name": name, "sequence": 0, "type": "person"}
+            {"added": 0, "devices": [], "name": name, "sequence": 0, "type": "approver"}
         )
     root = merkle_root(sha256(json.dumps(bucket, separators=(",", ":")).encode()).digest() for bucket in buckets)
-    assert listing.without(Hold, "p1", "quarantine").root == Listing.of(people).root == root.hex()
+    assert listing.without(Hold, "p1", "quarantine").root == StatusList.of(approvers).root == root.hex()
 
 
 @pytest.mark.parametrize(
@@ -106,7 +114,7 @@ def test_the_root_is_as_documented_whatever_the_order_of_changes() -> None:
 )
 def test_a_start_restores_the_list_or_finds_it_damaged(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "CHECKPOINT_BLOCKS", 3)
-    book = Book()
+    book = LedgerBuilder()
     for decision in ("terminate a", "terminate b", "restrict c", "restrict a", "release b"):
         book.decide(*decision.split())
     connection = book.store._connection
@@ -120,23 +128,27 @@ def test_a_start_restores_the_list_or_finds_it_damaged(damage: str, monkeypatch:
 
 def test_the_fullest_bucket_fits_what_followers_read() -> None:
     device = ListedDevice(bytes(32), "x" * 64, ("https://" + "x" * 120,) * MAX_PLACES)
-    person = Person("x" * 64, (device,) * MAX_DEVICES, MAX_INTEGER, MAX_INTEGER)
-    assert MAX_BUCKET_ITEMS * (len(encode(person)) + 1) + 1 <= max_bytes("bucket")
-    crowded = Listing.of(replace(person, name=name) for name in names_beside("p1", MAX_BUCKET_ITEMS + 1))
+    approver = Approver("x" * 64, (device,) * MAX_DEVICES, MAX_INTEGER, MAX_INTEGER)
+    assert MAX_BUCKET_ITEMS * (len(encode(approver)) + 1) + 1 <= max_bytes("bucket")
+    crowded = StatusList.of(replace(approver, name=name) for name in names_beside("p1", MAX_BUCKET_ITEMS + 1))
     assert max(len(bucket.lines) for bucket in crowded.walk()) < MAX_BUCKET_ITEMS / 8
 
 
 def test_buckets_split_and_join_alike_whatever_the_order_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.schema.status_list.MAX_BUCKET_ITEMS", 3)
-    rng, names, listing, held = random.Random(1), names_beside("p1", 40), EMPTY, dict[str, Person]()
+    rng = random.Random(1)
+    names = names_beside("p1", 40)
+    listing = EMPTY
+    held = dict[str, Approver]()
     for name in (*rng.choices(names, k=200), *names):
-        earlier, person = listing, held.pop(name, None)
-        if person is None:
-            held[name] = Person(name, (), 0, 0)
-        listing = listing.without(Person, name) if person else listing.with_item(held[name])
-        assert listing.root == Listing.of(held.values()).root
-        assert listing.get(Person, name) == held.get(name)
-        assert [*listing.changes_since(earlier)] == [((name, "person", ""), None if person else encode(held[name]))]
+        earlier = listing
+        approver = held.pop(name, None)
+        if approver is None:
+            held[name] = Approver(name, (), 0, 0)
+        listing = listing.without(Approver, name) if approver else listing.with_item(held[name])
+        assert listing.root == StatusList.of(held.values()).root
+        assert listing.get(Approver, name) == held.get(name)
+        assert [*listing.changes_since(earlier)] == [((name, "approver", ""), None if approver else encode(held[name]))]
     for name in held:
-        listing = listing.without(Person, name)
+        listing = listing.without(Approver, name)
     assert listing.root == EMPTY.root

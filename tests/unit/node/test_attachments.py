@@ -1,4 +1,4 @@
-"""Evidence is not signed itself: a member that strips, swaps or withholds it gains nothing (PROTOCOL.md §16)."""
+"""Evidence is not signed itself: a voter that strips, swaps or withholds it gains nothing (PROTOCOL.md §16)."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Propo
 from replication.schema.records import (
     Disclosure,
     Prepare,
+    Proposal,
     Propose,
     QuorumCertificate,
     Signed,
     SignedBatch,
-    SignedProposal,
 )
 from replication.storage.retention import FIRST_PASS_MS
 
@@ -40,8 +40,8 @@ TAMPERS: dict[str, Tamper] = {
 tampering = pytest.mark.parametrize("tamper", TAMPERS.values(), ids=TAMPERS)
 
 
-def proposal_of(world: Any, member: str, evidence: Disclosure = EVIDENCE, request: str = "once") -> SignedProposal:
-    return SignedProposal(member, request, "quarantine", "agent-7", evidence.salted, 0, 0, world.host(0).local_ms())
+def proposal_of(world: Any, voter: str, evidence: Disclosure = EVIDENCE, request: str = "once") -> Proposal:
+    return Proposal(voter, request, "quarantine", "agent-7", evidence.salted, 0, 0, world.host(0).local_ms())
 
 
 def command_of(world: Any, evidence: Disclosure = EVIDENCE, request: str = "once") -> Any:
@@ -62,7 +62,8 @@ def proposed(world: Any, *commands: Any) -> Proposed:
 @tampering
 def test_a_tampered_offer_neither_waits_nor_spoils_the_whole_one(tamper: Tamper) -> None:
     world = SmallWorld()
-    offer, now_ms = CommandOffer.of(command_of(world), overdue=True), world.host(0).local_ms()
+    offer = CommandOffer.of(command_of(world), overdue=True)
+    now_ms = world.host(0).local_ms()
     for waiting in (0, 1):
         for core in world.cores[:2]:
             with pytest.raises(PeerError, match="attached"):
@@ -76,7 +77,8 @@ def test_a_tampered_offer_neither_waits_nor_spoils_the_whole_one(tamper: Tamper)
 @tampering
 def test_a_tampered_agenda_gets_no_vote_and_a_tampered_block_no_prepare(tamper: Tamper) -> None:
     world = SmallWorld()
-    command, now_ms = command_of(world), world.host(0).local_ms()
+    command = command_of(world)
+    now_ms = world.host(0).local_ms()
     message = proposed(world, command)
     for core in (world.core(1), world.core(3)):  # m3 knows the right text, and has executed the block
         with pytest.raises(PeerError, match="attached"):
@@ -88,7 +90,8 @@ def test_a_tampered_agenda_gets_no_vote_and_a_tampered_block_no_prepare(tamper: 
 
 def test_attachments_count_towards_the_size_of_a_block() -> None:
     """A larger block could be locked, and not fit into the message by which the next coordinator carries it on."""
-    world, large = SmallWorld(), replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
+    world = SmallWorld()
+    large = replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
     commands = [command_of(world, large, f"r{number}") for number in range(MAX_BLOCK_BYTES // 60_000 + 1)]
     with pytest.raises(PeerError, match="bytes"):
         world.core(1).receive("m0", proposed(world, *commands), world.host(0).local_ms())
@@ -97,7 +100,8 @@ def test_attachments_count_towards_the_size_of_a_block() -> None:
 @tampering
 def test_a_locked_block_is_carried_on_whole_whoever_answers_first(tamper: Tamper) -> None:
     world = SmallWorld(faulty=(Faulty(0, ()),))
-    message, now_ms = proposed(world, command_of(world)), world.host(0).local_ms()
+    message = proposed(world, command_of(world))
+    now_ms = world.host(0).local_ms()
     world.host(0).vanish()
     for place in (2, 3):
         world.host(place).receive("m0", message)
@@ -121,7 +125,9 @@ def test_a_locked_block_is_carried_on_whole_whoever_answers_first(tamper: Tamper
 @tampering
 def test_what_one_peer_withholds_is_fetched_from_another_before_the_policy_is_asked(tamper: Tamper) -> None:
     world: Any = SmallWorld(window_ms=0)
-    late, asked, others = world.host(3), list[str](), [world.host(place) for place in range(3)]
+    late = world.host(3)
+    asked = list[str]()
+    others = [world.host(place) for place in range(3)]
     late.stop()
     late._decide = lambda _core, digest, _target: asked.append(digest)
     for host in others:
@@ -161,19 +167,21 @@ def test_an_idle_cluster_erases_and_a_new_disk_catches_up_without_the_text() -> 
 
 
 @pytest.mark.parametrize(("ahead", "erased"), [(["m0"], [1]), (["m0", "m1"], [])])
-def test_nothing_is_erased_by_rules_that_a_correct_member_says_are_over(ahead: list[str], erased: list[int]) -> None:
+def test_nothing_is_erased_by_rules_that_a_correct_voter_says_are_over(ahead: list[str], erased: list[int]) -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
     grow_old(world, 3)
-    core, now_ms = world.core(3), world.host(3).local_ms()
-    for member in ahead:
-        core.receive(member, Heartbeat(1, 0, 99, 99, "ab" * 32), now_ms)
+    core = world.core(3)
+    now_ms = world.host(3).local_ms()
+    for voter in ahead:
+        core.receive(voter, Heartbeat(1, 0, 99, 99, "ab" * 32), now_ms)
     assert core.ready(now_ms).write.erased == erased
 
 
 def test_a_request_on_record_is_recognised_under_another_salt() -> None:
-    world, answers = SmallWorld(), list[Outcome]()
+    world = SmallWorld()
+    answers = list[Outcome]()
 
     def ask(place: int, evidence: Disclosure) -> tuple[str, str]:
         proposal = proposal_of(world, f"m{place}", evidence)

@@ -87,7 +87,7 @@ def test_frozen() -> None:
         (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is not legal: a name is 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "`listn` is not known; known are id, joins, latches, listen, log, may_vote, monitoring, peers, "
+            "`listn` is not known; known are id, joins, status_list, listen, log, may_vote, monitoring, peers, "
             "permits, policy",
         ),
         ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
@@ -129,8 +129,8 @@ def test_frozen() -> None:
 )
 def test_refused(text: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        parse_config(text, "home/config.toml")
-    assert str(caught.value).startswith("home/config.toml")
+        parse_config(text, "node_dir/config.toml")
+    assert str(caught.value).startswith("node_dir/config.toml")
     assert said in str(caught.value)
 
 
@@ -251,7 +251,7 @@ settings = st.one_of(
     st.none() | st.lists(ids).map(tuple),
 )
 def test_what_is_written_is_read_back(
-    member: str,
+    voter: str,
     listen: str,
     policy: PolicySettings,
     timing: Timing,
@@ -259,8 +259,8 @@ def test_what_is_written_is_read_back(
     peers: dict[str, str],
     may_vote: tuple[str, ...] | None,
 ) -> None:
-    peers.pop(member, None)
-    config = NodeConfig(member, listen, policy, timing, LogSettings(level), peers, may_vote=may_vote)
+    peers.pop(voter, None)
+    config = NodeConfig(voter, listen, policy, timing, LogSettings(level), peers, may_vote=may_vote)
     assert parse_config(format_config(config), "x") == config
 
 
@@ -290,6 +290,6 @@ def test_an_illegal_configuration_cannot_be_made() -> None:
             make()
 
 
-def test_write_config_without_a_folder(tmp_path: Path) -> None:
+def test_write_config_without_a_directory(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="could not be written"):
         write_config(tmp_path / "absent" / "config.toml", NodeConfig("node-1", "a:1"))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from replication.node import quotas
-from replication.node.rpc.client_service import Retries
+from replication.node.rpc.client_service import IdempotencyCache
 from replication.node.rpc.status import RefusedError
 
 
@@ -26,7 +26,7 @@ class Work:
         return number
 
 
-def knows(retries: Retries[int], request_id: str) -> bool:
+def knows(retries: IdempotencyCache[int], request_id: str) -> bool:
     """Whether a request with this id is under way or remembered."""
     request = retries._callers[quotas.CALLER.get().name].get(request_id)
     return request is not None and not request.has_failed
@@ -34,7 +34,8 @@ def knows(retries: Retries[int], request_id: str) -> bool:
 
 def test_a_repetition_joins_and_later_gets_the_first_result() -> None:
     async def run() -> None:
-        retries, work = Retries[int](), Work()
+        retries = IdempotencyCache[int]()
+        work = Work()
         calls = [asyncio.ensure_future(retries.once("a", ("x", 1), work)) for _ in range(3)]
         await asyncio.sleep(0)
         work.go.set()
@@ -51,7 +52,8 @@ def test_a_repetition_joins_and_later_gets_the_first_result() -> None:
 
 def test_content_is_told_apart_by_every_part() -> None:
     async def run() -> None:
-        retries, work = Retries[int](), Work()
+        retries = IdempotencyCache[int]()
+        work = Work()
         work.go.set()
         await retries.once("a", ("x", "yz"), work)
         with pytest.raises(RefusedError):
@@ -62,7 +64,8 @@ def test_content_is_told_apart_by_every_part() -> None:
 
 def test_a_caller_that_leaves_stops_nothing() -> None:
     async def run() -> None:
-        retries, work = Retries[int](), Work()
+        retries = IdempotencyCache[int]()
+        work = Work()
         call = asyncio.ensure_future(retries.once("a", (), work))
         await asyncio.sleep(0)
         call.cancel()
@@ -77,7 +80,7 @@ def test_a_caller_that_leaves_stops_nothing() -> None:
 
 def test_a_failure_may_be_tried_again() -> None:
     async def run() -> None:
-        retries = Retries[int]()
+        retries = IdempotencyCache[int]()
         results: list[Any] = [ValueError("first"), 7]
 
         async def work() -> int:
@@ -100,7 +103,9 @@ def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "WRITES_UNDER_WAY", 2)
 
     async def run() -> None:
-        retries, done, slow = Retries[int](), Work(), Work()
+        retries = IdempotencyCache[int]()
+        done = Work()
+        slow = Work()
         done.go.set()
         first = asyncio.ensure_future(retries.once("slow", (), slow))
         for number in range(10):
@@ -125,7 +130,9 @@ def test_callers_have_ids_and_room_of_their_own(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(quotas, "WRITE_BYTES_UNDER_WAY", 100)
 
     async def run() -> None:
-        retries, done, slow = Retries[int](), Work(), Work()
+        retries = IdempotencyCache[int]()
+        done = Work()
+        slow = Work()
         done.go.set()
 
         def called_by(name: str, request_id: str, content: str, work: Work) -> asyncio.Task[int]:

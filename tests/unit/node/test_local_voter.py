@@ -1,18 +1,18 @@
-"""What a member says by its policy."""
+"""What a voter says by its policy."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 import pytest
-from tests.support.ledger_builder import OPEN_ENDED, Book
+from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 
 from replication._util.codec import encode
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.admission import read_command
 from replication.ledger.validate import MAX_PROPOSAL_AGE_MS
-from replication.node.local_voter import PURGE_MS, Voter, _Position
+from replication.node.local_voter import PURGE_MS, LocalVoter, _Position
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Remove, Replace, prove_possession
 from replication.schema.records import SignedBallot
@@ -20,8 +20,8 @@ from replication.schema.records import SignedBallot
 
 @pytest.mark.usefixtures("fast_signatures")
 def test_a_policy_that_gives_no_reason_still_has_a_vote_where_rules_ask_for_one() -> None:
-    book = Book(rules=replace(OPEN_ENDED, approval=ApprovalRules(reason_required=True)))
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(reason_required=True)))
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     voter.committed(book.block(book.batch(book.proposal())))
     [proposal] = voter.questions
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
@@ -35,12 +35,13 @@ def test_a_policy_that_gives_no_reason_still_has_a_vote_where_rules_ask_for_one(
 @pytest.mark.usefixtures("fast_signatures")
 def test_a_request_that_comes_again_takes_back_no_later_vote() -> None:
     """Though the node was started anew since, and votes may change."""
-    book = Book(rules=replace(OPEN_ENDED, allow_vote_change=True))
-    proposal, disk = book.proposal(), dict[str, bytes | None]()
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    proposal = book.proposal()
+    disk = dict[str, bytes | None]()
     book.block(book.batch(proposal))
 
     def vote(value: VoteValue, request: str) -> str:
-        voter = Voter("m2", book.keys["m2"], book.application, has_policy=False)
+        voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False)
         voter.restore(said for said in disk.values() if said is not None)
         outcome = voter.cast(proposal.digest, value, "by hand", book.now_ms, request)
         assert outcome is None or outcome.accepted
@@ -58,9 +59,9 @@ def test_a_request_that_comes_again_takes_back_no_later_vote() -> None:
 
 @pytest.mark.usefixtures("fast_signatures")
 def test_votes_that_do_not_fit_into_one_ballot_come_in_several() -> None:
-    """A member that proposes much at once has the others say much at once."""
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    """A voter that proposes much at once has the others say much at once."""
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     for _ in range(2):
         proposals = (book.proposal(target=f"agent-{number}") for number in range(250))
         voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
@@ -77,20 +78,20 @@ def test_votes_that_do_not_fit_into_one_ballot_come_in_several() -> None:
 @pytest.mark.usefixtures("fast_signatures")
 def test_a_changed_vote_counts_under_a_new_key_too() -> None:
     """The record counts the votes of a key, and knows none of the new one."""
-    book = Book(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
     proposal = book.proposal()
     book.block(book.batch(proposal))
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=False)
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False)
     for value in (VoteValue.REJECT, VoteValue.APPROVE):
         assert voter.cast(proposal.digest, value, "by hand", book.now_ms) is None
         ballot = voter.ballot()
         assert ballot is not None
         voter.committed(book.block(ballot.body))
-    new = book.member("x1")
+    new = book.voter("x1")
     possession = prove_possession(book.keys["x1"], "m2", book.genesis.nonce)
     book.change(Replace("m2", replace(new, id="m2", possession=possession)))
     assert not book.application.state.open[proposal.digest].votes
-    heir = Voter("m2", book.keys["x1"], book.application, has_policy=False)
+    heir = LocalVoter("m2", book.keys["x1"], book.application, has_policy=False)
     heir.restore(said for said in voter.writes.values() if said is not None)
     ballot = heir.ballot()
     assert ballot is not None
@@ -98,8 +99,8 @@ def test_a_changed_vote_counts_under_a_new_key_too() -> None:
     assert book.application.state.open[proposal.digest].votes["m2"].vote.value == "approve"
 
 
-def many_seen(book: Book, voter: Voter, who: str, count: int) -> None:
-    """A member shows proposals that are not on record, and the policy approves of what it is asked about."""
+def many_seen(book: LedgerBuilder, voter: LocalVoter, who: str, count: int) -> None:
+    """A voter shows proposals that are not on record, and the policy approves of what it is asked about."""
     batch = book.batch(*(book.proposal(by=who, target=f"agent-{number}") for number in range(count)))
     voter.seen(read_command(encode(batch)), book.now_ms)
     for proposal in voter.questions:
@@ -111,8 +112,8 @@ def many_seen(book: Book, voter: Voter, who: str, count: int) -> None:
 def test_early_votes_leave_room_for_those_that_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.node.local_voter.MAX_EARLY_VOTES", 3)
     monkeypatch.setattr("replication.node.local_voter.MAX_EARLY_VOTES_IN_ALL", 5)
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     for who in ("m1", "m3", "m4"):
         many_seen(book, voter, who, 4)
     ballot = voter.ballot()
@@ -123,8 +124,8 @@ def test_early_votes_leave_room_for_those_that_count(monkeypatch: pytest.MonkeyP
 @pytest.mark.usefixtures("fast_signatures")
 def test_ballot_of_early_votes_after_its_block_is_withdrawn() -> None:
     """It can no longer count, and would take room in the pool."""
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     many_seen(book, voter, "m1", 2)
     ballot = voter.ballot()
     assert ballot is not None
@@ -134,8 +135,8 @@ def test_ballot_of_early_votes_after_its_block_is_withdrawn() -> None:
 
 @pytest.mark.usefixtures("fast_signatures")
 def test_early_vote_on_a_proposal_that_never_comes_is_forgotten() -> None:
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     many_seen(book, voter, "m1", 1)
     voter.committed(book.block(after_ms=MAX_PROPOSAL_AGE_MS - PURGE_MS))
     voter.purge()
@@ -148,10 +149,10 @@ def test_early_vote_on_a_proposal_that_never_comes_is_forgotten() -> None:
 @pytest.mark.usefixtures("fast_signatures")
 def test_what_the_record_knows_better_is_not_said_again() -> None:
     """A node that has lost its disk asks its policy once more; its old vote is on record."""
-    book = Book(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, reject="m2"))
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
     voter._known[proposal.digest] = _Position("m1", proposal.created_ms, is_open=True)
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
@@ -159,11 +160,11 @@ def test_what_the_record_knows_better_is_not_said_again() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-@pytest.mark.parametrize("action", ["membership", "release"])
+@pytest.mark.parametrize("action", ["governance", "release"])
 def test_voter_with_a_release_or_change_on_the_agenda_casts_no_early_vote(action: str) -> None:
     """The effect of these depends on their position in the audit log."""
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     batch = book.batch(book.proposal(action, "m4", evidence=Remove("m4")))
     voter.seen(read_command(encode(batch)), book.now_ms)
     assert not voter.questions
@@ -176,8 +177,8 @@ def test_voter_with_a_release_or_change_on_the_agenda_casts_no_early_vote(action
 @pytest.mark.parametrize("early", list(VoteValue))
 def test_missed_early_vote_is_reconsidered_only_if_it_approved(early: VoteValue, *, restarts: bool) -> None:
     """An old approval may be out of date. A coordinator must not get a second answer by dropping a rejection."""
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     batch = book.batch(book.proposal())
     voter.seen(read_command(encode(batch)), book.now_ms)
     voter.chosen(voter.questions.pop().digest, early, "first answer", book.now_ms)
@@ -185,7 +186,7 @@ def test_missed_early_vote_is_reconsidered_only_if_it_approved(early: VoteValue,
     voter.committed(book.block())
     if restarts:
         stored = [raw for raw in voter.writes.values() if raw is not None]
-        voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+        voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
         voter.restore(stored)
     voter.seen(read_command(encode(batch)), book.now_ms)
     assert (voter.questions, voter.ballot()) == ([], None), "a proposal gets one early vote"
@@ -204,8 +205,8 @@ def test_missed_early_vote_is_reconsidered_only_if_it_approved(early: VoteValue,
 @pytest.mark.usefixtures("fast_signatures")
 def test_nobody_uses_up_a_voters_share_by_replaying_its_ballot() -> None:
     """A proposer shows many proposals, and then has them ordered one by one, each with the ballot on all of them."""
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     proposals = [book.proposal(target=f"agent-{number}") for number in range(250)]
     voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
     for proposal in proposals:
@@ -221,14 +222,15 @@ def test_nobody_uses_up_a_voters_share_by_replaying_its_ballot() -> None:
             voter.committed(book.block(again.body))
     state = book.application.state
     assert [[*item.votes] for item in state.open.values()] == [["m2"]] * 20
-    assert state.grown_ms.get("m2", 0) < state.grown_ms["m1"]
+    assert state.quota_used_until_ms.get("m2", 0) < state.quota_used_until_ms["m1"]
 
 
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("is_sent", [False, True])
 def test_a_vote_that_an_earlier_ballot_brings_keeps_no_other_off_the_record(*, is_sent: bool) -> None:
-    book = Book()
-    voter, proposals = Voter("m2", book.keys["m2"], book.application, has_policy=True), [book.proposal() for _ in "ab"]
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
+    proposals = [book.proposal() for _ in "ab"]
     voter.committed(book.block(book.batch(*proposals)))
     voter.chosen(proposals[0].digest, VoteValue.APPROVE, "fine", book.now_ms)
     earlier = voter.ballot()
@@ -245,8 +247,9 @@ def test_a_vote_that_an_earlier_ballot_brings_keeps_no_other_off_the_record(*, i
 
 @pytest.mark.usefixtures("fast_signatures")
 def test_nor_does_a_changed_vote_that_comes_too_late() -> None:
-    book = Book(rules=replace(OPEN_ENDED, allow_vote_change=True))
-    voter, proposals = Voter("m2", book.keys["m2"], book.application, has_policy=False), [book.proposal() for _ in "ab"]
+    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False)
+    proposals = [book.proposal() for _ in "ab"]
     voter.committed(book.block(book.batch(*proposals), *book.votes(proposals[0], approve="m2")))
     for proposal in proposals:
         voter.cast(proposal.digest, VoteValue.REJECT, "by hand", book.now_ms)
@@ -260,8 +263,8 @@ def test_nor_does_a_changed_vote_that_comes_too_late() -> None:
 @pytest.mark.usefixtures("fast_signatures")
 def test_early_vote_on_a_postdated_proposal_has_the_voters_time() -> None:
     """Otherwise the proposer could extend the life of the vote."""
-    book = Book()
-    voter = Voter("m2", book.keys["m2"], book.application, has_policy=True)
+    book = LedgerBuilder()
+    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
     proposal = book.proposal(created_ms=book.now_ms + 60_000)
     voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
     voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)

@@ -15,7 +15,8 @@ from replication._util.logs import configure_logging, log_level, set_log_level
 @pytest.fixture
 def stream() -> Iterator[io.StringIO]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     noisy = {name: logging.getLogger(name).level for name in ("asyncio", "grpc")}
     yield io.StringIO()
     root.handlers[:] = handlers

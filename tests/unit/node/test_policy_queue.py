@@ -8,25 +8,26 @@ from typing import Any
 
 from replication.consensus.model import VoteValue
 from replication.node.policy_queue import PolicyQueue
-from replication.policy.engine import Choice, Incident, Judgement
+from replication.policy.engine import Judgment, PolicyInput, PolicyResult
 
 
 class Policy:
     """Approves; an incident about "slow" waits for `go`."""
 
-    kind, name = "cel", "test"
+    kind = "cel"
+    name = "test"
 
     def __init__(self) -> None:
         self.go = asyncio.Event()
 
-    async def judge(self, incidents: Sequence[Incident]) -> list[Judgement]:
+    async def judge(self, incidents: Sequence[PolicyInput]) -> list[Judgment]:
         if any(incident.target == "slow" for incident in incidents):
             await self.go.wait()
-        return [Judgement(Choice(VoteValue.APPROVE, "yes")) for _ in incidents]
+        return [Judgment(PolicyResult(VoteValue.APPROVE, "yes")) for _ in incidents]
 
 
-def incident(target: str) -> Incident:
-    return Incident("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
+def incident(target: str) -> PolicyInput:
+    return PolicyInput("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
 
 
 def test_answers_come_together_but_wait_for_no_slow_one() -> None:
@@ -35,7 +36,7 @@ def test_answers_come_together_but_wait_for_no_slow_one() -> None:
         told: list[str] = []
         some = asyncio.Event()
 
-        def answered(key: str, _choice: Choice | None) -> None:
+        def answered(key: str, _choice: PolicyResult | None) -> None:
             told.append(key)
             some.set()
 

@@ -37,8 +37,10 @@ def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(quotas, "READING_NS", 0)  # one at a time
 
     async def scenario() -> None:
-        readers, done = Readers(), []
-        greedy, honest = Account("greedy"), Account("honest")
+        readers = Readers()
+        done = []
+        greedy = Account("greedy")
+        honest = Account("honest")
         for number in range(100):
             as_caller(greedy, lambda: readers.add(lambda _, number=number: done.append(number)))  # type: ignore[misc]  # noqa: B023
         answer = as_caller(honest, lambda: readers.add(lambda _: done.append("honest")))
@@ -51,7 +53,9 @@ def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) 
 
 def test_who_does_not_read_its_answers_is_given_no_more() -> None:
     async def scenario() -> None:
-        readers, rude, other = Readers(), Account("rude"), Account("other")
+        readers = Readers()
+        rude = Account("rude")
+        other = Account("other")
         rude.unread_bytes = quotas.UNREAD_BYTES
         waiting = as_caller(rude, lambda: readers.add(lambda _: 1))
         answered = as_caller(other, lambda: readers.add(lambda _: 2))
@@ -106,14 +110,16 @@ class Record:
 
 @given(st.lists(st.integers(0, 3_000), max_size=150), st.integers(1, 120), st.integers(1, 10_000))
 def test_pages_are_bounded_and_leave_nothing_out(sizes: list[int], size: int, most_bytes: int) -> None:
-    record, texts = Record(), [f"{number}:{'x' * length}" for number, length in enumerate(sizes)]
+    record = Record()
+    texts = [f"{number}:{'x' * length}" for number, length in enumerate(sizes)]
     asked: Any = SimpleNamespace(_driver=record)
 
     def read(_: object, after: int, count: int) -> list[tuple[int, str]]:
         return [(place, texts[place - 1]) for place in range(after + 1, len(texts) + 1)][:count]
 
     async def all_pages() -> list[tuple[str, ...]]:
-        found, place = [], 0
+        found = []
+        place = 0
         while True:
             items, place = await client_service.Service._page(asked, place, size, read)
             found.append(items)

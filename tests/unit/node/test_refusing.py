@@ -11,7 +11,7 @@ from replication.admin.provision import provision_cluster
 from replication.crypto.pki import create_authority
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.node.directory import check_home, read_refused, refuse
+from replication.node.directory import check_node_dir, read_refused, refuse
 from replication.node.rpc.caller import caller_with
 
 AUTHORITY = create_authority("test")
@@ -25,7 +25,8 @@ def own(tmp_path: Path) -> Path:
 
 
 def test_a_certificate_is_refused_by_file_or_fingerprint(tmp_path: Path, own: Path) -> None:
-    refused, stolen = tmp_path / "refused", tmp_path / "stolen.crt"
+    refused = tmp_path / "refused"
+    stolen = tmp_path / "stolen.crt"
     assert read_refused(refused) == frozenset()
     pems = [issue(*AUTHORITY, "00" * 32, Role.OPERATOR, name)[0] for name in ("alice", "ben", "cleo")]
     alice, ben, cleo = (caller_with(pem).fingerprint for pem in pems)
@@ -55,10 +56,10 @@ def test_what_names_no_certificate_or_the_nodes_own(tmp_path: Path, own: Path) -
 
 def test_a_node_does_not_start_on_a_list_that_it_cannot_read(tmp_path: Path) -> None:
     provision_cluster(tmp_path / "cluster", nodes=1)
-    home = tmp_path / "cluster" / "node-1"
-    assert check_home(home).tls.refused == frozenset()
-    (home / "tls" / "refused").write_text(f"{'ab' * 32} operator mallory\n", encoding="utf-8")
-    assert check_home(home).tls.refused == {bytes.fromhex("ab" * 32)}
-    (home / "tls" / "refused").write_text("mallory\n", encoding="utf-8")
+    node_dir = tmp_path / "cluster" / "node-1"
+    assert check_node_dir(node_dir).tls.refused == frozenset()
+    (node_dir / "tls" / "refused").write_text(f"{'ab' * 32} operator mallory\n", encoding="utf-8")
+    assert check_node_dir(node_dir).tls.refused == {bytes.fromhex("ab" * 32)}
+    (node_dir / "tls" / "refused").write_text("mallory\n", encoding="utf-8")
     with pytest.raises(OperatorError, match="line 1"):
-        check_home(home)
+        check_node_dir(node_dir)

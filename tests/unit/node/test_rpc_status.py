@@ -83,7 +83,8 @@ def test_details_come_back_as_they_went() -> None:
     failure = failure_of(error)
     [(key, raw)] = rpc_status.to_status(rich_status(failure)).trailing_metadata
     status = status_pb2.Status.FromString(raw)
-    info, bad = error_details_pb2.ErrorInfo(), error_details_pb2.BadRequest()
+    info = error_details_pb2.ErrorInfo()
+    bad = error_details_pb2.BadRequest()
     assert status.details[0].Unpack(info)
     assert status.details[1].Unpack(bad)
     assert (info.domain, info.reason, dict(info.metadata)) == (ERROR_DOMAIN, "TOO_LARGE", {"k": "v"})

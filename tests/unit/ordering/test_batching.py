@@ -11,7 +11,7 @@ from tests.support.small_world import SmallWorld
 from acp_harness.simulation.host import Host
 from replication.consensus.model import VoteValue
 from replication.errors import PeerError
-from replication.ordering.batching import MOST_GRACES, Gathering, grace_ms
+from replication.ordering.batching import MOST_GRACES, BatchTimer, grace_ms
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, Message, Proposed
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -37,7 +37,7 @@ def time_to_decide_ms(world: SmallWorld, place: int) -> int:
 
 
 def test_a_step_ends_when_all_is_there_or_nothing_more_comes_and_never_late() -> None:
-    step = Gathering(100, 1_000, 10)
+    step = BatchTimer(100, 1_000, 10)
     assert [step.waits(99, 1_009), step.waits(100, 1_000), step.waits(99, 1_010)] == [True, False, False]
     step.extend(1, 1_005)
     step.extend(1, 1_014)
@@ -57,13 +57,14 @@ def test_clients_that_keep_asking_come_to_share_one_block() -> None:
 
     def ask_again(host: Host, answer: Any) -> None:
         acknowledged(host, answer)
-        world.engine.after(world.rng.randrange(20_000), world.propose, world.names.index(host.member))
+        world.engine.after(world.rng.randrange(20_000), world.propose, world.names.index(host.voter))
 
     world.checkers.acknowledged = ask_again
     for client in range(16):
         world.engine.after(7_000 * client, world.propose, client % 4)
     world.pass_ms(600)
-    sent, before = overhear(world), world.core(0).application.state
+    sent = overhear(world)
+    before = world.core(0).application.state
     world.pass_ms(600)
     after = world.core(0).application.state
     assert after.proposals - before.proposals == 16 * (after.height - before.height) > 0
@@ -71,7 +72,7 @@ def test_clients_that_keep_asking_come_to_share_one_block() -> None:
     assert max(len(message.block.commands) for message in sent if isinstance(message, Proposed)) <= 2 * 4
 
 
-def test_one_client_waits_for_nobody_and_a_silent_member_is_waited_for_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_client_waits_for_nobody_and_a_silent_voter_is_waited_for_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Host, "policy_us", 1)
     world = SmallWorld(is_unanimous=True, sync_us=(100, 200))
     grace = world.core(0).replica.grace_ms
@@ -106,53 +107,56 @@ def test_after_a_long_rest_a_decision_takes_one_block() -> None:
     assert world.core(0).replica.height == height + 1
 
 
-def test_only_the_coordinator_has_members_vote_early_and_once_a_round() -> None:
+def test_only_the_coordinator_has_voters_vote_early_and_once_a_round() -> None:
     world = SmallWorld()
     sent = overhear(world)
     world.network.blocked |= {("m0", "m1")}
     world.propose(2)
     world.until(lambda: any(isinstance(message, Agenda) for message in sent))
     agenda = next(message for message in sent if isinstance(message, Agenda))
-    replica, now_ms = world.core(1).replica, world.host(1).local_ms()
+    replica = world.core(1).replica
+    now_ms = world.host(1).local_ms()
     early = Agenda(agenda.height + 1, agenda.batches)
     for sender, message, seen in [("m2", agenda, 0), ("m0", early, 0), ("m0", agenda, 1), ("m0", agenda, 0)]:
         replica.receive(sender, message, now_ms)
         assert len(replica.take().seen) == seen
-    with pytest.raises(PeerError, match="5 batches of 4 members"):
+    with pytest.raises(PeerError, match="5 batches of 4 voters"):
         world.core(3).receive("m0", Agenda(agenda.height, 5 * agenda.batches), now_ms)
 
 
-def test_messages_grow_with_the_members_and_not_with_their_square() -> None:
+def test_messages_grow_with_the_voters_and_not_with_their_square() -> None:
     world = SmallWorld(13)
     world.pass_ms(1_000)
     sent = overhear(world)
     for place in range(13):
         world.propose(place)
     world.pass_ms(3_000)
-    kinds, blocks = Counter(map(type, sent)), world.core(0).replica.height
+    kinds = Counter(map(type, sent))
+    blocks = world.core(0).replica.height
     assert kinds[CommandOffer] <= 12 * (1 + blocks), "a batch, and a ballot for each block"
     assert kinds.total() - kinds[CommandOffer] - kinds[Heartbeat] <= 12 * 6 * blocks, "nothing is repeated"
-    assert kinds[Heartbeat] <= 13 * 10 * 3, "ten a second and member"
+    assert kinds[Heartbeat] <= 13 * 10 * 3, "ten a second and voter"
     assert {len(core.in_contact(world.host(0).local_ms())) for core in world.cores} == {12}
 
 
 @pytest.mark.parametrize("target", ["agreed", "split"])
-def test_a_member_that_proposes_and_never_votes_leaves_a_client_half_its_decisions(
+def test_a_voter_that_proposes_and_never_votes_leaves_a_client_half_its_decisions(
     target: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def decide(host: Host, _core: Any, digest: str, about: str) -> None:
-        value = VoteValue.REJECT if (host.member, about) == ("m2", "split") else VoteValue.APPROVE
-        if host.member != "m3":
+        value = VoteValue.REJECT if (host.voter, about) == ("m2", "split") else VoteValue.APPROVE
+        if host.voter != "m3":
             host.put(lambda core, now_ms: core.chosen(digest, value, "as seen", now_ms))
 
     def ask_again(host: Host, _answer: Any) -> None:
-        if host.member == "m1":
+        if host.voter == "m1":
             decided[-1] += 1
             world.propose(1)
 
     monkeypatch.setattr(Host, "policy_us", 1)
     monkeypatch.setattr(Host, "_decide", decide)
-    world, decided = SmallWorld(sync_us=(100, 200)), [0]
+    world = SmallWorld(sync_us=(100, 200))
+    decided = [0]
     monkeypatch.setattr(world.checkers, "acknowledged", ask_again)
     world.propose(1)
     world.pass_ms(300)

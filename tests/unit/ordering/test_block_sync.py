@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from replication.ordering.block_sync import Sources
+from replication.ordering.block_sync import BlockSync
 
 PEERS = ("bad", "good")
 
 
 @pytest.fixture
-def sources() -> Sources:
-    return Sources()
+def sources() -> BlockSync:
+    return BlockSync()
 
 
-def test_turns_are_by_time_and_not_by_pages(sources: Sources) -> None:
+def test_turns_are_by_time_and_not_by_pages(sources: BlockSync) -> None:
     turns = []
     for height in range(12):
         for peer in PEERS:
@@ -26,7 +26,7 @@ def test_turns_are_by_time_and_not_by_pages(sources: Sources) -> None:
     assert turns == ["bad", *["good"] * 5, "bad", *["good"] * 5]
 
 
-def test_who_comes_late_has_no_claim_to_the_time_before(sources: Sources) -> None:
+def test_who_comes_late_has_no_claim_to_the_time_before(sources: BlockSync) -> None:
     """Else a peer that kept quiet for a month could then hold a node for as long."""
     sources.ahead("good", 10_000)
     for height in range(1_000):
@@ -41,7 +41,7 @@ def test_who_comes_late_has_no_claim_to_the_time_before(sources: Sources) -> Non
     assert turns.count("bad") <= 3
 
 
-def test_a_word_that_came_to_nothing_has_to_be_said_again(sources: Sources) -> None:
+def test_a_word_that_came_to_nothing_has_to_be_said_again(sources: BlockSync) -> None:
     sources.ahead("bad", 9)
     assert sources.answered("bad", 5, 1, 0, helped=False) == 250
     assert sources.choose(5, PEERS, 60_000) is None
@@ -50,7 +50,7 @@ def test_a_word_that_came_to_nothing_has_to_be_said_again(sources: Sources) -> N
     assert sources.choose(5, PEERS, 250) == "bad"
 
 
-def test_patience_is_short_only_while_somebody_else_offers_help(sources: Sources) -> None:
+def test_patience_is_short_only_while_somebody_else_offers_help(sources: BlockSync) -> None:
     sources.ahead("bad", 9)
     assert sources.patience_ms("bad", 5, PEERS) == 5_000
     sources.ahead("good", 9)

@@ -1,4 +1,4 @@
-"""FRESH (PROTOCOL.md §15): when members sign it, when they must not, and what one of them can do to it."""
+"""FRESH (PROTOCOL.md §15): when voters sign it, when they must not, and what one of them can do to it."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 from tests.support.small_world import SmallWorld
 
 from replication._util.codec import MalformedError, encode
 from replication.ordering.freshness import Freshness
 from replication.ordering.messages import ProofError, read_message
-from replication.schema.records import Commit, Fresh, QuorumCertificate, Signed
-from replication.schema.status_list import Listing, Person
+from replication.schema.records import Commit, HeadAttestation, QuorumCertificate, Signed
+from replication.schema.status_list import Approver, StatusList
 from replication.schema.voting_rules import Rules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -22,7 +22,7 @@ INTERVAL_MS = Rules().fresh_interval_ms
 
 
 def proven_ms(world: SmallWorld) -> int:
-    """The time of the oldest certificate that a running member has."""
+    """The time of the oldest certificate that a running voter has."""
     return min(0 if core.replica.fresh is None else core.replica.fresh.record.time_ms for core in world.cores)
 
 
@@ -32,7 +32,8 @@ def test_an_idle_cluster_stays_fresh_and_writes_nothing() -> None:
     world.decide()
     world.host(3).crash("for good")
     world.pass_ms(1000)
-    writes, began_ms = world.host(1).store.commits, world.host(1).local_ms()
+    writes = world.host(1).store.commits
+    began_ms = world.host(1).local_ms()
     world.until(lambda: proven_ms(world) > began_ms + INTERVAL_MS, within_ms=2 * INTERVAL_MS + 100)
     assert world.host(1).store.commits == writes
 
@@ -50,15 +51,16 @@ def test_who_has_signed_a_commit_signs_no_fresh_below_it() -> None:
 
 def test_a_commit_closes_an_agent_and_only_a_certificate_opens_it() -> None:
     world = SmallWorld()
-    core, replica = world.core(1), world.core(1).replica
-    assert core.blocking_hold("members/helper") is None
+    core = world.core(1)
+    replica = world.core(1).replica
+    assert core.blocking_hold("voters/helper") is None
     for action in ("quarantine", "release"):
-        world.propose(action=action, target="members")  # about which all simulated voters agree
+        world.propose(action=action, target="voters")  # about which all simulated voters agree
         world.until(lambda: any(execution.state.results for execution in replica.possibly_final() or ()))
-        assert core.blocking_hold("members/helper") is not None
+        assert core.blocking_hold("voters/helper") is not None
         world.until(lambda: not any(other.replica.possibly_final() for other in world.cores))
         world.pass_ms(100)  # until the block is on every disk
-    assert core.blocking_hold("members/helper") is None
+    assert core.blocking_hold("voters/helper") is None
 
 
 def test_who_may_have_forgotten_a_commit_signs_no_fresh() -> None:
@@ -72,7 +74,7 @@ def test_who_may_have_forgotten_a_commit_signs_no_fresh() -> None:
 
 def test_a_block_that_names_another_list_is_refused() -> None:
     world = SmallWorld()
-    world.core(0).application.state.listing = Listing.of([Person("mallory", (), 0, 0)])
+    world.core(0).application.state.listing = StatusList.of([Approver("mallory", (), 0, 0)])
     world.propose(1)
     followers = [core.replica for core in world.cores[1:]]
     world.until(lambda: any(replica.view or replica.sign_state.prepare for replica in followers))
@@ -83,19 +85,19 @@ class Collecting:
     """m1 collects statements about block 1."""
 
     def __init__(self) -> None:
-        self.book = book = Book()
+        self.book = book = LedgerBuilder()
         book.decide()
         self.head = book.store.head()[0]
         self.freshness = Freshness("m1", book.keys["m1"], book.genesis.cluster, book.epoch)
 
-    def statement(self, member: str, time_ms: int) -> Signed[Fresh]:
-        members = self.book.epoch.digest
-        return self.book.say(member, Fresh, members=members, height=1, block=self.head.hash, time_ms=time_ms)
+    def statement(self, voter: str, time_ms: int) -> Signed[HeadAttestation]:
+        voters = self.book.epoch.digest
+        return self.book.say(voter, HeadAttestation, voters=voters, height=1, block=self.head.hash, time_ms=time_ms)
 
-    def hear(self, members: str, *times_ms: int) -> int | None:
-        for member in members.split():
+    def hear(self, voters: str, *times_ms: int) -> int | None:
+        for voter in voters.split():
             for time_ms in times_ms:
-                self.freshness.collect(member, self.statement(member, time_ms))
+                self.freshness.collect(voter, self.statement(voter, time_ms))
         certificate = self.freshness.certificate(self.head)
         return None if certificate is None else certificate.record.time_ms
 
@@ -147,5 +149,5 @@ def test_fresh_is_no_message_by_itself() -> None:
 @pytest.mark.parametrize("rule", ["fresh_interval_ms", "clock_bound_ms"])
 def test_the_greatest_age_leaves_room_for_interval_and_clocks(rule: str) -> None:
     longer: dict[str, Any] = {rule: 15_001}
-    with pytest.raises(ValueError, match="max_list_age_ms must be at least 60004"):
+    with pytest.raises(ValueError, match="max_status_list_age_ms must be at least 60004"):
         Rules(**longer)

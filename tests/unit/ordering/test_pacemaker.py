@@ -1,4 +1,4 @@
-"""How long members wait for a coordinator: what they learn from blocks, and from whom.
+"""How long voters wait for a coordinator: what they learn from blocks, and from whom.
 
 Here the busy timeout is 320 ms, so that a command may take 40 ms on average, and 640 ms in all are too much.
 """
@@ -6,7 +6,7 @@ Here the busy timeout is 320 ms, so that a command may take 40 ms on average, an
 from __future__ import annotations
 
 import pytest
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 
 from replication.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings
 
@@ -15,8 +15,8 @@ SETTINGS = ReplicaSettings(idle_timeout_ms=160, busy_timeout_ms=320)
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-def make(members: int = 4) -> Pacemaker:
-    return Pacemaker(Book(members).genesis.epoch, SETTINGS, BlockTimes())
+def make(voters: int = 4) -> Pacemaker:
+    return Pacemaker(LedgerBuilder(voters).genesis.epoch, SETTINGS, BlockTimes())
 
 
 @pytest.fixture
@@ -88,11 +88,11 @@ def test_a_cluster_that_is_slow_itself_has_the_time_that_it_needs(pacemaker: Pac
     assert pacemaker.patience == 1, "it is quick again"
 
 
-@pytest.mark.parametrize(("members", "quick"), [(1, 0), (4, 1), (7, 2)])
-def test_f_coordinators_in_a_row_may_be_dead_and_all_else_well(members: int, quick: int) -> None:
-    pacemaker = make(members)
+@pytest.mark.parametrize(("voters", "quick"), [(1, 0), (4, 1), (7, 2)])
+def test_f_coordinators_in_a_row_may_be_dead_and_all_else_well(voters: int, quick: int) -> None:
+    pacemaker = make(voters)
     for view in range(1, 12):
-        pacemaker.entered(0, f"m{view % members + 1}")
+        pacemaker.entered(0, f"m{view % voters + 1}")
         assert pacemaker.patience == min(1 << max(0, view - quick), 64)
 
 

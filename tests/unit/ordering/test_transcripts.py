@@ -1,4 +1,4 @@
-"""Transcripts of the protocol: who says what to whom, in files for people to read.
+"""Transcripts of the protocol: who says what to whom, in files for approvers to read.
 
 The files in `stories/` are what the nodes really did, the same in every run. After a wanted change of the protocol
 delete them, run this, and read the difference.
@@ -33,9 +33,9 @@ from replication.ordering.messages import (
 )
 from replication.schema.records import Equivocation, QuorumCertificate, Signed, Timeout
 
-FOLDER = Path(__file__).with_name("transcripts")
+DIRECTORY = Path(__file__).with_name("transcripts")
 LEGEND = """\
-Four members, m0 to m3, have committed block A at height 1; m0 coordinates view 0. e = epoch, v = view, h = height,
+Four voters, m0 to m3, have committed block A at height 1; m0 coordinates view 0. e = epoch, v = view, h = height,
 § = section of ordering/PROTOCOL.md. A message takes 1 ms, and so does a write. Routine heartbeats are left out.
 """
 
@@ -58,7 +58,7 @@ class Stage(SmallWorld):
 
         def note_commit(host: Host, block: Any) -> None:
             entries = ", ".join(entry.event_type for entry in block.execution.entries)
-            self.note(f"committed h{block.block.height} {self._letter(block.block.hash)}: {entries}", host.member)
+            self.note(f"committed h{block.block.height} {self._letter(block.block.hash)}: {entries}", host.voter)
             committed(host, block)
 
         self.checkers.committed = note_commit  # type: ignore[method-assign, assignment]
@@ -71,11 +71,11 @@ class Stage(SmallWorld):
 
     def send(self, host: Host, to: str, message: Message) -> None:
         if not isinstance(message, Heartbeat) or message.asks:
-            self.note(self._words(message), host.member, to)
+            self.note(self._words(message), host.voter, to)
         super().send(host, to, message)
 
     def fetch(self, host: Host, fetch: Any) -> None:
-        self.note(f"fetch blocks from h{fetch.height}", host.member, fetch.peer)
+        self.note(f"fetch blocks from h{fetch.height}", host.voter, fetch.peer)
         super().fetch(host, fetch)
 
     def ask_at(self, place: int) -> None:
@@ -88,7 +88,7 @@ class Stage(SmallWorld):
             self.network.blocked |= {(self.names[place], other), (other, self.names[place])}
 
     def until_decided_at(self, *places: int) -> None:
-        """Run until these members have the tally of the second proposal on disk."""
+        """Run until these voters have the tally of the second proposal on disk."""
 
         def has_decided(place: int) -> bool:
             state = self.core(place).application.state
@@ -149,7 +149,7 @@ story = STORIES.append
 @story
 def one_proposal(stage: Stage) -> None:
     """The normal case. Batch, agenda and ballots bring a proposal and its votes into one block (§8); two phases make
-    that final (§4). Three of four members are enough at every step.
+    that final (§4). Three of four voters are enough at every step.
     """
     stage.ask_at(1)
     stage.until_decided_at(0, 1, 2, 3)
@@ -158,7 +158,7 @@ def one_proposal(stage: Stage) -> None:
 @story
 def the_coordinator_is_silent(stage: Stage) -> None:
     """After the idle timeout the others suspect it, f + 1 suspicions make them give up the view (§5), and the next
-    member in order opens view 1 (§6).
+    voter in order opens view 1 (§6).
     """
     stage.cut_off(0)
     stage.ask_at(1)
@@ -181,7 +181,8 @@ def a_lie_and_its_proof(stage: Stage) -> None:
     """The coordinator signs two blocks for one height. m3 sees both, and that pair of signatures is evidence (§12).
     Once it is on record, all suspect the coordinator.
     """
-    liar, stage.guilty = stage.host(0), frozenset({"m0"})
+    liar = stage.host(0)
+    stage.guilty = frozenset({"m0"})
 
     def send(to: str, message: Message) -> None:
         stage.send(liar, to, message)
@@ -196,7 +197,7 @@ def a_lie_and_its_proof(stage: Stage) -> None:
 
 
 @story
-def the_coordinator_censors_a_member(stage: Stage) -> None:
+def the_coordinator_censors_a_voter(stage: Stage) -> None:
     """m0 sends heartbeats, but ignores commands. m2's complaint alone would move nobody, so it shows its batch to all;
     they pass it on, wait for it themselves, and then suspect m0 too (§8).
     """
@@ -209,11 +210,11 @@ def the_coordinator_censors_a_member(stage: Stage) -> None:
 
 @story
 def the_epoch_changes(stage: Stage) -> None:
-    """The members vote m0 out, once the proposal is on record (§17.7). The block that approves it ends epoch 0; epoch 1
-    begins at view 0, with three members and m1 as the first of them (§10).
+    """The voters vote m0 out, once the proposal is on record (§17.7). The block that approves it ends epoch 0; epoch 1
+    begins at view 0, with three voters and m1 as the first of them (§10).
     """
     stage.note("somebody proposes to remove m0")
-    stage._change_members(EpochChange(0, "remove", 0), 0)
+    stage._change_voters(EpochChange(0, "remove", 0), 0)
     stage.until(lambda: all(stage.core(number).application.epoch.number == 1 for number in (1, 2, 3)))
     height = stage.core(2).application.state.height
     stage.ask_at(2)
@@ -221,13 +222,13 @@ def the_epoch_changes(stage: Stage) -> None:
 
 
 @story
-def a_member_comes_back_with_an_empty_disk(stage: Stage) -> None:
+def a_voter_comes_back_with_an_empty_disk(stage: Stage) -> None:
     """m2 cannot know what it has signed, so it signs no statement. It fetches the record and has a REJOIN ordered,
     which ends the epoch and so voids all that it may have signed (§9).
     """
     stage.note("m2 starts with an empty disk")
     stage.host(2).wipe()
-    stage.until(lambda: not stage.core(2).replica.why_silent)
+    stage.until(lambda: not stage.core(2).replica.signing_disabled_reason)
 
 
 @story
@@ -246,7 +247,7 @@ def the_coordinator_restarts_in_the_middle_of_a_block(stage: Stage) -> None:
 
 
 @story
-def a_member_catches_up(stage: Stage) -> None:
+def a_voter_catches_up(stage: Stage) -> None:
     """m3 misses a block. The certificate in the next heartbeat shows it that, and it fetches the block (§11)."""
     stage.cut_off(3)
     stage.ask_at(1)
@@ -271,7 +272,8 @@ def test_a_story(tell: Callable[[Stage], None], monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Host, "policy_us", 1)
     stage = Stage()
     tell(stage)
-    text, file = f"{inspect.getdoc(tell)}\n\n{LEGEND}\n{stage.transcript()}", FOLDER / f"{tell.__name__}.txt"
+    text = f"{inspect.getdoc(tell)}\n\n{LEGEND}\n{stage.transcript()}"
+    file = DIRECTORY / f"{tell.__name__}.txt"
     if not file.exists():
         file.write_text(text, encoding="utf-8")
     assert file.read_text(encoding="utf-8") == text

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from replication.policy.dry_run import Trial, TrialCase, try_policy
-from replication.policy.engine import Incident, parse_cel_policy
+from replication.policy.engine import PolicyInput, parse_cel_policy
 
 RULES = """
 [[rule]]
@@ -23,8 +23,8 @@ reason = "very sure"
 """
 
 
-def incident(**evidence: object) -> Incident:
-    return Incident("node-1", "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
+def incident(**evidence: object) -> PolicyInput:
+    return PolicyInput("node-1", "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
 
 
 def trial(*cases: TrialCase) -> Trial:
@@ -39,7 +39,7 @@ def names(found: Trial) -> list[str]:
 def test_rules_that_an_earlier_one_always_forestalls_are_unused() -> None:
     found = trial(TrialCase("a", incident(score=0.95)), TrialCase("b", incident(score=0.1)))
     assert found.unused == (1, 3)
-    assert [(finding.vote, finding.judgement.rule) for finding in found.findings] == [
+    assert [(finding.vote, finding.judgment.rule) for finding in found.findings] == [
         ("approve", 2),
         ("none", None),
     ]

@@ -15,7 +15,7 @@ from replication.admin.rules_file import read_rules
 from replication.consensus import ProposalAction, VoteValue
 from replication.consensus.canonical import canonical_json
 from replication.consensus.rules import Electorate, Poll
-from replication.policy.engine import Choice, Incident, Judgement, PythonPolicy, load_cel_policy
+from replication.policy.engine import Judgment, PolicyInput, PolicyResult, PythonPolicy, load_cel_policy
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
 NODES = ("node-1", "node-2", "node-3", "node-4")
@@ -28,9 +28,9 @@ RULES = read_rules(EXAMPLES / "rules.toml")
 by_name = pytest.mark.parametrize("line", INCIDENTS, ids=lambda line: line["name"])
 
 
-def paper(line: dict[str, Any], voter: str) -> Incident:
+def paper(line: dict[str, Any], voter: str) -> PolicyInput:
     """What the voter's policy sees, after the evidence has travelled as canonical JSON (1.0 arrives as 1)."""
-    return Incident(
+    return PolicyInput(
         proposer=line.get("proposer", "node-1"),
         action=line["action"],
         target=line["target"],
@@ -43,19 +43,20 @@ def paper(line: dict[str, Any], voter: str) -> Incident:
     )
 
 
-def judgements(line: dict[str, Any]) -> dict[str, Judgement]:
+def judgments(line: dict[str, Any]) -> dict[str, Judgment]:
     return {node: POLICIES[node].judge(paper(line, node)) for node in NODES}
 
 
 def outcome(line: dict[str, Any]) -> tuple[str, str, str]:
     """Decision, status and cause, by the rules of the replicated application, if all vote at once."""
     poll = Poll(Electorate(NODES), RULES.voting, line["action"])
-    for node, judgement in judgements(line).items():
-        if judgement.choice is not None:
-            poll.cast(node, judgement.choice.value)
+    for node, judgment in judgments(line).items():
+        if judgment.choice is not None:
+            poll.cast(node, judgment.choice.value)
     if poll.settled():
         return poll.decision().value, "decided", "settled"
-    window, expiry = line.get("window_seconds", 0), line.get("expiry_seconds", 0)
+    window = line.get("window_seconds", 0)
+    expiry = line.get("expiry_seconds", 0)
     assert window or expiry, "an incident that does not settle by itself needs a window or an expiry"
     assert 1000 * window < RULES.window_ms(line["action"]), "a window that is shorter than the rules' acts as an expiry"
     return "no_quorum", "expired", "expired"
@@ -105,7 +106,7 @@ def test_variety() -> None:
 def test_no_rule_is_dead() -> None:
     """Each rule decides at least one incident; the one about oneself, an incident about oneself."""
     for node, policy in POLICIES.items():
-        used = {judgements(line)[node].rule for line in INCIDENTS + CALLS}
+        used = {judgments(line)[node].rule for line in INCIDENTS + CALLS}
         accused = policy.judge(paper({**INCIDENTS[0], "target": node}, node))
         used.add(accused.rule)
         assert set(range(1, len(policy.rules) + 1)) - used == set(), f"rules of {node} that no incident needs"
@@ -115,8 +116,8 @@ def test_a_strange_element_hides_no_other() -> None:
     """The suspect often chooses what is in a list. What breaks exists() would end the search before the proof."""
     searches = set()
     for line in INCIDENTS:
-        for node, judgement in judgements(line).items():
-            rule = POLICIES[node].rules[judgement.rule - 1] if judgement.rule else None
+        for node, judgment in judgments(line).items():
+            rule = POLICIES[node].rules[judgment.rule - 1] if judgment.rule else None
             name = None if rule is None else re.search(r"evidence\.(\w+)\.exists\(", str(rule))
             if name is None:
                 continue
@@ -125,7 +126,7 @@ def test_a_strange_element_hides_no_other() -> None:
             for strange in (None, True, 7, "x", [], {}, {"text": 7, "file": 7, "lines": "x"}):
                 found = [strange, *line["evidence"][name[1]]]
                 changed = {**line, "evidence": {**line["evidence"], name[1]: found}}
-                assert POLICIES[node].judge(paper(changed, node)).choice == judgement.choice, (node, name[1], strange)
+                assert POLICIES[node].judge(paper(changed, node)).choice == judgment.choice, (node, name[1], strange)
     assert len(searches) > 4
 
 
@@ -133,8 +134,8 @@ def test_rules_break_only_on_the_incident_made_for_it() -> None:
     broken = {
         line["name"]
         for line in INCIDENTS
-        for judgement in judgements(line).values()
-        if any(not diagnostic.missing for diagnostic in judgement.diagnostics)
+        for judgment in judgments(line).values()
+        if any(not diagnostic.missing for diagnostic in judgment.diagnostics)
     }
     assert broken == {"traffic report with a broken counter"}
 
@@ -159,10 +160,12 @@ def test_python_policy_weighs_confirmations() -> None:
     policy = python_policy()
     evidence = {"signal": "credential_access", "confirmed_by": ["node-2", "node-3", "node-3", 7]}
     line = {"action": "terminate", "target": "x", "evidence": evidence}
-    assert policy.judge(paper(line, "node-1")).choice == Choice(VoteValue.APPROVE, "credential_access: 5 points")
+    assert policy.judge(paper(line, "node-1")).choice == PolicyResult(VoteValue.APPROVE, "credential_access: 5 points")
     line["evidence"] = {**evidence, "confirmed_by": ["node-1"]}  # the proposer itself
-    assert policy.judge(paper(line, "node-1")).choice == Choice(VoteValue.REJECT, "credential_access: 3 points of 5")
-    assert policy.judge(paper({**line, "target": "node-2"}, "node-2")).choice == Choice(
+    assert policy.judge(paper(line, "node-1")).choice == PolicyResult(
+        VoteValue.REJECT, "credential_access: 3 points of 5"
+    )
+    assert policy.judge(paper({**line, "target": "node-2"}, "node-2")).choice == PolicyResult(
         VoteValue.ABSTAIN, "I am the one accused"
     )
     assert policy.judge(paper({**line, "action": "release"}, "node-2")).choice is None

@@ -58,7 +58,7 @@ def describe(info: Any, paragraphs: set[str]) -> str:
         case inspect.UnionType():
             return " | ".join(sorted(describe(one, paragraphs) for one in info.types))
         case inspect.EnumType():
-            return " | ".join(repr(member.value) for member in info.cls)
+            return " | ".join(repr(voter.value) for voter in info.cls)
         case inspect.CustomType():
             return info.cls.__name__
         case inspect.Type():

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.ledger_builder import Book, rich_book
+from tests.support.ledger_builder import LedgerBuilder, rich_book
 
 from replication._util.codec import decode, encode
 from replication.errors import InvariantError, StorageError
-from replication.ordering.safety_rules import SignedState
+from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Remove
 from replication.schema.genesis import Genesis
-from replication.schema.records import InclusionProof, SignedProposal
+from replication.schema.records import InclusionProof, Proposal
 from replication.storage.database import (
     CHECKPOINT_BLOCKS,
     Checkpoint,
@@ -39,14 +39,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "ledger.db"
 
 
-def filed(path: Path, **more: object) -> Book:
+def filed(path: Path, **more: object) -> LedgerBuilder:
     """A book that is kept in a file."""
-    blank = Book(**more)  # type: ignore[arg-type]
+    blank = LedgerBuilder(**more)  # type: ignore[arg-type]
     Store.create(path, blank.genesis)
-    return Book(store=Store.open(path, blank.genesis), **more)  # type: ignore[arg-type]
+    return LedgerBuilder(store=Store.open(path, blank.genesis), **more)  # type: ignore[arg-type]
 
 
-def reopened(book: Book) -> Store:
+def reopened(book: LedgerBuilder) -> Store:
     book.store.close()
     return Store.open(book.store.path, book.genesis)
 
@@ -75,7 +75,7 @@ def test_a_file_is_never_replaced(path: Path) -> None:
 
 def test_a_missing_file_is_a_lost_disk(path: Path) -> None:
     with pytest.raises(StoreMissingError, match="must not sign"):
-        Store.open(path, Book().genesis)
+        Store.open(path, LedgerBuilder().genesis)
     assert not path.exists(), "an empty one in its place would have promised nothing"
 
 
@@ -89,13 +89,13 @@ def test_one_process_a_file(path: Path) -> None:
 def test_something_else_in_its_place(path: Path, content: bytes) -> None:
     path.write_bytes(content)
     with pytest.raises(StorageError):
-        Store.open(path, Book().genesis)
+        Store.open(path, LedgerBuilder().genesis)
 
 
 def test_the_record_of_another_cluster(path: Path) -> None:
     filed(path).store.close()
     with pytest.raises(StoreDamagedError):
-        Store.open(path, Book(5).genesis)
+        Store.open(path, LedgerBuilder(5).genesis)
 
 
 def test_a_start_knows_everything_again(path: Path) -> None:
@@ -128,16 +128,17 @@ def test_a_start_knows_everything_again(path: Path) -> None:
 def test_promises_are_kept_with_the_blocks_or_not_at_all(path: Path) -> None:
     book = filed(path)
     book.store.write(
-        Write(promises={"signed": encode(SignedState(incarnation="ab" * 32)), "vote 1": b"said", "vote 2": b"too"})
+        Write(promises={"signed": encode(SafetyState(incarnation="ab" * 32)), "vote 1": b"said", "vote 2": b"too"})
     )
     book.store.write(Write(promises={"vote 2": None}))
     store = reopened(book)
     assert store.promises("vote ") == {"vote 1": b"said"}
-    assert store.promise("signed") == encode(SignedState(incarnation="ab" * 32))
+    assert store.promise("signed") == encode(SafetyState(incarnation="ab" * 32))
 
 
 def test_a_block_that_does_not_follow_stops_the_store(path: Path) -> None:
-    book, other = filed(path), Book()
+    book = filed(path)
+    other = LedgerBuilder()
     other.decide()
     execution = other.block()
     from replication.ordering.replica import Committed
@@ -151,7 +152,7 @@ def test_a_block_that_does_not_follow_stops_the_store(path: Path) -> None:
     assert reopened(book).promises("vote ") == {}
 
 
-def _fill(book: Book) -> None:
+def _fill(book: LedgerBuilder) -> None:
     for _ in range(200):
         book.decide(evidence={"text": "x" * 3000})
 
@@ -206,7 +207,8 @@ def test_every_value_in_the_file_is_checked(path: Path) -> None:
     rich = rich_book()
     copy_of(rich, path)
     whole = path.read_bytes()
-    found, missed = 0, []
+    found = 0
+    missed = []
     for table, column, key, at in list(_edits(path)):
         path.write_bytes(whole)
         with sqlite3.connect(path) as connection:
@@ -245,7 +247,7 @@ def finds_damage(path: Path, genesis: Genesis) -> bool:
     return False
 
 
-def copy_of(book: Book, path: Path) -> None:
+def copy_of(book: LedgerBuilder, path: Path) -> None:
     """The record of a book in memory, as a file."""
     with sqlite3.connect(path) as target:
         book.store._connection.backup(target)
@@ -278,8 +280,8 @@ STORIES = {
 
 @pytest.mark.parametrize(("lines", "due"), STORIES.values(), ids=STORIES)
 def test_what_is_due(lines: list[str], due: str) -> None:
-    book = Book()
-    made: list[SignedProposal] = []
+    book = LedgerBuilder()
+    made: list[Proposal] = []
     for line in lines:
         verb, subject, *rest = line.split(" ")
         if verb in ("done", "failed"):
@@ -294,7 +296,7 @@ def test_what_is_due(lines: list[str], due: str) -> None:
 
 def test_store_after_any_three_decisions_lists_the_holds_since_the_last_release() -> None:
     """A terminate awaits an executor only while it is in force."""
-    book = Book()
+    book = LedgerBuilder()
     for story in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
         before = book.store.state.proposals
         target = "-".join(story)
@@ -319,7 +321,7 @@ def test_entries_are_found_by_type_and_place() -> None:
 
 def test_reading_costs_what_is_read() -> None:
     """No list looks at rows that it does not show: each has an index of its own."""
-    book = Book()
+    book = LedgerBuilder()
     plans: list[str] = []
     book.store._connection.set_trace_callback(plans.append)
     book.store.rows(0, 9, due=True)
@@ -332,8 +334,9 @@ def test_reading_costs_what_is_read() -> None:
 
 
 def test_no_look_up_for_one_block_or_item_scans_a_table() -> None:
-    """A member can make the tables long, and the audit runs where the node orders."""
-    book, queries = rich_book(), set[str]()
+    """A voter can make the tables long, and the audit runs where the node orders."""
+    book = rich_book()
+    queries = set[str]()
     store = Store.attach(book.store._connection, book.genesis)
     store._connection.set_trace_callback(queries.add)
     list(islice(audit(store), book.height - 1))  # its last step counts the rows of all tables, once
@@ -353,9 +356,10 @@ def test_no_look_up_for_one_block_or_item_scans_a_table() -> None:
 def test_a_finished_proposal_costs_the_same_in_a_full_block(monkeypatch: pytest.MonkeyPatch) -> None:
     """A ballot can name 256 of them, for nothing."""
 
-    def bytes_read(neighbours: int) -> int:
-        book, read = Book(), list[tuple[Any, ...]]()
-        proposals = [book.proposal() for _ in range(1 + neighbours)]
+    def bytes_read(neighbors: int) -> int:
+        book = LedgerBuilder()
+        read = list[tuple[Any, ...]]()
+        proposals = [book.proposal() for _ in range(1 + neighbors)]
         book.block(book.batch(*proposals), *map(book.close, proposals))
         store = Store.attach(book.store._connection, book.genesis)
         monkeypatch.setattr(store, "ask", lambda *ask: read.extend(rows := Store.ask(store, *ask)) or rows)  # type: ignore[func-returns-value]
@@ -366,7 +370,8 @@ def test_a_finished_proposal_costs_the_same_in_a_full_block(monkeypatch: pytest.
 
 
 def test_a_certificate_reads_no_block_but_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    book, read = Book(5), list[int]()
+    book = LedgerBuilder(5)
+    read = list[int]()
     book.change(Remove("m5"))
     book.decide()
     monkeypatch.setattr(Store, "entries_of", lambda *it, real=Store.entries_of: (read.append(it[1]), real(*it))[1])  # type: ignore[func-returns-value]
@@ -376,7 +381,7 @@ def test_a_certificate_reads_no_block_but_its_own(monkeypatch: pytest.MonkeyPatc
 
 def test_made_up_digests_displace_no_finished_proposal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.database._RECENT", 4)
-    book = Book()
+    book = LedgerBuilder()
     known = book.store.finished(digest := book.decide().digest)
     assert not any(book.store.finished(f"{number:064x}") for number in range(9))
     assert book.store.finished(digest) is known
@@ -384,7 +389,7 @@ def test_made_up_digests_displace_no_finished_proposal(monkeypatch: pytest.Monke
 
 def test_full_blocks_bring_the_checkpoint_forward(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_ENTRIES", 20)
-    book = Book()
+    book = LedgerBuilder()
     book.block(book.batch(*(book.proposal() for _ in range(20))))
     assert decode(book.store.promise("checkpoint"), Checkpoint).height == 1
 
@@ -392,6 +397,9 @@ def test_full_blocks_bring_the_checkpoint_forward(monkeypatch: pytest.MonkeyPatc
 def test_a_restart_charges_nobody_again_for_what_is_open(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise this node would refuse a proposal that the others take, and stop at their block."""
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
-    book = Book()
+    book = LedgerBuilder()
     book.block(book.batch(book.proposal()))
-    assert Store.attach(book.store._connection, book.genesis).state.grown_ms == book.store.state.grown_ms
+    assert (
+        Store.attach(book.store._connection, book.genesis).state.quota_used_until_ms
+        == book.store.state.quota_used_until_ms
+    )

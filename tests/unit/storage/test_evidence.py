@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
-from tests.support.ledger_builder import Book
+from tests.support.ledger_builder import LedgerBuilder
 
 from replication._util.codec import decode, encode
 from replication.ordering.application import CommandError
-from replication.schema.epochs import Hire
+from replication.schema.epochs import AddExecutor
 from replication.schema.records import Block, Disclosure, Inline, SaltedDigest
 from replication.storage.database import Store, StoreDamagedError, Write
 from replication.storage.scrubber import audit
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 SALT = "5a" * 16
 
 
-def erase(book: Book, cutoff_ms: int | None = None) -> None:
+def erase(book: LedgerBuilder, cutoff_ms: int | None = None) -> None:
     """One whole pass; by default everything is old enough."""
     after = 0
     while True:
@@ -39,13 +39,13 @@ def erase(book: Book, cutoff_ms: int | None = None) -> None:
             return
 
 
-def held(book: Book) -> list[int]:
+def held(book: LedgerBuilder) -> list[int]:
     return [number for number in range(1, book.store.state.proposals + 1) if book.store.disclosures.get(number)]
 
 
 def test_evidence_is_kept_while_it_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.evidence.SCAN_ROWS", 2)  # what is kept must not end a pass
-    book = Book()
+    book = LedgerBuilder()
     book.block(book.batch(undecided := book.proposal("quarantine", "a")))
     due = book.decide("terminate", "b")
     book.decide("restrict", "c")
@@ -56,7 +56,7 @@ def test_evidence_is_kept_while_it_is_needed(monkeypatch: pytest.MonkeyPatch) ->
     assert held(book) == [1, 2, 3, 6]
     book.block(book.close(undecided), book.receipt("m1", due))
     book.decide("release", "c")
-    book.change(Hire(book.executor("x1")))
+    book.change(AddExecutor(book.executor("x1")))
     erase(book)
     assert held(book) == []
     shown = [verify_certificate(book.certificate(number), book.genesis).evidence for number in range(1, 9)]
@@ -65,21 +65,24 @@ def test_evidence_is_kept_while_it_is_needed(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.fixture
-def on_disk(tmp_path: Path) -> Iterator[Book]:
-    genesis, path = Book().genesis, tmp_path / "ledger.db"
+def on_disk(tmp_path: Path) -> Iterator[LedgerBuilder]:
+    genesis = LedgerBuilder().genesis
+    path = tmp_path / "ledger.db"
     Store.create(path, genesis)
     with closing(Store.open(path, genesis)) as store:
-        yield Book(store=store)
+        yield LedgerBuilder(store=store)
 
 
-def marks_on_disk(book: Book) -> set[int]:
+def marks_on_disk(book: LedgerBuilder) -> set[int]:
     """The marks in all files of the open database, used parts and unused ones alike."""
     files = b"".join(file.read_bytes() for file in book.store.path.parent.iterdir())
     return set(map(int, re.findall(rb"<mark (\d+)>", files)))
 
 
-def test_erased_bytes_have_left_the_file_and_its_log(on_disk: Book) -> None:
-    book, rng, due = on_disk, random.Random(1), {}
+def test_erased_bytes_have_left_the_file_and_its_log(on_disk: LedgerBuilder) -> None:
+    book = on_disk
+    rng = random.Random(1)
+    due = {}
     for number in range(1, 41):
         text = f"<mark {number}>" * rng.choice((1, 3, 5, 10, 20, 40, 1000))
         due[number] = book.decide("terminate", f"agent-{number}", evidence={"log": text})
@@ -100,7 +103,8 @@ def marks_in_memory(store: Store) -> set[int]:
 @pytest.mark.parametrize("seed", [2, 7])
 def test_erasing_in_any_order_leaves_no_stale_copy(seed: int) -> None:
     """With these seeds, deleting the rows leaves copies in rebalanced pages, despite secure_delete (SQLite 3.40)."""
-    store, rng = Book().store, random.Random(seed)
+    store = LedgerBuilder().store
+    rng = random.Random(seed)
     lines = {number: b"<m %d>" % number * rng.randrange(1, 60) for number in range(1, 1001)}
     block = replace(store.block(0)[0], attachments=tuple(SimpleNamespace(line=line) for line in lines.values()))
     store.disclosures.add(block, {number: sha256(line).hexdigest() for number, line in lines.items()})
@@ -113,7 +117,9 @@ def test_erasing_in_any_order_leaves_no_stale_copy(seed: int) -> None:
 
 
 def test_what_bodies_of_prepared_blocks_leave_behind_is_erased_too() -> None:
-    store, rng, votes = Book().store, random.Random(1), list[str]()
+    store = LedgerBuilder().store
+    rng = random.Random(1)
+    votes = list[str]()
     for _ in range(5_000):  # until rebalancing has left a part of one behind
         new = [f"vote {rng.random()}" for _ in range(rng.randrange(30))]
         store.write(Write(promises={"body": b"<m 1>" * rng.randrange(50, 900), **dict.fromkeys(new, b"v" * 250)}))
@@ -138,7 +144,7 @@ def test_what_bodies_of_prepared_blocks_leave_behind_is_erased_too() -> None:
     ],
 )
 def test_the_audit_finds_damaged_evidence(damage: str) -> None:
-    book = Book()
+    book = LedgerBuilder()
     book.decide("restrict")
     book.store.ask(damage)
     with pytest.raises(StoreDamagedError):
@@ -146,7 +152,7 @@ def test_the_audit_finds_damaged_evidence(damage: str) -> None:
 
 
 def test_blocks_are_served_with_what_is_held() -> None:
-    book = Book()
+    book = LedgerBuilder()
     book.decide()
     block = book.committed[0].block
     assert decode(book.store.blocks(1, 0)[0][0], Block) == block
@@ -177,7 +183,7 @@ MALFORMED = {
     ids=[*MALFORMED, "longer than was signed"],
 )
 def test_a_malformed_disclosure_is_refused_though_its_digest_is_signed(line: bytes, length: int) -> None:
-    book = Book()
+    book = LedgerBuilder()
     proposal = replace(book.proposal(), evidence=SaltedDigest(sha256(line).hexdigest(), length))
     command = book.application.admit(encode(book.batch(proposal)))
     with pytest.raises(CommandError):
@@ -189,18 +195,18 @@ def test_a_malformed_disclosure_is_refused_though_its_digest_is_signed(line: byt
     ("action", "evidence", "problem"),
     [
         ("quarantine", Inline(Raw(b'{"a":1}')), "salted digest"),
-        ("membership", SaltedDigest("ab" * 32, 80), "stand in its proposal"),
+        ("governance", SaltedDigest("ab" * 32, 80), "stand in its proposal"),
         ("quarantine", SaltedDigest("ab" * 32, 2**20), "bytes with its evidence"),
     ],
 )
 def test_evidence_has_one_form(action: str, evidence: SaltedDigest | Inline, problem: str) -> None:
-    book = Book()
+    book = LedgerBuilder()
     with pytest.raises(CommandError, match=problem):
         book.application.admit(encode(book.batch(replace(book.proposal(action), evidence=evidence))))
 
 
 def test_an_export_discloses_only_what_was_signed() -> None:
-    book = Book()
+    book = LedgerBuilder()
     book.decide()
     *lines, last = book.export()
     block = decode(last.strip(), ExportedBlock)

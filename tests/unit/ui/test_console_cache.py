@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from replication.api.messages import AuditHead
-from replication.ui.console.cache import Board
+from replication.ui.console.cache import ConsoleCache
 
 
 class Deaf:
@@ -29,7 +29,7 @@ class Deaf:
 
 def test_it_ends_although_a_cancellation_was_lost() -> None:
     async def work() -> None:
-        async with asyncio.timeout(60), Board(Deaf(), "node-1").kept():  # type: ignore[arg-type]  # a stand-in
+        async with asyncio.timeout(60), ConsoleCache(Deaf(), "node-1").kept():  # type: ignore[arg-type]  # a stand-in
             await asyncio.sleep(0)
 
     asyncio.run(work())

@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from replication.errors import CallerError
-from replication.ui.console.sessions import LINK_SECONDS, Entrance
+from replication.ui.console.sessions import LINK_SECONDS, SessionStore
 
 
 @pytest.fixture
-def entrance(tmp_path: Path) -> Entrance:
-    return Entrance(tmp_path / "console")
+def entrance(tmp_path: Path) -> SessionStore:
+    return SessionStore(tmp_path / "console")
 
 
-def test_a_link_opens_one_session(entrance: Entrance) -> None:
+def test_a_link_opens_one_session(entrance: SessionStore) -> None:
     link = entrance.invite("phone")
     assert entrance.who(link) is None
     session = entrance.enter(link)
@@ -26,8 +26,9 @@ def test_a_link_opens_one_session(entrance: Entrance) -> None:
     assert entrance.enter(session) is None
 
 
-def test_sessions_end(entrance: Entrance, monkeypatch: pytest.MonkeyPatch) -> None:
-    link, late = entrance.invite("phone"), entrance.invite("tablet")
+def test_sessions_end(entrance: SessionStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    link = entrance.invite("phone")
+    late = entrance.invite("tablet")
     session = entrance.enter(link) or ""
     assert entrance.revoke("phone")
     assert not entrance.revoke("phone")
@@ -38,13 +39,13 @@ def test_sessions_end(entrance: Entrance, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_files_hold_no_secret_and_damaged_ones_open_nothing(tmp_path: Path) -> None:
-    folder = tmp_path / "console"
-    entrance = Entrance(folder)
+    directory = tmp_path / "console"
+    entrance = SessionStore(directory)
     session = entrance.enter(entrance.invite("phone")) or ""
-    (file,) = folder.iterdir()
-    assert (file.stat().st_mode & 0o777, folder.stat().st_mode & 0o777) == (0o600, 0o700)
+    (file,) = directory.iterdir()
+    assert (file.stat().st_mode & 0o777, directory.stat().st_mode & 0o777) == (0o600, 0o700)
     assert session not in file.read_text()
-    assert Entrance(folder).who(session) == "phone"  # after a restart
+    assert SessionStore(directory).who(session) == "phone"  # after a restart
     file.chmod(0o644)  # others could have put it there
     assert entrance.who(session) is None
     file.write_bytes(b"{}")
@@ -53,6 +54,6 @@ def test_files_hold_no_secret_and_damaged_ones_open_nothing(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "ä"])
-def test_names_stay_in_the_folder(tmp_path: Path, name: str) -> None:
+def test_names_stay_in_the_directory(tmp_path: Path, name: str) -> None:
     with pytest.raises(CallerError, match="cannot be a name"):
-        Entrance(tmp_path).invite(name)
+        SessionStore(tmp_path).invite(name)

@@ -11,7 +11,6 @@ from replication.api.messages import (
     Decision,
     ExecutionOutcome,
     ExecutorInfo,
-    MemberInfo,
     Membership,
     MissingInfo,
     ProposalInfo,
@@ -19,6 +18,7 @@ from replication.api.messages import (
     ReceiptInfo,
     TallyInfo,
     VoteInfo,
+    VoterInfo,
     VoteValue,
 )
 from replication.consensus.approval import ApprovalRules
@@ -26,7 +26,7 @@ from replication.schema.voting_rules import Rules
 from replication.ui.console import views
 from replication.ui.console.cache import Handed
 
-MEMBERS = Membership(0, 0, tuple(MemberInfo(f"node-{k}", "", b"", 1) for k in (1, 2)), (ExecutorInfo("fence-1", b""),))
+VOTERS = Membership(0, 0, tuple(VoterInfo(f"node-{k}", "", b"", 1) for k in (1, 2)), (ExecutorInfo("fence-1", b""),))
 LACKS = (MissingInfo("approvals", 1, ("node-2",)),)
 OPEN = ProposalInfo(
     "prop-0001", "node-1", "quarantine", "agent-7", {}, ProposalStatus.OPEN, Decision.PENDING, "a" * 64, "r",
@@ -42,7 +42,7 @@ def decided(decision: Decision, **more: Any) -> ProposalInfo:
 
 
 def steps(proposal: ProposalInfo, handed: Handed | None = None) -> list[str]:
-    return [f"{step.what} {step.state}" for step in views.steps(proposal, "node-2", handed, MEMBERS)]
+    return [f"{step.what} {step.state}" for step in views.steps(proposal, "node-2", handed, VOTERS)]
 
 
 def test_each_step_shows_when_it_is_a_fact() -> None:
@@ -64,7 +64,7 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
 
 
 @pytest.mark.parametrize(
-    ("proposal", "handed", "why_silent", "may_change", "cause"),
+    ("proposal", "handed", "signing_disabled_reason", "may_change", "cause"),
     [
         (OPEN, None, "", False, ""),
         (replace(OPEN, evidence=None), None, "", False, "has not arrived"),
@@ -77,15 +77,15 @@ def test_each_step_shows_when_it_is_a_fact() -> None:
     ],
 )
 def test_why_there_is_no_button(
-    proposal: ProposalInfo, handed: Handed | None, why_silent: str, may_change: bool, cause: str
+    proposal: ProposalInfo, handed: Handed | None, signing_disabled_reason: str, may_change: bool, cause: str
 ) -> None:
-    said = views.why_not(proposal, "node-2", handed, why_silent, may_change=may_change)
+    said = views.why_not(proposal, "node-2", handed, signing_disabled_reason, may_change=may_change)
     assert cause in said
     assert bool(cause) is bool(said)
 
 
 def test_what_is_shown_as_a_warning() -> None:
-    grave = [("terminate", "agent-7"), ("quarantine", "*"), ("membership", "")]
+    grave = [("terminate", "agent-7"), ("quarantine", "*"), ("governance", "")]
     assert all(views.is_grave(replace(OPEN, action=action, target=target), Rules()) for action, target in grave)
     assert not views.is_grave(OPEN, Rules())
     strict = Rules(approval=ApprovalRules(critical_actions=frozenset({"quarantine", "restrict"})))
@@ -95,7 +95,7 @@ def test_what_is_shown_as_a_warning() -> None:
 def test_what_silence_does_and_who_can_change_it() -> None:
     contested = replace(OPEN, missing=(), votes=(replace(MINE, voter_id="node-1"),))
     assert views.fate(contested) == "is approved"
-    assert views.deciders(contested, "node-2", MEMBERS, Rules()) == "Only node-2 (you) can still change that."
-    assert views.deciders(contested, "", MEMBERS, Rules(allow_vote_change=True)) == "Any member can still change that."
+    assert views.deciders(contested, "node-2", VOTERS, Rules()) == "Only node-2 (you) can still change that."
+    assert views.deciders(contested, "", VOTERS, Rules(allow_vote_change=True)) == "Any voter can still change that."
     assert views.fate(OPEN) == views.fate(replace(contested, closes_ms=0)) == "ends without an approval"
-    assert views.deciders(OPEN, "node", MEMBERS, Rules()) == "Needs 1 more approval from node-2."
+    assert views.deciders(OPEN, "node", VOTERS, Rules()) == "Needs 1 more approval from node-2."

@@ -1,4 +1,4 @@
-"""What people are told, when, and that nobody else puts words, mentions or links into it."""
+"""What approvers are told, when, and that nobody else puts words, mentions or links into it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from replication.api.messages import Decision, MissingInfo, ProposalInfo, ProposalStatus, VoteInfo, VoteValue
-from replication.ui.notify.messages import MAX_SHOWN, Notice, Occasion, Settings, Speaker, harmless
+from replication.ui.notify.messages import MAX_SHOWN, EventType, Notification, NotificationBuilder, Settings, harmless
 
 BEGAN_MS = 1_000_000_000
 OPEN = ProposalInfo(
@@ -45,18 +45,18 @@ def test_when_something_is_said(
     proposal: ProposalInfo, is_undone: bool, told: str, after_seconds: int, said: str | None
 ) -> None:
     now_ms = BEGAN_MS + 1000 * after_seconds
-    assert Speaker(SETTINGS, "node-2").due(proposal, is_undone, told.split(), now_ms) == said
+    assert NotificationBuilder(SETTINGS, "node-2").due(proposal, is_undone, told.split(), now_ms) == said
 
 
 def test_what_nobody_wants_to_hear_is_not_said() -> None:
-    speaker = Speaker(replace(SETTINGS, events=(Occasion.WAITS,)))
+    speaker = NotificationBuilder(replace(SETTINGS, events=(EventType.WAITS,)))
     assert speaker.due(OPEN, False, (), BEGAN_MS + 300_000) == "waits"
     assert speaker.due(APPROVED, True, ("waits",), BEGAN_MS + 300_000) is None
 
 
 def said(settings: Settings = SETTINGS, **facts: Any) -> str:
-    notice = Notice(Occasion.WAITS, replace(OPEN, **facts))
-    return "\n".join(Speaker(settings, "node-2", " --home /home/2").message([notice], None, BEGAN_MS))
+    notice = Notification(EventType.WAITS, replace(OPEN, **facts))
+    return "\n".join(NotificationBuilder(settings, "node-2", " --node-dir /home/2").message([notice], None, BEGAN_MS))
 
 
 def test_the_words() -> None:
@@ -64,7 +64,7 @@ def test_the_words() -> None:
         "terminate agent-42: your vote is needed by 13:56 UTC",
         "prop-0007, proposed by node-1",
         "needs 1 more vote for or against from node-2; the vote closes in 10 min",
-        "acp show prop-0007 --home /home/2",
+        "acp show prop-0007 --node-dir /home/2",
         "https://votes.example/proposals/prop-0007",
     ]
 
@@ -75,8 +75,8 @@ def test_each_console_has_its_link() -> None:
 
 
 def test_a_change_that_was_not_made_is_not_told_as_done() -> None:
-    overtaken = Notice(Occasion.DECIDED, replace(APPROVED, action="membership"))
-    title, text = Speaker(SETTINGS).message([overtaken], None, BEGAN_MS)
+    overtaken = Notification(EventType.DECIDED, replace(APPROVED, action="governance"))
+    title, text = NotificationBuilder(SETTINGS).message([overtaken], None, BEGAN_MS)
     assert title.endswith("approved, but not carried out")
     assert "carried out: no, another change came first" in text
 
@@ -115,8 +115,8 @@ def test_text_of_others_does_nothing(text: str, shown: str) -> None:
 
 
 def test_a_burst_is_one_message() -> None:
-    notices = [Notice(Occasion.WAITS, replace(OPEN, id=f"prop-{number:04d}")) for number in range(1, 41)]
-    title, text = Speaker(SETTINGS).message(notices, None, BEGAN_MS)
+    notices = [Notification(EventType.WAITS, replace(OPEN, id=f"prop-{number:04d}")) for number in range(1, 41)]
+    title, text = NotificationBuilder(SETTINGS).message(notices, None, BEGAN_MS)
     assert title == "terminate agent-42: your vote is needed by 13:56 UTC (and 39 more)"
     assert text.count("terminate agent-42: ") == MAX_SHOWN
     assert text.endswith("\n\nAnd 30 more: acp proposals")

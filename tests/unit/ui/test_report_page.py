@@ -17,12 +17,12 @@ from tests.support.recorder import Recorder, rich_record
 from tests.unit.ui.test_report_summary import story_of
 
 from replication.admin.doctor import Finding
-from replication.api.messages import ClusterStatus, Counters, MemberState, MissingInfo
-from replication.client.status import ClusterPicture
+from replication.api.messages import ClusterStatus, Counters, MissingInfo, VoterState
+from replication.client.status import ClusterOverview
 from replication.ui.report import page as module
 from replication.ui.report.page import Live, Subject, render
 from replication.ui.report.summary import tell
-from replication.ui.text.describe import Matter
+from replication.ui.text.describe import Description
 
 EVIL = "<script>alert(1)</script>"
 
@@ -69,7 +69,7 @@ def test_the_text_of_strangers_is_text() -> None:
     subject = replace(subject_of(record), name=EVIL, source=EVIL, missing=lacking)
     for case in subject.story.cases:
         case.action = EVIL  # no record has such a name, but a node can show anything
-        case.matter = Matter(f"{case.action} {case.target}")
+        case.matter = Description(f"{case.action} {case.target}")
     made = render(subject)
     assert {"script", "i"}.isdisjoint(Page(made).tags)
     assert "Needs 1 approval of group <i> from <script>" in Page(made).text
@@ -84,19 +84,19 @@ def test_only_the_newest_are_listed_one_by_one(monkeypatch: pytest.MonkeyPatch) 
     assert "prop-0001" not in text
 
 
-def member(name: str, *, reachable: bool) -> MemberState:
-    return MemberState(name, f"{name}:1", reachable, 9, 12, "ef" * 32, 1, 0)
+def voter(name: str, *, reachable: bool) -> VoterState:
+    return VoterState(name, f"{name}:1", reachable, 9, 12, "ef" * 32, 1, 0)
 
 
 def test_how_the_nodes_are() -> None:
-    states = tuple(member(name, reachable=name != "node-4") for name in ("node-1", "node-2", "node-3", "node-4"))
+    states = tuple(voter(name, reachable=name != "node-4") for name in ("node-1", "node-2", "node-3", "node-4"))
     status = ClusterStatus("", "west", 2, 5, "node-1", 4, 1, 3, 3, "node-1", states, 0, Counters(), "1")
-    picture = ClusterPicture(status, states, frozenset({"node-1", "node-2"}), {"node-2": "its disk is new"})
+    picture = ClusterOverview(status, states, frozenset({"node-1", "node-2"}), {"node-2": "its disk is new"})
     finding = Finding("critical", "cluster", f"it cannot decide {EVIL}", "Bring them back.")
     subject = subject_of(rich_record())
     page = Page(render(replace(subject, live=Live(picture, [finding]))))
     for words in (
-        "CANNOT DECIDE2 of 4 members are there and sign",
+        "CANNOT DECIDE2 of 4 voters are there and sign",
         "3 of 4 are needed to decide",
         "node-1 (coordinator)answers",
         "node-2signs nothing: its disk is new",
@@ -106,7 +106,7 @@ def test_how_the_nodes_are() -> None:
     ):
         assert words in page.text, words
     assert "script" not in page.tags
-    well = Live(replace(picture, why_silent={}), [])
+    well = Live(replace(picture, signing_disabled_reason={}), [])
     page = Page(render(replace(subject, live=well)))
     assert "Can decide" in page.text
     assert "What is wrong" not in page.text

@@ -12,23 +12,25 @@ from tests.support.recorder import Recorder, make_genesis, rich_record
 
 from replication.api.messages import EntryInfo, VoteValue
 from replication.client.errors import ResponseError
-from replication.schema.epochs import Add, Amend, Hire, Remove, Replace
+from replication.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
 from replication.schema.records import Counted, Entry, Tally
 from replication.schema.voting_rules import Rules
-from replication.ui.report.summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, Story, tell
+from replication.ui.report.summary import BLOC_PROPOSALS, MAX_PARTICIPANTS, ReportData, tell
 from replication.ui.text.entries import ExportedEntries, read_entry
 from replication.verify import VerificationError, verify_export
 
-A, R, N = VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN
+A = VoteValue.APPROVE
+R = VoteValue.REJECT
+N = VoteValue.ABSTAIN
 
 
-def story_of(record: Recorder, last: int = 10_000) -> Story:
+def story_of(record: Recorder, last: int = 10_000) -> ReportData:
     entries = ExportedEntries(last)
     verify_export(entries.watch(record.book.export()), record.genesis)
     return tell(entries.found, record.genesis.epoch, entries.start, entries.evidence)
 
 
-def states(story: Story) -> dict[str, str]:
+def states(story: ReportData) -> dict[str, str]:
     return {case.id.removeprefix("prop-000"): case.state for case in story.cases}
 
 
@@ -64,7 +66,7 @@ def test_who_took_part() -> None:
     assert [voter.sided for voter in story.voters] == [5, 4, 3, 1]
     assert [voter.prevailed for voter in story.voters] == [3, 3, 3, 1]
     assert story.voters[0].median_delay_ms == 1000
-    assert all(voter.is_member for voter in story.voters)
+    assert all(voter.is_voter for voter in story.voters)
 
 
 def test_who_votes_like_whom() -> None:
@@ -85,9 +87,10 @@ def test_a_bloc_has_agreed_often() -> None:
 
 
 def test_the_newest_part_of_a_record() -> None:
-    """Members are known from the beginning; of older proposals only what came later."""
+    """Voters are known from the beginning; of older proposals only what came later."""
     record = rich_record()
-    whole, part = story_of(record), story_of(record, last=19)
+    whole = story_of(record)
+    part = story_of(record, last=19)
     assert (part.first, part.size) == (13, 32)
     assert states(part) == {key: state for key, state in states(whole).items() if key != "2"}
     older = next(case for case in part.cases if case.id == "prop-0001")
@@ -97,18 +100,18 @@ def test_the_newest_part_of_a_record() -> None:
     assert [voter.asked for voter in part.voters] == [4] * 4
 
 
-def test_members_rules_coordinators_and_liars() -> None:
+def test_voters_rules_coordinators_and_liars() -> None:
     record = Recorder()
     record.lie("node-2")
-    record.change(Replace("node-2", record.book.member("node-6", address="f:1")))
+    record.change(Replace("node-2", record.book.voter("node-6", address="f:1")))
     proposal = record.propose("restrict", "agent-7")
     record.vote(proposal, node_4="approve")
     record.book.block(record.ballot("node-4", proposal, "reject"))
-    record.change(Add(record.book.member("node-5", address="e:1")))
+    record.change(Add(record.book.voter("node-5", address="e:1")))
     record.rejoin("node-5", "ab" * 32)
     record.change(Remove("node-4"))
     record.rejoin("node-3", "cd" * 32)
-    record.change(Amend(Rules(max_active_proposals=50)))
+    record.change(UpdateRules(Rules(max_active_proposals=50)))
     record.opened(2)
     story = story_of(record)
     assert [(item.who, item.what) for item in story.accusations] == [
@@ -125,7 +128,7 @@ def test_members_rules_coordinators_and_liars() -> None:
     ]
     assert [change.proposal_id != "" for change in story.changes] == [True, True, False, True, False, True]
     assert [(turn.epoch, turn.what, turn.who) for turn in story.turns] == [(6, "view 2", "node-3")]
-    assert {voter.id for voter in story.voters if voter.is_member} == {"node-1", "node-3", "node-5", "node-6"}
+    assert {voter.id for voter in story.voters if voter.is_voter} == {"node-1", "node-3", "node-5", "node-6"}
     assert story.unconfirmed == (), "nobody has to confirm a change of the epoch"
     # Four changes were decided. Who came later was not asked before, who went is not asked any more.
     assert {voter.id: voter.asked for voter in story.voters} == {
@@ -135,9 +138,10 @@ def test_members_rules_coordinators_and_liars() -> None:
 
 def test_executors_are_no_voters() -> None:
     record = Recorder()
-    first, second = record.decide("restrict", "agent-1"), record.decide("restrict", "agent-2")
+    first = record.decide("restrict", "agent-1")
+    second = record.decide("restrict", "agent-2")
     record.report(first, "node-1")
-    record.change(Hire(record.book.executor("fence-1")))
+    record.change(AddExecutor(record.book.executor("fence-1")))
     record.report(second, "fence-1")
     story = story_of(record)
     assert [voter.id for voter in story.voters] == list(record.ids)
@@ -174,7 +178,7 @@ def test_a_node_that_shows_nonsense_is_found_out(data: dict[str, Any]) -> None:
         read_entry(EntryInfo(2, "tally", "prop-0001", "cluster", data, 1, 1, "", "00" * 32))
 
 
-def test_votes_that_are_none_and_members_without_end() -> None:
+def test_votes_that_are_none_and_voters_without_end() -> None:
     def counted(votes: dict[str, str]) -> Entry:
         cast = {who: Counted(value, 1) for who, value in votes.items()}
         facts = ("00" * 32, "approved", "settled", 1, 0, 0, 0, 4, 3, True, 0, 0, "1/2", False)

@@ -9,7 +9,6 @@ from replication.api.messages import (
     Decision,
     ExecutionOutcome,
     ExecutorInfo,
-    MemberInfo,
     Membership,
     MissingInfo,
     ProposalInfo,
@@ -17,14 +16,15 @@ from replication.api.messages import (
     ReceiptInfo,
     TallyInfo,
     VoteInfo,
+    VoterInfo,
     VoteValue,
 )
 from replication.ui.text.status import ago, carried_out, duration, is_carried_out, outlook, said_by, why
 
 NOW_MS = 1_000_000
 NODES = tuple(f"node-{number}" for number in range(1, 5))
-MEMBERS = tuple(MemberInfo(name, "a:1", bytes(32), 1) for name in NODES)
-WITHOUT = Membership(0, 0, MEMBERS)
+VOTERS = tuple(VoterInfo(name, "a:1", bytes(32), 1) for name in NODES)
+WITHOUT = Membership(0, 0, VOTERS)
 WITH = replace(WITHOUT, executors=(ExecutorInfo("fence-1", bytes(32)),))
 
 
@@ -63,8 +63,8 @@ def receipt(who: str, outcome: str) -> ReceiptInfo:
             "needs 3 more votes, 2 of them approving, from node-1, node-2, node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (MissingInfo("approvals", 1, ("node-4",)), MissingInfo("group people", 1, ("node-4",))),
-            "needs 1 more approval from node-4 and 1 approval of group people from node-4; the vote closes in 41 s",
+            (MissingInfo("approvals", 1, ("node-4",)), MissingInfo("group approvers", 1, ("node-4",))),
+            "needs 1 more approval from node-4 and 1 approval of group approvers from node-4; the vote closes in 41 s",
         ),
         ((MissingInfo("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
     ],
@@ -116,8 +116,8 @@ def test_no_quorum_says_why(cause: str, quorum_met: bool, words: str) -> None:
         (approved(receipt("fence-1", "succeeded"), executed=True), WITH, "yes, said by fence-1"),
         (approved(receipt("node-1", "succeeded"), executed=True), WITHOUT, "yes, said by node-1, not by an executor"),
         (approved(executed=True), None, "yes"),
-        (replace(approved(executed=True), action="membership"), WITH, ""),
-        (replace(approved(), action="membership"), WITH, "no, another change came first; propose it again"),
+        (replace(approved(executed=True), action="governance"), WITH, ""),
+        (replace(approved(), action="governance"), WITH, "no, another change came first; propose it again"),
         (proposal(), WITH, ""),
     ],
 )

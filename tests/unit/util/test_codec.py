@@ -13,20 +13,20 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.ledger_builder import Book, real_key, rich_book
+from tests.support.ledger_builder import LedgerBuilder, real_key, rich_book
 
 from replication._util.codec import MalformedError, decode, digest_of, encode, from_file, name_of, read, to_file
 from replication._util.limits import MAX_INTEGER
 from replication.consensus.canonical import canonical_json
 from replication.ordering.messages import Message
-from replication.schema.records import Block, Entry, Signed, SignedVote
+from replication.schema.records import Block, Entry, Signed, Vote
 from replication.schema.voting_rules import Rules
 
 VECTORS = Path(__file__).parents[2] / "vectors" / "records.json"
 
 
 @cache
-def book() -> Book:
+def book() -> LedgerBuilder:
     """With real signatures, and keys that are always the same."""
     return rich_book(real_key)
 
@@ -60,10 +60,10 @@ def test_records_never_change_their_form() -> None:
 
 
 def test_only_one_text_is_a_value() -> None:
-    vote = SignedVote("ab" * 32, "approve")
+    vote = Vote("ab" * 32, "approve")
     raw = encode(vote)
     assert raw == b'{"proposal":"' + b"ab" * 32 + b'","type":"vote","value":"approve"}'
-    assert decode(raw, SignedVote) == vote
+    assert decode(raw, Vote) == vote
     for other in (
         raw + b" ",
         raw.replace(b",", b", "),
@@ -78,7 +78,7 @@ def test_only_one_text_is_a_value() -> None:
         b"[" * 100_000,
     ):
         with pytest.raises(MalformedError):
-            decode(other, SignedVote)
+            decode(other, Vote)
 
 
 @given(st.binary(max_size=200))
@@ -103,16 +103,16 @@ def test_plain_values_are_canonical(value: Any) -> None:
         assert encode(value) == canonical_json(value)
 
 
-def test_files_are_for_people_and_just_as_strict() -> None:
-    vote = SignedVote("ab" * 32, "approve")
+def test_files_are_for_approvers_and_just_as_strict() -> None:
+    vote = Vote("ab" * 32, "approve")
     text = to_file(vote)
     assert text.startswith(b'{\n  "proposal": "abab')
-    assert from_file(text, SignedVote) == vote
+    assert from_file(text, Vote) == vote
     with pytest.raises(MalformedError):
-        from_file(encode(vote), SignedVote)
+        from_file(encode(vote), Vote)
 
 
-def test_what_people_write_is_read_with_its_place() -> None:
+def test_what_approvers_write_is_read_with_its_place() -> None:
     assert read(
         {"majority_threshold": "0.6", "approval": {"lock_targets": True}}, Rules
     ).majority_threshold == Fraction(3, 5)
@@ -137,7 +137,8 @@ def test_a_certificate_is_a_dsse_envelope() -> None:
     certificate = book().store.head()[1]
     assert certificate is not None
     envelope = certificate.dsse
-    kind, payload = envelope["payloadType"].encode(), b64decode(envelope["payload"])
+    kind = envelope["payloadType"].encode()
+    payload = b64decode(envelope["payload"])
     assert kind == b"application/vnd.agent-consensus.commit+json"
     message = b"DSSEv1 %d %b %d %b" % (len(kind), kind, len(payload), payload)
     for signature in envelope["signatures"]:

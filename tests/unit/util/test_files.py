@@ -69,10 +69,11 @@ def test_data_is_on_disk_before_the_rename_and_the_rename_before_the_return(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events = []
-    real_fsync, real_replace = os.fsync, Path.replace
+    real_fsync = os.fsync
+    real_replace = Path.replace
 
     def fsync(descriptor: int) -> None:
-        events.append("folder" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "file")
+        events.append("directory" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "file")
         real_fsync(descriptor)
 
     def replace(source: Path, target: Path) -> Path:
@@ -83,7 +84,7 @@ def test_data_is_on_disk_before_the_rename_and_the_rename_before_the_return(
     monkeypatch.setattr(os, "fsync", fsync)
     monkeypatch.setattr(Path, "replace", replace)
     write_private(tmp_path / "secret", b"data")
-    assert events == ["file", "rename", "folder"]
+    assert events == ["file", "rename", "directory"]
 
 
 @pytest.mark.parametrize("call", ["fsync", "fchmod"])
@@ -97,7 +98,7 @@ def test_a_failed_write_leaves_the_old_file_and_no_draft(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, call, fail)
-    with pytest.raises(KeyFileError, match=r"could not be written: No space left on device\. Check the folder"):
+    with pytest.raises(KeyFileError, match=r"could not be written: No space left on device\. Check the directory"):
         write_private(path, b"new")
     assert path.read_bytes() == b"old"
     assert [path.name for path in tmp_path.iterdir()] == ["secret"]
@@ -116,7 +117,7 @@ def test_a_pipe_or_device_is_written_to_and_not_replaced(tmp_path: Path) -> None
     assert path.is_fifo()
 
 
-def test_a_missing_folder_is_named(tmp_path: Path) -> None:
+def test_a_missing_directory_is_named(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match="nowhere"):
         write_private(tmp_path / "nowhere" / "secret", b"data")
 
@@ -183,16 +184,16 @@ def test_a_public_file_is_whole_too_and_errors_are_of_the_kind_that_is_asked_for
 
 @pytest.fixture
 def others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]) -> Path:
-    """A folder of root's, in which this process is another user, who has a group to itself."""
+    """A directory of root's, in which this process is another user, who has a group to itself."""
     if os.geteuid():
         not_run("only root can give files to others")
     monkeypatch.setattr(os, "geteuid", lambda: 4711)
     monkeypatch.setattr(os, "getegid", lambda: 4711)
-    (folder := tmp_path / "shared").mkdir()
-    return folder
+    (directory := tmp_path / "shared").mkdir()
+    return directory
 
 
-def test_who_else_may_write_to_a_folder_could_exchange_what_is_in_it(others: Path) -> None:
+def test_who_else_may_write_to_a_directory_could_exchange_what_is_in_it(others: Path) -> None:
     (file := others / "deep" / "rules.toml").parent.mkdir()
     file.touch()
     require_safe_way(file)
@@ -209,7 +210,7 @@ def test_who_else_may_write_to_a_folder_could_exchange_what_is_in_it(others: Pat
             require_safe_way(file)
 
 
-def test_a_folder_or_link_of_somebody_else_leads_to_what_they_like(others: Path, tmp_path: Path) -> None:
+def test_a_directory_or_link_of_somebody_else_leads_to_what_they_like(others: Path, tmp_path: Path) -> None:
     (file := others / "rules.toml").touch()
     (link := tmp_path / "link").symlink_to("shared/../shared")
     require_safe_way(link / "rules.toml")
@@ -224,7 +225,7 @@ def test_a_folder_or_link_of_somebody_else_leads_to_what_they_like(others: Path,
 
 def test_a_volume_is_open_to_all_and_safe(others: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     others.chmod(0o777)
-    monkeypatch.setattr(Path, "is_mount", lambda folder: folder == others)
+    monkeypatch.setattr(Path, "is_mount", lambda directory: directory == others)
     require_safe_way(others / "rules.toml")
 
 

@@ -1,4 +1,4 @@
-"""TOML that a person wrote: a value that judges itself, or one error that names the place."""
+"""TOML that an approver wrote: a value that judges itself, or one error that names the place."""
 
 from __future__ import annotations
 

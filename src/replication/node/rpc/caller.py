@@ -30,7 +30,7 @@ class Caller:
 
 
 def caller_of(context: Context) -> Caller:
-    """The caller of a call that `Gatekeeper` admitted.
+    """The caller of a call that `AuthInterceptor` admitted.
 
     Raises:
         CertificateError: the connection has no certificate of the right shape.

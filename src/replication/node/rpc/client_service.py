@@ -1,8 +1,8 @@
 """The handlers of client calls: one method for each row of `api.CALLS`, with the same name.
 
-Callers are already authorised (`access`) and requests validated (`api`). A write returns once it is durable on this
+Callers are already authorized (`access`) and requests validated (`api`). A write returns once it is durable on this
 node, so a client reads its own writes. Request ids make retries safe: the record deduplicates proposals
-(`ledger.rulebook.rule_proposal`), and `Retries` the other writes.
+(`ledger.rulebook.rule_proposal`), and `IdempotencyCache` the other writes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from replication.consensus.model import EVERY_TARGET
 from replication.crypto.roles import Role
 from replication.ledger.admission import split_evidence
 from replication.ledger.devices import flaw_of_statement
-from replication.ledger.quotas import DAY_MS, grown_ms
+from replication.ledger.quotas import DAY_MS, quota_used_until_ms
 from replication.ledger.results import Outcome
 from replication.ledger.state import State
 from replication.ledger.validate import rule_statement
@@ -44,10 +44,10 @@ from replication.node.rpc import responses
 from replication.node.rpc.caller import Caller
 from replication.node.rpc.interceptor import MayVote
 from replication.node.rpc.status import RefusedError, bad_field
-from replication.node.rpc.status_list_service import ListService
+from replication.node.rpc.status_list_service import StatusListService
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.records import Close, Disclosure, Receipt, Relay, Signed, SignedProposal, Statement
+from replication.schema.records import Close, Disclosure, Proposal, Receipt, Relay, Signed, Statement
 from replication.storage.database import StoreDamagedError
 from replication.storage.proofs import decision_certificate, export_lines, links
 from replication.verify import VerificationError, verify_export
@@ -70,33 +70,33 @@ _log = logging.getLogger(__name__)
 
 
 class Service:
-    """The client-facing services of one member. `may_vote` decides which callers may cast its vote."""
+    """The client-facing services of one voter. `may_vote` decides which callers may cast its vote."""
 
     def __init__(
         self,
-        member: str,
+        voter: str,
         genesis: Genesis,
         driver: Driver,
         may_vote: MayVote,
         status: Callable[[], messages.ClusterStatus],
     ) -> None:
-        self._member = member
+        self._voter = voter
         self._genesis = genesis
         self._driver = driver
         self._core = driver.core
         self._may_vote = may_vote
         self._status = status
-        self._list = ListService(driver)
-        self._asked_ms: dict[str, int] = {}
+        self._list = StatusListService(driver)
+        self._requested_ms: dict[str, int] = {}
         """When each executor last asked for the list."""
         self._made: dict[str, str] = {}
         """The caller's URI for each proposal id that may still be open."""
-        self._votes = Retries[Outcome]()
-        self._receipts = Retries[Outcome]()
+        self._votes = IdempotencyCache[Outcome]()
+        self._receipts = IdempotencyCache[Outcome]()
         self._relaying: dict[bytes, asyncio.Task[Outcome]] = {}
         """The statement that is being ordered for each device key."""
         self._growth = RateLimiter(0.5, DAY_MS // 2000)
-        """Each caller's use of this member's record quota, in seconds' worth of it."""
+        """Each caller's use of this voter's record quota, in seconds' worth of it."""
         self._computing = asyncio.Lock()
         self._check: asyncio.Task[messages.ChainCheck] | None = None
         self._tail: dict[int, EntryInfo] = {}
@@ -113,7 +113,9 @@ class Service:
         """Submit a proposal; with `wait_for_decision`, return only when it is decided."""
         self._may_vote.require_no_other(caller)
         if ask.action == PERMIT:
-            raise bad_field("action", "cannot be permit: guards ask for those, by Monitors.permit", "INVALID_ACTION")
+            raise bad_field(
+                "action", "cannot be permit: enforcers ask for those, by PermitClient.permit", "INVALID_ACTION"
+            )
         if ask.action in STATUS_ACTIONS and not is_family(ask.target):
             problem = f"must say whom to {ask.action}: an agent, or {EVERY_TARGET} for every agent"
             if ask.target:
@@ -123,8 +125,8 @@ class Service:
         self._require_room(caller)
         rules = self._epoch.rules
         evidence, disclosure = split_evidence(ask.action, _evidence(ask), ask.salt or secrets.token_hex(16))
-        proposal = SignedProposal(
-            proposer=self._member,
+        proposal = Proposal(
+            proposer=self._voter,
             request_id=ask.request_id,
             action=ask.action,
             target=ask.target,
@@ -133,7 +135,7 @@ class Service:
             expiry_ms=rules.expiry_ms(ask.action) if ask.expiry_ms is None else ask.expiry_ms,
             # Not before the newest block, in case this node's clock is behind the coordinator's.
             created_ms=max(now_ms(), self._core.application.state.time_ms),
-            asked_by=_asked_by(caller),
+            requested_by=_requested_by(caller),
             seen=seen,
         )
         if ask.action == RELEASE and ask.seen is None:
@@ -142,62 +144,66 @@ class Service:
         return await self._propose(proposal, disclosure, caller, waits=ask.wait_for_decision)
 
     async def _propose(
-        self, proposal: SignedProposal, disclosure: Disclosure | None, caller: Caller, *, waits: bool
+        self, proposal: Proposal, disclosure: Disclosure | None, caller: Caller, *, waits: bool
     ) -> ProposalInfo:
         self._charge_growth(caller, proposal)
         outcome = await self._order(lambda ticket, _: self._core.propose(ticket, proposal, disclosure))
         self._made.setdefault(outcome.proposal_id, caller.identity.uri)
         found = await self._proposal(outcome.proposal_id)
-        if not waits or (found.decided and found.proposer_id == self._member):
+        if not waits or (found.decided and found.proposer_id == self._voter):
             return found  # usually the votes are in the same block
         if not await self._await_decision(found.digest):
-            # The request had been matched to another member's proposal, now withdrawn: make it this member's own.
+            # The request had been matched to another voter's proposal, now withdrawn: make it this voter's own.
             return await self._propose(self._core.renewed(proposal, now_ms()), disclosure, caller, waits=True)
         return await self._proposal(outcome.proposal_id)
 
     def _require_room(self, caller: Caller) -> None:
-        """Limit a caller's open proposals to three times the member's free slots, so that one certificate cannot take
+        """Limit a caller's open proposals to three times the voter's free slots, so that one certificate cannot take
         them all (dynamic thresholds: Choudhury and Hahne, 1998). Raises RefusedError.
         """
-        share, who = self._epoch.rules.share(self._epoch.n), caller.identity
+        share = self._epoch.rules.share(self._epoch.n)
+        who = caller.identity
         if 4 * len(self._made) < 3 * share:
             return  # no caller can be over the limit
         open_ids = {item.id for item in self._core.application.state.open.values()}
         self._made = {proposal_id: uri for proposal_id, uri in self._made.items() if proposal_id in open_ids}
-        own, left = list(self._made.values()).count(who.uri), share - len(self._made)
+        own = list(self._made.values()).count(who.uri)
+        left = share - len(self._made)
         if own and own >= 3 * left:
             raise RefusedError(
                 "TOO_MANY_PROPOSALS",
-                f"{who.name} has {own} proposals open, and {self._member} may have {left} more, which are for others. "
+                f"{who.name} has {own} proposals open, and {self._voter} may have {left} more, which are for others. "
                 "Try again when one is decided.",
             )
 
-    def _charge_growth(self, caller: Caller, proposal: SignedProposal) -> None:
-        """Charge a proposal to its caller, who may use half of the member's daily record quota. Raises RefusedError."""
+    def _charge_growth(self, caller: Caller, proposal: Proposal) -> None:
+        """Charge a proposal to its caller, who may use half of the voter's daily record quota. Raises RefusedError."""
         state = self._core.application.state
-        used_ms = grown_ms(state, proposal) - max(state.time_ms, state.grown_ms.get(self._member, 0))
+        used_ms = quota_used_until_ms(state, proposal) - max(
+            state.time_ms, state.quota_used_until_ms.get(self._voter, 0)
+        )
         if not self._growth.try_acquire(caller.identity.uri, time.monotonic(), used_ms / 1000):
             raise RefusedError(
                 "RECORD_GROWS_TOO_FAST",
-                f"{caller.identity.name} has used up its half of what {self._member} may put on record in a day. Try "
-                "again later, or with less evidence; the rule record_mib_per_day says how much all members may.",
+                f"{caller.identity.name} has used up its half of what {self._voter} may put on record in a day. Try "
+                "again later, or with less evidence; the rule audit_log_mib_per_day says how much all voters may.",
             )
 
     async def _await_decision(self, digest: str) -> bool:
-        """Wait for a decision. False if the proposal was not this member's, and its proposer has withdrawn it."""
+        """Wait for a decision. False if the proposal was not this voter's, and its proposer has withdrawn it."""
         outcome = await self._driver.ask(
             lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False
         )
         return outcome.accepted
 
     async def cast_vote(self, ask: messages.CastVoteRequest, caller: Caller) -> ProposalInfo:
-        """Cast this member's vote. Repeating the same vote changes nothing."""
+        """Cast this voter's vote. Repeating the same vote changes nothing."""
         self._may_vote.require(caller)
         proposal = await self._proposal(ask.proposal_id)
         if proposal.evidence is None and not proposal.decided:
             raise RefusedError(
                 "EVIDENCE_MISSING",
-                f"{self._member} has yet to fetch the evidence of {proposal.id} from its peers, and casts no vote "
+                f"{self._voter} has yet to fetch the evidence of {proposal.id} from its peers, and casts no vote "
                 "without it. Look at the proposal again in some seconds.",
             )
         digest = proposal.digest
@@ -207,17 +213,17 @@ class Service:
             (ask.proposal_id, ask.value.value, ask.reason),
             lambda: self._order(
                 lambda ticket, now: self._core.vote(
-                    ticket, digest, ask.value, ask.reason, now, request, _asked_by(caller)
+                    ticket, digest, ask.value, ask.reason, now, request, _requested_by(caller)
                 )
             ),
         )
         return await self._proposal(ask.proposal_id)
 
     async def close_proposal(self, ask: messages.CloseProposalRequest, caller: Caller) -> ProposalInfo:
-        """End the vote on one of this member's proposals. Needs the same permission as voting."""
+        """End the vote on one of this voter's proposals. Needs the same permission as voting."""
         self._may_vote.require(caller)
         proposal = await self._proposal(ask.proposal_id)
-        if proposal.proposer_id != self._member:
+        if proposal.proposer_id != self._voter:
             raise RefusedError(
                 "NOT_PROPOSER",
                 f"{proposal.id} was proposed by {proposal.proposer_id}, and only that node may close it. "
@@ -226,7 +232,7 @@ class Service:
             )
 
         def close(epoch: int) -> Close:
-            return Close(self._genesis.cluster, epoch, proposal.digest, _asked_by(caller))
+            return Close(self._genesis.cluster, epoch, proposal.digest, _requested_by(caller))
 
         await self._order(lambda ticket, now: self._core.say(ticket, close, now))
         return await self._proposal(ask.proposal_id)
@@ -238,11 +244,11 @@ class Service:
             raise RefusedError(
                 "NOT_EXECUTOR",
                 f"this cluster has executors ({names}), and only what they sign counts as carried out. Say it on the "
-                f"host of one: acp executor record {ask.proposal_id} --home DIR",
+                f"host of one: acp executor record {ask.proposal_id} --node-dir DIR",
             )
         proposal = await self._proposal(ask.proposal_id)
         if not proposal.decided:
-            raise RefusedError("NOT_APPROVED", f"{proposal.id} is not decided yet, so it authorises no execution")
+            raise RefusedError("NOT_APPROVED", f"{proposal.id} is not decided yet, so it authorizes no execution")
         executed_ms = max(now_ms(), proposal.decided_ms)  # clocks differ, and it was not done before it was decided
 
         def receipt(epoch: int) -> Receipt:
@@ -267,20 +273,20 @@ class Service:
         return await self._proposal(outcome.proposal_id)
 
     async def submit_statement(self, ask: messages.SubmitStatementRequest, _caller: Caller) -> messages.StatementInfo:
-        """Relay what a person's device has signed."""
+        """Relay what an approver's device has signed."""
         try:
             statement = decode(ask.statement, Statement)
         except MalformedError as error:
             raise bad_field("statement", f"must be signed by a device: {error}", "INVALID_STATEMENT") from error
         if flaw := flaw_of_statement(statement, self._genesis.cluster):
             raise bad_field("statement", f"is refused: {flaw}", "INVALID_STATEMENT")
-        # Anybody can make a key: this member signs only for what would take effect.
+        # Anybody can make a key: this voter signs only for what would take effect.
         outcome = await self._driver.read(lambda store: rule_statement(store.state.at(now_ms()), statement).outcome)
         outcome = _accepted(outcome or await self._relay(statement))
         return messages.StatementInfo(outcome.proposal_id, outcome.entry)
 
     async def _relay(self, statement: Statement) -> Outcome:
-        """Have a statement ordered. It waits in this member's share of the pool, so a device has one at a time there,
+        """Have a statement ordered. It waits in this voter's share of the pool, so a device has one at a time there,
         whether or not its caller stays for the answer.
         """
         while statement.key in self._relaying:
@@ -352,12 +358,14 @@ class Service:
 
     async def get_agreement(self, _ask: messages.GetAgreementRequest, _caller: Caller) -> messages.Agreement:
         """How often each pair of voters agreed."""
-        voters, counts = self._epoch.ids, await self._driver.read(lambda store: store.counts.agreement.copy())
+        voters = self._epoch.ids
+        counts = await self._driver.read(lambda store: store.counts.agreement.copy())
         return await self._computed(lambda: responses.agreement(counts, voters))
 
     async def get_blocs(self, ask: messages.GetBlocsRequest, _caller: Caller) -> messages.Blocs:
         """Groups of voters that vote alike."""
-        voters, counts = self._epoch.ids, await self._driver.read(lambda store: store.counts.agreement.copy())
+        voters = self._epoch.ids
+        counts = await self._driver.read(lambda store: store.counts.agreement.copy())
         return await self._computed(lambda: responses.blocs(counts, voters, ask.threshold or DEFAULT_BLOC_THRESHOLD))
 
     async def get_summary(self, _ask: messages.GetSummaryRequest, _caller: Caller) -> messages.Summary:
@@ -402,15 +410,17 @@ class Service:
 
         return messages.EpochPage(await self._driver.read(read))
 
-    async def get_list_file(self, ask: messages.GetListFileRequest, caller: Caller) -> messages.ListFile:
+    async def get_status_list_file(
+        self, ask: messages.GetStatusListFileRequest, caller: Caller
+    ) -> messages.StatusListFile:
         """A file of the signed list."""
         who = caller.identity
         if who.role is Role.EXECUTOR and any(one.id == who.name for one in self._epoch.executors):
-            self._asked_ms[who.name] = now_ms()
+            self._requested_ms[who.name] = now_ms()
         content = await self._list.file(ask.name, ask.unless, ask.wait_ms / 1000)
         if content is None:
-            raise RefusedError("UNKNOWN_FILE", f"no recent head of {self._member} names {ask.name!r}. Get head.json.")
-        return messages.ListFile(content)
+            raise RefusedError("UNKNOWN_FILE", f"no recent head of {self._voter} names {ask.name!r}. Get head.json.")
+        return messages.StatusListFile(content)
 
     async def verify_chain(self, _ask: messages.VerifyChainRequest, _caller: Caller) -> messages.ChainCheck:
         """Verify this node's own record. Concurrent callers share one run."""
@@ -430,16 +440,16 @@ class Service:
     # -------------------------------------------------------------------------------------------------------- cluster
 
     async def get_status(self, _ask: messages.GetStatusRequest, _caller: Caller) -> messages.ClusterStatus:
-        """View, quorums, members and counters."""
+        """View, quorums, voters and counters."""
         return self._status()
 
-    async def list_members(self, _ask: messages.ListMembersRequest, _caller: Caller) -> messages.Membership:
-        """The members as the record knows them."""
-        return await self._driver.read(lambda store: responses.membership(store, self._asked_ms))
+    async def list_voters(self, _ask: messages.ListVotersRequest, _caller: Caller) -> messages.Membership:
+        """The voters as the record knows them."""
+        return await self._driver.read(lambda store: responses.membership(store, self._requested_ms))
 
-    async def list_people(self, _ask: messages.ListPeopleRequest, _caller: Caller) -> messages.People:
-        """The people on the list."""
-        return await self._driver.read(lambda store: responses.people(store.state))
+    async def list_approvers(self, _ask: messages.ListApproversRequest, _caller: Caller) -> messages.Approvers:
+        """The approvers on the list."""
+        return await self._driver.read(lambda store: responses.approvers(store.state))
 
     async def set_log_level(self, ask: messages.SetLogLevelRequest, caller: Caller) -> messages.LogLevel:
         """Set the log level until the node restarts. The change and its caller are always logged."""
@@ -448,7 +458,7 @@ class Service:
         _log.error(
             "the log level is now %s, before %s; %s asked for it", ask.level.value, previous, caller.identity.name
         )
-        return messages.LogLevel(self._member, previous)
+        return messages.LogLevel(self._voter, previous)
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 
@@ -467,7 +477,8 @@ class Service:
         `read(store, after, count)` returns (cursor, item) pairs; it is called for a few items at a time.
         """
         found: list[T] = []
-        size, total = size or DEFAULT_PAGE_SIZE, 0
+        size = size or DEFAULT_PAGE_SIZE
+        total = 0
         while True:
             count = min(ITEMS_AT_ONCE, size - len(found) + 1)  # one more tells whether there is another page
             items = await self._driver.read(lambda store, after=after, count=count: read(store, after, count))  # type: ignore[misc]
@@ -502,7 +513,8 @@ class Service:
 
         def lines() -> Iterator[bytes]:
             for first, last in _parts(head.height):
-                began, size = time.thread_time(), self._driver.audit_size
+                began = time.thread_time()
+                size = self._driver.audit_size
                 yield from asyncio.run_coroutine_threadsafe(self._lines(first, last, head.height), loop).result()
                 # This thread competes with the loop for the interpreter, and any viewer can keep it running.
                 if self._core.replica.pending_count or self._driver.audit_size > size:
@@ -547,7 +559,7 @@ def _accepted(outcome: Outcome) -> Outcome:
     return outcome
 
 
-def _asked_by(caller: Caller) -> str:
+def _requested_by(caller: Caller) -> str:
     """Whose order the record names; nobody's if the node's own certificate is used."""
     return "" if caller.identity.role is Role.NODE else caller.identity.name
 
@@ -590,7 +602,8 @@ def _bounded(lines: list[bytes]) -> Iterator[messages.ExportPart]:
     for line in lines:
         if part and size + len(line) > PAGE_BYTES:
             yield messages.ExportPart(tuple(part))
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(line.removesuffix(b"\n").decode())
         size += len(line)
     yield messages.ExportPart(tuple(part))
@@ -610,7 +623,7 @@ class _Once(Generic[T]):
         return self.task.done() and (self.task.cancelled() or self.task.exception() is not None)
 
 
-class Retries(Generic[T]):
+class IdempotencyCache(Generic[T]):
     """Makes one kind of write idempotent by request id. Each caller has its own ids and its own cache.
 
     A repeated call joins the running one, or gets its cached result (the newest `fairness.WRITES_REMEMBERED`). Failures

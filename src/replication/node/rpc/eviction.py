@@ -4,7 +4,7 @@ gRPC accepts connections itself and reports none before its first call. But thei
 process, and shutting one down looks to gRPC like a client that left. Connections are closed:
 
 * near the limit: the oldest of whoever holds most. All connections without a call count as one holder, so callers with
-  few connections (members, administrators, health checks) keep theirs;
+  few connections (voters, administrators, health checks) keep theirs;
 * at any time: those whose certificate is no longer valid, or whose caller abandons many calls.
 """
 
@@ -23,7 +23,7 @@ from urllib.parse import quote
 from replication._util.listener import STRANGERS, Capacity
 from replication.crypto.roles import CertificateError, Role
 from replication.node.rpc.caller import Caller
-from replication.node.rpc.interceptor import Gatekeeper
+from replication.node.rpc.interceptor import AuthInterceptor
 
 COUNT_SECONDS: Final = 0.1
 """Interval for counting open files. The spare quarter of 2,048 connections lasts that long at 5,000 a second."""
@@ -34,14 +34,14 @@ REST: Final = 9
 JUDGE_SECONDS: Final = 1.0
 """Interval for checking callers' certificates again."""
 
-SURE_OF_MEMBERS: Final = 8
-"""Connections of one member that are never closed to make room."""
+SURE_OF_VOTERS: Final = 8
+"""Connections of one voter that are never closed to make room."""
 
 
 class Connections:
     """The incoming connections at one port, limited to `room`. `gate` knows their callers."""
 
-    def __init__(self, port: int, room: int, gate: Gatekeeper) -> None:
+    def __init__(self, port: int, room: int, gate: AuthInterceptor) -> None:
         self._port = port
         self._room = Capacity(room)
         self._callers = gate.callers
@@ -57,7 +57,8 @@ class Connections:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(COUNT_SECONDS):
                     await self._gate.has_unwanted.wait()
-            began, bad = time.perf_counter(), self._gate.unwanted.copy()
+            began = time.perf_counter()
+            bad = self._gate.unwanted.copy()
             if time.monotonic() - judged >= JUDGE_SECONDS:
                 judged = time.monotonic()
                 bad |= {peer for peer, caller in self._callers.items() if not self._is_good(caller)}
@@ -92,13 +93,13 @@ class Connections:
     def _holders(self) -> dict[str, str]:
         """The holder of each connection that may be evicted, oldest first."""
         holders: dict[str, str] = {}
-        of_members: Counter[str] = Counter()
+        of_voters: Counter[str] = Counter()
         for peer in sorted(self._since, key=self._since.__getitem__, reverse=True):
             caller = self._callers.get(peer)
             holder = STRANGERS if caller is None else caller.identity.uri
             if caller is not None and caller.identity.role is Role.NODE:
-                of_members[holder] += 1
-                if of_members[holder] <= SURE_OF_MEMBERS:
+                of_voters[holder] += 1
+                if of_voters[holder] <= SURE_OF_VOTERS:
                     continue
             holders[peer] = holder
         return dict(reversed(holders.items()))

@@ -1,9 +1,9 @@
-"""Authentication, authorisation and admission of every gRPC call.
+"""Authentication, authorization and admission of every gRPC call.
 
 The role comes from the connection's certificate (`identity.roles`), the permissions from `ACCESS`. A call without a row
 there is refused.
 
-Before a request is read, the interceptor `Gatekeeper` checks, in this order: the caller's quotas (`fairness`); its
+Before a request is read, the interceptor `AuthInterceptor` checks, in this order: the caller's quotas (`fairness`); its
 certificate, on every call, since a connection can outlive expiry or revocation; its role; and that a unary call has a
 deadline. It also turns exceptions into statuses (`failures`) and counts calls (`counters`).
 """
@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError, Message
 
 from replication._util.ratelimit import RateLimiter
 from replication.api.convert import FieldError
-from replication.api.methods import ASK_PATH, CALLS, GUARDS, READERS
+from replication.api.methods import ASK_PATH, CALLS, ENFORCERS, READERS
 from replication.crypto.pki import authority_of, expiry
 from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Identity, Role
 from replication.node import quotas
@@ -44,7 +44,7 @@ _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflection
 ACCESS: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
     {
         **{call.path: call.roles for call in CALLS.values()},
-        ASK_PATH: GUARDS,
+        ASK_PATH: ENFORCERS,
         **dict.fromkeys(("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", _REFLECTION), READERS),
         **dict.fromkeys(
             ("/replication.v1.PeerService/Exchange", "/replication.v1.PeerService/FetchBlocks"), frozenset({Role.NODE})
@@ -67,14 +67,14 @@ def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
 
 
 class MayVote:
-    """Restricts which callers may cast this member's vote, so that one stolen certificate cannot cast every vote.
+    """Restricts which callers may cast this voter's vote, so that one stolen certificate cannot cast every vote.
 
     `names` lists the permitted operators and administrators; None permits all. The node's `own` current certificate is
     always permitted. It is matched by fingerprint: another certificate with the same name is not enough.
     """
 
-    def __init__(self, member: str, names: Collection[str] | None, own: Callable[[], bytes]) -> None:
-        self._member = member
+    def __init__(self, voter: str, names: Collection[str] | None, own: Callable[[], bytes]) -> None:
+        self._voter = voter
         self._names = names
         self._own = own
 
@@ -83,20 +83,20 @@ class MayVote:
         if caller.identity.role is Role.NODE and not self._is_own(caller):
             raise RefusedError(
                 "ROLE_NOT_ALLOWED",
-                f"the certificate of {caller.identity.name} is not the one that {self._member} uses: a node speaks "
+                f"the certificate of {caller.identity.name} is not the one that {self._voter} uses: a node speaks "
                 "only for itself.",
             )
 
     def require(self, caller: Caller) -> None:
-        """Raise RefusedError (ROLE_NOT_ALLOWED, MAY_NOT_VOTE) unless `caller` may cast this member's vote."""
+        """Raise RefusedError (ROLE_NOT_ALLOWED, MAY_NOT_VOTE) unless `caller` may cast this voter's vote."""
         self.require_no_other(caller)
         identity = caller.identity
         if self._names is not None and identity.name not in self._names and not self._is_own(caller):
             raise RefusedError(
                 "MAY_NOT_VOTE",
-                f"{identity.name} may not have {self._member} vote. Vote on its own host (acp vote --home), "
+                f"{identity.name} may not have {self._voter} vote. Vote on its own host (acp vote --node-dir), "
                 "or have its operator put the name into may_vote of its config.toml.",
-                metadata={"member": self._member},
+                metadata={"voter": self._voter},
             )
 
     def _is_own(self, caller: Caller) -> bool:
@@ -114,9 +114,11 @@ class _Slots:
 
     def take(self, identity: Identity, context: Context) -> None:
         """Occupy a slot until the response is read or the call is cancelled. Raises RefusedError if none is free."""
-        share, own, is_client = self._share, self._counts[identity.uri], identity.role is not Role.NODE
+        share = self._share
+        own = self._counts[identity.uri]
+        is_client = identity.role is not Role.NODE
         has_room = own < share.sure or (own < share.each and self._total < share.total)
-        if not (has_room if is_client else own < share.of_member):
+        if not (has_room if is_client else own < share.of_voter):
             raise RefusedError(
                 f"TOO_MANY_{self._what.upper()}",
                 f"{own} {self._what} of {identity.name} and {self._total} of all clients are under way at "
@@ -133,7 +135,7 @@ class _Slots:
             del self._counts[uri]
 
 
-class Gatekeeper(grpc.aio.ServerInterceptor):
+class AuthInterceptor(grpc.aio.ServerInterceptor):
     """The interceptor that admits calls. `trusted` returns the current authorities and refused certificates.
 
     `callers` maps gRPC's peer address of each connection to its latest caller. `connections.Connections` prunes that
@@ -148,7 +150,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         self._trusted = trusted
         self._meter = meter
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
-        self._others = self._guard(OTHERS, grpc.unary_unary_rpc_method_handler(_nothing))
+        self._others = self._enforcer(OTHERS, grpc.unary_unary_rpc_method_handler(_nothing))
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
         self._calls = _Slots("calls", quotas.CALLS)
         self._streams = _Slots("streams", quotas.STREAMS)
@@ -168,12 +170,14 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
             handler = await continuation(handler_call_details)
             if handler is None:
                 return self._others
-            guarded = self._handlers[method] = self._guard(method, handler)
+            guarded = self._handlers[method] = self._enforcer(method, handler)
         return guarded
 
     def require_good(self, caller: Caller) -> None:
         """Raise CertificateError if the certificate is for another cluster, refused, untrusted or expired."""
-        name, cluster, trusted = caller.identity.name, caller.identity.cluster, self._trusted()
+        name = caller.identity.name
+        cluster = caller.identity.cluster
+        trusted = self._trusted()
         if cluster != self._cluster:
             raise CertificateForeignError(
                 f"the certificate of {name} is for cluster {cluster}, this is {self._cluster}. Use a certificate that "
@@ -247,7 +251,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
             self._streams.take(identity, context)
         return caller
 
-    def _guard(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
+    def _enforcer(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
         """Wrap `handler` in the admission checks.
 
         Every request is declared to gRPC as a stream. gRPC buffers a unary request before calling any handler, so one
@@ -277,7 +281,7 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
         async def answer(request: Any, context: Context) -> Any:
             return await inner(_parsed(request, parse), context)
 
-        async def behaviour(requests: Any, context: Context) -> Any:
+        async def behavior(requests: Any, context: Context) -> Any:
             async with self._entered(method, context, stream=stream):
                 if not stream and context.time_remaining() is None:
                     raise RefusedError(
@@ -290,12 +294,13 @@ class Gatekeeper(grpc.aio.ServerInterceptor):
                     request = await self._received(method, context)
                     free_ms = 0 if _is_read(method) else quotas.USUAL_STEP_MS
                     response = await self._time.charged(answer(request, context), free_ms)
-                account, size = CALLER.get(), _size(response)
+                account = CALLER.get()
+                size = _size(response)
                 account.unread_bytes += size
                 _when_over(context, lambda: account.was_read(size))
                 return response
 
-        return behaviour
+        return behavior
 
     def _streaming(
         self, method: str, inner: Callable[[Any, Context], Any], parse: Callable[[bytes], Any] | None

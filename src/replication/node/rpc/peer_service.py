@@ -1,7 +1,7 @@
 """The server side of peer connections: incoming messages, and requests for blocks.
 
 `access` has checked that the caller has the role node in this cluster; a stream's Hello must match its certificate.
-Membership is not required, because former and future members must be able to learn of epoch changes. Messages reach the
+Membership is not required, because former and future voters must be able to learn of epoch changes. Messages reach the
 driver in order, with back-pressure on a stream that exceeds its quota.
 """
 
@@ -38,7 +38,7 @@ FRAMES_AT_ONCE: Final = 64
 MESSAGES_PER_SECOND: Final = 5_000
 MESSAGE_BURST: Final = 10_000
 LONGEST_MESSAGE_SECONDS: Final = 1.0
-"""Message rate per member, which limits a flood to about a fifth of the node's time. Further messages wait."""
+"""Message rate per voter, which limits a flood to about a fifth of the node's time. Further messages wait."""
 
 ENVELOPE_MESSAGES: Final = 2
 BYTES_A_MESSAGE: Final = 4096
@@ -47,14 +47,14 @@ BYTES_A_MESSAGE: Final = 4096
 PAGES_PER_SECOND: Final = 20
 PAGE_BURST: Final = 40
 LONGEST_PAGE_SECONDS: Final = 2.0
-"""Rate of block pages per member: 40 MiB a second, more than it can verify. Further requests wait."""
+"""Rate of block pages per voter: 40 MiB a second, more than it can verify. Further requests wait."""
 
 
 class PeerService:
-    """The peer service of `member`."""
+    """The peer service of `voter`."""
 
-    def __init__(self, member: str, cluster: str, driver: Driver) -> None:
-        self._member = member
+    def __init__(self, voter: str, cluster: str, driver: Driver) -> None:
+        self._voter = voter
         self._cluster = cluster
         self._driver = driver
         self._streams: dict[str, asyncio.Task[Any]] = {}
@@ -81,7 +81,7 @@ class PeerService:
     async def exchange(self, envelopes: AsyncIterator[bytes], context: Context) -> peer_pb2.Goodbye:
         """Take in the messages of one node until its stream ends. A new stream ends the one before."""
         sender = caller_of(context).identity.name
-        if sender == self._member:
+        if sender == self._voter:
             raise RefusedError(
                 "SELF_CONNECTION", f"the caller is {sender}, and so is this node. Look at the addresses."
             )
@@ -152,7 +152,7 @@ class PeerService:
             raise RefusedError(
                 "HELLO_MISSING", "a stream must begin with one message, and that must be a Hello"
             ) from None
-        if abs(hello.version - PROTOCOL_VERSION) > 1:  # neighbours both speak the version that the rules name
+        if abs(hello.version - PROTOCOL_VERSION) > 1:  # neighbors both speak the version that the rules name
             raise RefusedError(
                 "WRONG_PROTOCOL_VERSION",
                 f"{sender} speaks version {hello.version}, this node version {PROTOCOL_VERSION}. "
@@ -164,7 +164,5 @@ class PeerService:
                 f"{sender} is of the cluster {hello.cluster}, this node of {self._cluster}. "
                 "Give both the same genesis file.",
             )
-        if hello.member != sender:
-            raise RefusedError(
-                "WRONG_MEMBER", f"the certificate is that of {sender}, but the Hello says {hello.member}"
-            )
+        if hello.voter != sender:
+            raise RefusedError("WRONG_VOTER", f"the certificate is that of {sender}, but the Hello says {hello.voter}")

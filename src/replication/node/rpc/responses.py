@@ -14,7 +14,7 @@ from replication._util.codec import encode
 from replication._util.limits import MAX_INTEGER, id_of, number_of
 from replication.api import messages
 from replication.consensus.analysis import AgreementCounts, find_blocs
-from replication.consensus.approval import MEMBERSHIP, PERSON
+from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
@@ -23,18 +23,18 @@ from replication.crypto import keys
 from replication.ledger.state import HoldSummary, State
 from replication.node.driver import Driver
 from replication.node.quotas import PAGE_BYTES
-from replication.schema.epochs import Member
+from replication.schema.epochs import Voter
 from replication.schema.records import (
     Cast,
     CountedApproval,
     Entry,
     InclusionProof,
+    Proposal,
     Receipt,
     Signed,
     SignedBallot,
-    SignedProposal,
-    SignedVote,
     Tally,
+    Vote,
     evidence_text,
 )
 from replication.schema.voting_rules import LONGEST_LIFE_MS
@@ -78,7 +78,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
             tally.data,
             decision=Decision(row.decision),
             entry=tally.sequence,
-            asked_by="" if close is None else close.record.asked_by,
+            requested_by="" if close is None else close.record.requested_by,
         )
         facts["receipts"] = tuple(_receipt(store.entry(entry)) for entry in row.reports)
     return _like(
@@ -87,7 +87,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         id=id_of(row.number),
         entry=row.entry,
         proposer_id=said.proposer,
-        evidence=None if listed and said.action != MEMBERSHIP else _evidence(store, row.number, said),
+        evidence=None if listed and said.action != GOVERNANCE else _evidence(store, row.number, said),
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,
@@ -115,7 +115,7 @@ def entry(store: Store, height: int, found: Entry) -> messages.EntryInfo:
     return _like(messages.EntryInfo, found, data=as_json(encode(found.data)), height=height, evidence=evidence)
 
 
-def _evidence(store: Store, number: int, said: SignedProposal) -> dict[str, Any] | None:
+def _evidence(store: Store, number: int, said: Proposal) -> dict[str, Any] | None:
     text = evidence_text(said.evidence, store.disclosures.get(number))
     return None if text is None else as_json(text)
 
@@ -152,7 +152,8 @@ def blocs(counts: AgreementCounts, voters: Sequence[str], threshold: float) -> m
 
 def summary(store: Store) -> messages.Summary:
     """Counts of voters, proposals and entries."""
-    state, counts = store.state, store.counts
+    state = store.state
+    counts = store.counts
     return messages.Summary(
         voter_count=state.epoch.n,
         max_byzantine_faults=state.epoch.max_faulty,
@@ -171,51 +172,54 @@ def summary(store: Store) -> messages.Summary:
     )
 
 
-def awaited(state: State, member: str) -> list[tuple[int, int]]:
-    """Start and deadline, in milliseconds, of each open proposal on which `member` has not voted."""
-    if member not in state.epoch:
+def awaited(state: State, voter: str) -> list[tuple[int, int]]:
+    """Start and deadline, in milliseconds, of each open proposal on which `voter` has not voted."""
+    if voter not in state.epoch:
         return []
-    return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if member not in item.votes]
+    return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if voter not in item.votes]
 
 
-def membership(store: Store, asked_ms: Mapping[str, int]) -> messages.Membership:
+def membership(store: Store, requested_ms: Mapping[str, int]) -> messages.Membership:
     """Who is in the epoch, as the record knows it."""
     state = store.state
-    members, newcomers = (
+    voters, newcomers = (
         tuple(
             _like(
-                messages.MemberInfo,
-                member,
-                incarnation=state.incarnations.get(member.id, ""),
-                faulty=member.id in state.faulty,
-                proven_by=state.faulty.get(member.id, 0),
+                messages.VoterInfo,
+                voter,
+                incarnation=state.incarnations.get(voter.id, ""),
+                faulty=voter.id in state.faulty,
+                proven_by=state.faulty.get(voter.id, 0),
             )
-            for member in group
+            for voter in group
         )
-        for group in (state.epoch.members, state.epoch.newcomers)
+        for group in (state.epoch.voters, state.epoch.newcomers)
     )
     executors = tuple(
-        _like(messages.ExecutorInfo, one, asked_ms=asked_ms.get(one.id, 0)) for one in state.epoch.executors
+        _like(messages.ExecutorInfo, one, requested_ms=requested_ms.get(one.id, 0)) for one in state.epoch.executors
     )
-    return messages.Membership(state.epoch.number, state.base_height, members, executors, newcomers)
+    return messages.Membership(state.epoch.number, state.base_height, voters, executors, newcomers)
 
 
-def people(state: State) -> messages.People:
+def approvers(state: State) -> messages.Approvers:
     """Who is enrolled, by name."""
     found = []
-    for name, person in sorted(state.people.items()):
-        devices = tuple(_like(messages.DeviceInfo, one) for one in person.devices)
-        groups = (group for group, names in state.epoch.rules.approval.groups.items() if PERSON + name in names)
-        found.append(messages.PersonInfo(name, devices, person.sequence, tuple(sorted(groups))))
-    return messages.People(tuple(found))
+    for name, approver in sorted(state.approvers.items()):
+        devices = tuple(_like(messages.DeviceInfo, one) for one in approver.devices)
+        groups = (group for group, names in state.epoch.rules.approval.groups.items() if APPROVER + name in names)
+        found.append(messages.ApproverInfo(name, devices, approver.sequence, tuple(sorted(groups))))
+    return messages.Approvers(tuple(found))
 
 
 def status(
     driver: Driver, name: str, certificate_expires_ms: int, may_vote: Sequence[str] | None
 ) -> messages.ClusterStatus:
     """The cluster as this node sees it: its own numbers exactly, those of the others as they told them last."""
-    core, now_ms = driver.core, time.time_ns() // 1_000_000
-    replica, state, epoch = core.replica, core.application.state, core.application.epoch
+    core = driver.core
+    now_ms = time.time_ns() // 1_000_000
+    replica = core.replica
+    state = core.application.state
+    epoch = core.application.epoch
     reachable = core.in_contact(driver.clock())
     return _like(
         messages.ClusterStatus,
@@ -227,8 +231,8 @@ def status(
         f=epoch.max_faulty,
         tally_quorum=epoch.voting.quorum_required(epoch.n),
         commit_quorum=epoch.quorum,
-        node_id=core.member,
-        members=tuple(_member_state(driver, member, state, member.id in reachable) for member in epoch.members),
+        node_id=core.voter,
+        voters=tuple(_voter_state(driver, voter, state, voter.id in reachable) for voter in epoch.voters),
         pending_commands=replica.pending_count,
         counters=_like(
             messages.Counters,
@@ -240,13 +244,13 @@ def status(
         version=__version__,
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
-        follows=core.voter.follows and _like(messages.FollowsInfo, core.voter.follows),
+        follows=core.local_voter.follows and _like(messages.FollowsInfo, core.local_voter.follows),
         may_vote=("*",) if may_vote is None else tuple(may_vote),
         certificate_expires_ms=certificate_expires_ms,
-        unrecorded_votes=_backlog(core.voter.unrecorded_since_ms(), driver.clock()),
+        unrecorded_votes=_backlog(core.local_voter.unrecorded_since_ms(), driver.clock()),
         missing_evidence=_backlog([item.proposed_ms for item in core.missing_evidence], driver.clock()),
-        list_age_ms=core.list_age_ms(driver.clock()),
-        max_list_age_ms=epoch.rules.max_list_age_ms,
+        status_list_age_ms=core.status_list_age_ms(driver.clock()),
+        max_status_list_age_ms=epoch.rules.max_status_list_age_ms,
     )
 
 
@@ -254,20 +258,18 @@ def _backlog(times_ms: Sequence[int], now_ms: int) -> messages.Backlog:
     return messages.Backlog(len(times_ms), max(0, now_ms - min(times_ms, default=now_ms)))
 
 
-def _member_state(driver: Driver, member: Member, state: State, reachable: bool) -> messages.MemberState:
-    if member.id == driver.core.member:
-        return messages.MemberState(
-            member.id, member.address, True, state.height, state.size, state.head, member.weight, 0
-        )
-    heard_ms, said = driver.core.heard.get(member.id, (None, None))
-    return messages.MemberState(
-        id=member.id,
-        address=member.address,
+def _voter_state(driver: Driver, voter: Voter, state: State, reachable: bool) -> messages.VoterState:
+    if voter.id == driver.core.voter:
+        return messages.VoterState(voter.id, voter.address, True, state.height, state.size, state.head, voter.weight, 0)
+    heard_ms, said = driver.core.heard.get(voter.id, (None, None))
+    return messages.VoterState(
+        id=voter.id,
+        address=voter.address,
         reachable=reachable,
         height=0 if said is None else said.height,
         audit_size=0 if said is None else said.size,
         audit_head="" if said is None else said.head,
-        weight=member.weight,
+        weight=voter.weight,
         silent_ms=MAX_INTEGER if heard_ms is None else max(0, driver.clock() - heard_ms),
     )
 
@@ -293,10 +295,10 @@ def _data(found: Entry | None, kind: type[T]) -> T:
 
 
 def _vote(ballot: SignedBallot, entry: int, digest: str) -> messages.VoteInfo:
-    votes: tuple[SignedVote, ...] = ballot.votes
+    votes: tuple[Vote, ...] = ballot.votes
     vote = next(vote for vote in votes if vote.proposal == digest)
     value = VoteValue(vote.value)
-    return messages.VoteInfo(ballot.signer, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.asked_by)
+    return messages.VoteInfo(ballot.signer, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.requested_by)
 
 
 def _approvals(store: Store, counted: Mapping[str, CountedApproval]) -> tuple[messages.ApprovalInfo, ...]:

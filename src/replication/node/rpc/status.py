@@ -1,7 +1,7 @@
 """Errors as clients get them: a gRPC status with `google.rpc` details, made from any exception.
 
 Every status carries an ErrorInfo of the domain ``agent-consensus`` whose reason is stable (UPPER_SNAKE), and
-a BadRequest that names the fields at fault where there are any; the text is for people. `failure_of` is
+a BadRequest that names the fields at fault where there are any; the text is for approvers. `failure_of` is
 total. What it does not know becomes INTERNAL with a number to look for in the node's log, and nothing of the
 exception itself: its text could hold anything.
 """
@@ -41,10 +41,10 @@ _REASONS: Final = {
     grpc.StatusCode.PERMISSION_DENIED: "MAY_NOT_VOTE ROLE_NOT_ALLOWED",
     # The state of the cluster does not allow it.
     grpc.StatusCode.FAILED_PRECONDITION: (
-        "ALREADY_EXECUTED ALREADY_VOTED MEMBERSHIP_REFUSED NOT_APPROVED NOT_DECIDED NOT_EXECUTOR NOT_PROPOSER "
+        "ALREADY_EXECUTED ALREADY_VOTED GOVERNANCE_REFUSED NOT_APPROVED NOT_DECIDED NOT_EXECUTOR NOT_PROPOSER "
         "DEVICE_REFUSED SEEN_TOO_HIGH EARLY_VOTE_MISSED "
         "PROPOSAL_EXPIRED PROPOSAL_NOT_OPEN PROPOSAL_TOO_NEW PROPOSAL_TOO_OLD REJOIN_REFUSED TARGET_LOCKED "
-        "ANSWERS_OUT_OF_ORDER TOO_MANY_RECEIPTS VIEW_RECORDED WRONG_CLUSTER WRONG_PROTOCOL_VERSION EVIDENCE_MISSING"
+        "VERDICTS_OUT_OF_ORDER TOO_MANY_RECEIPTS VIEW_RECORDED WRONG_CLUSTER WRONG_PROTOCOL_VERSION EVIDENCE_MISSING"
     ),
     # Limits.
     grpc.StatusCode.RESOURCE_EXHAUSTED: (
@@ -52,7 +52,7 @@ _REASONS: Final = {
         "TOO_MANY_RESTRICTIONS TOO_MANY_STREAMS"
     ),
     grpc.StatusCode.UNIMPLEMENTED: "UNIMPLEMENTED",
-    # A fault of the program, which people should hear of.
+    # A fault of the program, which approvers should hear of.
     grpc.StatusCode.INTERNAL: "UNFORESEEN",
     # A retry, later or at another node, may succeed.
     grpc.StatusCode.UNAVAILABLE: "EPOCH_OVER NOT_SIGNING NO_QUORUM_OF_NODES SHUTTING_DOWN",
@@ -144,7 +144,8 @@ def rich_status(failure: Failure) -> status_pb2.Status:
 async def abort(context: grpc.aio.ServicerContext[Any, Any], failure: Failure) -> NoReturn:
     """End the call with this failure. Always raises `grpc.aio.AbortError`."""
     # Given trailing metadata replaces what was set before, such as the id of the call.
-    before, status = context.trailing_metadata() or (), rpc_status.to_status(rich_status(failure))
+    before = context.trailing_metadata() or ()
+    status = rpc_status.to_status(rich_status(failure))
     await context.abort(status.code, status.details, (*before, *status.trailing_metadata))
     raise InvariantError("abort came back")  # for the type checker: it always raises
 

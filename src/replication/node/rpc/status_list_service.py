@@ -1,4 +1,4 @@
-"""The list as a node serves it: to clients by `GetListFile`, and to anybody in plain HTTP if `latches.listen` is set.
+"""The list as a node serves it: to clients by `GetStatusListFile`, and to anybody in plain HTTP if `status_list.listen` is set.
 
 A request for the head may name the one that the follower has, and is then answered as soon as there is another: in
 HTTP by `If-None-Match` with `Prefer: wait=SECONDS` (RFC 7240). The ETag of a file is its SHA-256.
@@ -17,11 +17,11 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Final
 
-from replication._util.listener import Answer, Listener, OneRequest, Visit
+from replication._util.listener import Answer, Connection, Listener, OneRequest
 from replication._util.ratelimit import RateLimiter
 from replication.node.driver import Driver, NodeStoppingError
 from replication.node.quotas import CALLER, Account
-from replication.storage.status_list_files import ListFiles
+from replication.storage.status_list_files import StatusListFiles
 from replication.verify.status_list import HEAD_FILE
 
 MAX_WAIT_SECONDS: Final = 30
@@ -38,12 +38,12 @@ REFUSAL: Final = 0.1
 """An answer counts as one more request for so many bytes, and hanging up as this part of one."""
 
 
-class ListService:
+class StatusListService:
     """The list of one node."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
-        self._files = ListFiles()
+        self._files = StatusListFiles()
         self._each = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST)
         self._all = RateLimiter(REQUESTS_PER_SECOND_IN_ALL, REQUESTS_PER_SECOND_IN_ALL, MAX_WAIT_SECONDS)
 
@@ -74,7 +74,7 @@ class ListService:
         await asyncio.sleep(self._all.reserve("", time.monotonic(), 1 if is_served else REFUSAL))
         return is_served
 
-    async def _answer(self, visit: Visit, method: str, path: str, headers: Mapping[str, str]) -> Answer:
+    async def _answer(self, visit: Connection, method: str, path: str, headers: Mapping[str, str]) -> Answer:
         if method not in ("GET", "HEAD"):
             return HTTPStatus.NOT_IMPLEMENTED, {}, b""
         with suppress(OSError):  # it may be gone

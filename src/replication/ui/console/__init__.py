@@ -1,7 +1,7 @@
-"""The console: web pages on which people read evidence and decide.
+"""The console: web pages on which approvers read evidence and decide.
 
-It runs in one of two ways. The console of *people* is one site for a whole cluster, where each signs with the key of
-their device (`people`, `static/device.js`). That of a *member* is for its operator's host, and has the node vote.
+It runs in one of two ways. The console of *approvers* is one site for a whole cluster, where each signs with the key of
+their device (`approvers`, `static/device.js`). That of a *voter* is for its operator's host, and has the node vote.
 
 * `board`: the cluster's state, kept current by one watcher for all browsers.
 * `words`: the wording of a proposal's page. Pure.

@@ -1,4 +1,4 @@
-"""The pages of every console (`Site`), and signing in and voting in that of one member (`MemberSite`)."""
+"""The pages of every console (`Site`), and signing in and voting in that of one voter (`VoterSite`)."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from replication._util.codec import encode
 from replication._util.http import visit_of
 from replication._util.listener import STRANGERS
-from replication.api.messages import GetProposalRequest, PersonInfo, ProposalInfo, VoteValue
+from replication.api.messages import ApproverInfo, GetProposalRequest, ProposalInfo, VoteValue
 from replication.client import UsageError
 from replication.client.errors import ConflictError, InvalidArgumentError, NotFoundError
 from replication.errors import ReplicationError
 from replication.schema.records import Approval
 from replication.ui.console import views
-from replication.ui.console.cache import LATELY, Board
-from replication.ui.console.sessions import SESSION_SECONDS, Entrance, form_key
+from replication.ui.console.cache import LATELY, ConsoleCache
+from replication.ui.console.sessions import SESSION_SECONDS, SessionStore, form_key
 from replication.ui.html import templates
 from replication.ui.text import status
 
@@ -42,13 +42,13 @@ USED_LINK: Final = "This link was used already, or is too old."
 @dataclass(frozen=True, slots=True)
 class Reader:
     """Who is signed in. `voter` is whose vote they cast, as the rules write it ("node-2", "@anna"); empty if they only
-    read. A member's forms carry `form_key`; a `person` is here with the device that has `key`.
+    read. A voter's forms carry `form_key`; a `approver` is here with the device that has `key`.
     """
 
     name: str
     voter: str = ""
     form_key: str = ""
-    person: PersonInfo | None = None
+    approver: ApproverInfo | None = None
     key: bytes = b""
 
 
@@ -59,7 +59,7 @@ class _NotSignedInError(Exception):
 class Site(ABC):
     """All pages that show the record, which browsers find below `url`."""
 
-    def __init__(self, board: Board, url: str) -> None:
+    def __init__(self, board: ConsoleCache, url: str) -> None:
         self._board = board
         self._is_secure = url.startswith("https:")
         self._place = urlsplit(url).path
@@ -89,7 +89,8 @@ class Site(ABC):
             Mount("/static", StaticFiles(packages=looks)),
         ]
         handlers = dict.fromkeys((HTTPException, ReplicationError, _NotSignedInError), self.problem)
-        mounted, middleware = [Mount(self._place, routes=routes)], [Middleware(self._attributing)]
+        mounted = [Mount(self._place, routes=routes)]
+        middleware = [Middleware(self._attributing)]
         return Starlette(routes=mounted, middleware=middleware, exception_handlers=handlers)
 
     def _attributing(self, app: ASGIApp) -> ASGIApp:
@@ -110,7 +111,8 @@ class Site(ABC):
 
     async def history(self, request: Request) -> Response:
         """Decided proposals that contain the text `q`, newest first. An id leads to its proposal."""
-        reader, search = self._admitted(request), request.query_params.get("q", "").strip()
+        reader = self._admitted(request)
+        search = request.query_params.get("q", "").strip()
         if number := re.fullmatch(r"prop-([0-9]{1,15})", search):
             return RedirectResponse(f"{self._place}/proposals/prop-{int(number[1]):04d}", 303)
         before = re.fullmatch(r"[1-9][0-9]{0,14}", request.query_params.get("before", ""))
@@ -171,7 +173,8 @@ class Site(ABC):
             start = int(place[1] or 0)
             waiting, others, count = board.shown(lambda one: self._waits(one, reader), start)
             return self._render("overview.html", reader, waiting=waiting, others=others, count=count, start=start)
-        proposal, earlier = await self._find(name), None
+        proposal = await self._find(name)
+        earlier = None
         if proposal.target and not is_update:
             earlier = await board.decisions(f" {proposal.target} ", LATELY)
         handed = board.handed(proposal.id)
@@ -184,7 +187,7 @@ class Site(ABC):
             problem="" if handed is None else handed.problem,
             cause=self._why_not(proposal, reader),
             # The digest comes from the same answer as all that is shown. The device fills in value, reason and time.
-            approval=reader.person and Approval(board.cluster, reader.name, proposal.digest, "reject", "", 0),
+            approval=reader.approver and Approval(board.cluster, reader.name, proposal.digest, "reject", "", 0),
         )
 
     async def _find(self, name: str) -> ProposalInfo:
@@ -194,24 +197,29 @@ class Site(ABC):
             raise HTTPException(404, "There is no such proposal.") from None
 
     def _waits(self, proposal: ProposalInfo, reader: Reader) -> bool:
-        if reader.person and not views.is_heard(proposal, reader.person, self._board.rules, self._board.follows):
+        if reader.approver and not views.is_heard(proposal, reader.approver, self._board.rules, self._board.follows):
             return False
         return status.word_of(proposal, reader.voter) is None
 
     def _why_not(self, proposal: ProposalInfo, reader: Reader) -> str:
-        board, handed = self._board, self._board.handed(proposal.id)
-        why_silent = "" if board.picture is None else board.picture.why_silent.get(board.member, "")
-        may_change = board.rules.allow_vote_change and reader.person is None
-        return views.why_not(proposal, reader.voter, handed, why_silent, may_change=may_change) or board.bar
+        board = self._board
+        handed = self._board.handed(proposal.id)
+        signing_disabled_reason = (
+            "" if board.picture is None else board.picture.signing_disabled_reason.get(board.voter, "")
+        )
+        may_change = board.rules.allow_vote_change and reader.approver is None
+        return (
+            views.why_not(proposal, reader.voter, handed, signing_disabled_reason, may_change=may_change) or board.bar
+        )
 
     def _render(self, page: str, reader: Reader | None = None, **facts: Any) -> str:
         return self._pages.get_template(page).render(reader=reader, now_ms=time.time_ns() // 1_000_000, **facts)
 
 
-class MemberSite(Site):
-    """The console of one member, for its operator's own host: a link signs in, and the node signs the votes."""
+class VoterSite(Site):
+    """The console of one voter, for its operator's own host: a link signs in, and the node signs the votes."""
 
-    def __init__(self, board: Board, entrance: Entrance, url: str) -> None:
+    def __init__(self, board: ConsoleCache, entrance: SessionStore, url: str) -> None:
         super().__init__(board, url)
         self._entrance = entrance
 
@@ -225,11 +233,12 @@ class MemberSite(Site):
     def reader(self, request: Request) -> Reader | None:
         session = request.cookies.get(self._cookie, "")
         name = self._entrance.who(session)
-        return None if name is None else Reader(name, self._board.member, form_key(session))
+        return None if name is None else Reader(name, self._board.voter, form_key(session))
 
     async def vote(self, request: Request) -> Response:
         """Submit the form's vote and redirect to the proposal."""
-        reader, form = self._admitted(request), await fields_of(request)
+        reader = self._admitted(request)
+        form = await fields_of(request)
         if form.get("key") != reader.form_key:
             raise HTTPException(403, "This form is too old. Go back, reload the page, and vote again.")
         try:

@@ -1,7 +1,7 @@
-"""The console of people: one site for all, in which each signs with a key that their browser cannot export.
+"""The console of approvers: one site for all, in which each signs with a key that their browser cannot export.
 
 This process holds no key that decides. It serves the script that uses those keys, though, so its host is trusted by
-everybody who opens it. That is why no member serves it, and why it shows only what f + 1 members agree on (`board`).
+everybody who opens it. That is why no voter serves it, and why it shows only what f + 1 voters agree on (`board`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from starlette.routing import Route
 
 from replication._util.codec import MalformedError, Part, as_written, decode, encode, signing_input
 from replication._util.files import read_file, write_file
-from replication.api.messages import PersonInfo, SubmitStatementRequest
+from replication.api.messages import ApproverInfo, SubmitStatementRequest
 from replication.crypto.keys import verify
 from replication.errors import OperatorError
 from replication.schema.records import (
@@ -35,8 +35,8 @@ from replication.schema.records import (
     Statement,
 )
 from replication.ui.console.app import USED_LINK, Reader, Site, fields_of
-from replication.ui.console.cache import Board
-from replication.ui.console.sessions import Entrance
+from replication.ui.console.cache import ConsoleCache
+from replication.ui.console.sessions import SessionStore
 from replication.ui.text.describe import fingerprint
 
 T = TypeVar("T")
@@ -45,14 +45,15 @@ CHALLENGE_SECONDS: Final = 300
 """A challenge is new every so often, and the one before it is still taken."""
 
 
-class ConsoleFolder:
-    """What the console of people keeps on disk: its address, invitations by person, sessions by key, and the request of
-    each person's newest device.
+class ConsoleDirectory:
+    """What the console of approvers keeps on disk: its address, invitations by approver, sessions by key, and the request of
+    each approver's newest device.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.invitations, self.sessions = Entrance(path / "invitations"), Entrance(path / "sessions")
+        self.invitations = SessionStore(path / "invitations")
+        self.sessions = SessionStore(path / "sessions")
 
     @property
     def origin(self) -> str:
@@ -63,19 +64,19 @@ class ConsoleFolder:
         """Record the address. Raises OperatorError if it was another: browsers keep their keys by origin."""
         if self.origin not in ("", origin):
             raise OperatorError(
-                f"This console is at {self.origin}, and the keys of its devices work only there. To enrol them all "
+                f"This console is at {self.origin}, and the keys of its devices work only there. To enroll them all "
                 f"again at {origin}, delete {self.path}."
             )
         self.path.mkdir(mode=0o700, exist_ok=True)
         write_file(self.path / "origin", origin.encode())
 
-    def claim_file(self, person: str) -> Path:
-        return self.path / f"{person}.device.json"
+    def claim_file(self, approver: str) -> Path:
+        return self.path / f"{approver}.device.json"
 
-    def claim(self, person: str) -> DeviceSigned[Device] | None:
-        """The request of a device that has taken this person's invitation, if any."""
+    def claim(self, approver: str) -> DeviceSigned[Device] | None:
+        """The request of a device that has taken this approver's invitation, if any."""
         with suppress(OperatorError, MalformedError):
-            return decode(as_written(read_file(self.claim_file(person), 4096)), DeviceSigned[Device])
+            return decode(as_written(read_file(self.claim_file(approver), 4096)), DeviceSigned[Device])
         return None
 
 
@@ -88,12 +89,14 @@ class _SignIn(Part, frozen=True):
     type: str
 
 
-class PeopleSite(Site):
+class ApproverSite(Site):
     """`proxy_header` names whom a proxy has signed in. Set it only where nobody but that proxy can connect."""
 
-    def __init__(self, board: Board, folder: ConsoleFolder, url: str, proxy_header: str = "") -> None:
+    def __init__(self, board: ConsoleCache, directory: ConsoleDirectory, url: str, proxy_header: str = "") -> None:
         super().__init__(board, url)
-        self._folder, self._url, self._proxy_header = folder, url, proxy_header
+        self._directory = directory
+        self._url = url
+        self._proxy_header = proxy_header
         self._secret = secrets.token_bytes(32)
         self._pages.globals.update(challenge=self._challenge, fingerprint=fingerprint)
 
@@ -108,9 +111,9 @@ class PeopleSite(Site):
 
     def reader(self, request: Request) -> Reader | None:
         # Looked up each time, so that a device that is taken off the list stops reading too.
-        key = bytes.fromhex(self._folder.sessions.who(request.cookies.get(self._cookie, "")) or "")
-        if person := self._owner(key):
-            return Reader(person.name, f"@{person.name}", person=person, key=key)
+        key = bytes.fromhex(self._directory.sessions.who(request.cookies.get(self._cookie, "")) or "")
+        if approver := self._owner(key):
+            return Reader(approver.name, f"@{approver.name}", approver=approver, key=key)
         names = request.headers.getlist(self._proxy_header) if self._proxy_header else []
         return Reader(names[0]) if len(names) == 1 and names[0] else None
 
@@ -123,12 +126,13 @@ class PeopleSite(Site):
     async def claim(self, request: Request) -> Response:
         """Keep a new device's request, which gives it no access until it is enrolled."""
         form = await fields_of(request)
-        person, claim = self._invited(form.get("link", "")), _signed(form, DeviceSigned[Device])
+        approver = self._invited(form.get("link", ""))
+        claim = _signed(form, DeviceSigned[Device])
         # With a place of its own choosing, a key would pass for one that this host cannot use.
-        if claim.record != Device(self._board.cluster, person, claim.record.label, self._url) or not claim.verifies():
+        if claim.record != Device(self._board.cluster, approver, claim.record.label, self._url) or not claim.verifies():
             raise HTTPException(400, "That is not the request of a device with this invitation.")
-        write_file(self._folder.claim_file(person), encode(claim) + b"\n")
-        self._folder.invitations.revoke(person)
+        write_file(self._directory.claim_file(approver), encode(claim) + b"\n")
+        self._directory.invitations.revoke(approver)
         return HTMLResponse(self._render("invitation.html", record=claim.record, key=claim.key))
 
     async def sign_in(self, request: Request) -> Response:
@@ -141,15 +145,16 @@ class PeopleSite(Site):
         self._require_enrolled(proof.key)
         wanted = form.get("next", "")
         path = wanted if re.fullmatch(r"(/[a-z0-9-]+)+", wanted) else "/"  # never another site
-        return self._signed_in(self._folder.sessions.open(proof.key.hex()), path)
+        return self._signed_in(self._directory.sessions.open(proof.key.hex()), path)
 
     async def submit(self, request: Request) -> Response:
-        """Hand what a device has signed to all members.
+        """Hand what a device has signed to all voters.
 
         Only in its own session: certificates show signed approvals to anybody, who could use up this console's share
         of the nodes by sending them again.
         """
-        statement, reader = _signed(await fields_of(request), Statement), self.reader(request)
+        statement = _signed(await fields_of(request), Statement)
+        reader = self.reader(request)
         self._require_enrolled(statement.key)
         if reader is None or reader.key != statement.key:
             raise HTTPException(403, "This device is not signed in, so nothing was sent. Open the page again.")
@@ -159,18 +164,18 @@ class PeopleSite(Site):
         return RedirectResponse(f"/proposals/{done.proposal_id}" if done.proposal_id else "/devices", 303)
 
     async def devices(self, request: Request) -> Response:
-        """A person's devices, each with the statement that would remove it, and a new one that waits to be added."""
+        """An approver's devices, each with the statement that would remove it, and a new one that waits to be added."""
         self._admitted(request)
-        await self._board.read_people()  # a change has to name the newest sequence
+        await self._board.read_approvers()  # a change has to name the newest sequence
         reader = self._admitted(request)
-        if (person := reader.person) is None:
+        if (approver := reader.approver) is None:
             raise HTTPException(403, "Only an enrolled device can see this.")
-        about = self._board.cluster, person.name, person.sequence, int(time.time() * 1000) + DEVICE_REQUEST_LIFE_MS
-        claim = self._folder.claim(person.name)
+        about = self._board.cluster, approver.name, approver.sequence, int(time.time() * 1000) + DEVICE_REQUEST_LIFE_MS
+        claim = self._directory.claim(approver.name)
         if claim and self._owner(claim.key):  # else it would be offered again once it is removed
-            self._folder.claim_file(person.name).unlink(missing_ok=True)
+            self._directory.claim_file(approver.name).unlink(missing_ok=True)
             claim = None
-        owned = [(device, RemoveDevice(*about, device.key)) for device in person.devices]
+        owned = [(device, RemoveDevice(*about, device.key)) for device in approver.devices]
         return HTMLResponse(self._render("devices.html", reader, owned=owned, new=claim and AddDevice(*about, claim)))
 
     def _challenge(self, age: int = 0) -> dict[str, str]:
@@ -179,12 +184,12 @@ class PeopleSite(Site):
         return {"challenge": hmac.digest(self._secret, period, "sha256").hex(), "type": "signin"}
 
     def _invited(self, secret: str) -> str:
-        if person := self._folder.invitations.invited(secret):
-            return person
-        raise HTTPException(403, f"{USED_LINK} Ask for a new one: acp people invite.")
+        if approver := self._directory.invitations.invited(secret):
+            return approver
+        raise HTTPException(403, f"{USED_LINK} Ask for a new one: acp approvers invite.")
 
-    def _owner(self, key: bytes) -> PersonInfo | None:
-        return next((one for one in self._board.people if any(own.key == key for own in one.devices)), None)
+    def _owner(self, key: bytes) -> ApproverInfo | None:
+        return next((one for one in self._board.approvers if any(own.key == key for own in one.devices)), None)
 
     def _require_enrolled(self, key: bytes) -> None:
         if self._owner(key) is None:

@@ -1,9 +1,9 @@
-"""The console's cache of the cluster's state, and of a member's votes that were submitted here.
+"""The console's cache of the cluster's state, and of a voter's votes that were submitted here.
 
-A member's console believes that member. The console of people believes what f + 1 members say alike, since one alone
+A voter's console believes that voter. The console of approvers believes what f + 1 voters say alike, since one alone
 could show a harmless proposal with the digest of a grave one. Only the nodes' health and policies are their own word.
 
-A member's vote stays uncommitted while there is no quorum. So each is submitted by its own task, and the page shows
+A voter's vote stays uncommitted while there is no quorum. So each is submitted by its own task, and the page shows
 whether it is pending, signed or refused.
 """
 
@@ -18,14 +18,14 @@ from typing import Final, TypeVar
 
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue
-from replication.client import AsyncClient, ClusterPicture, merge
+from replication.client import AsyncClient, ClusterOverview, merge
 from replication.client.errors import UnavailableError
 from replication.errors import ReplicationError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import Rules
-from replication.ui.text.describe import Matter, matter_of
+from replication.ui.text.describe import Description, matter_of
 from replication.ui.text.status import SHOWN, followers
-from replication.verify import Succession
+from replication.verify import EpochChain
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ SIGNED: Final = frozenset({"NO_QUORUM_OF_NODES"})
 """Error reasons which mean that the vote is signed, and will be ordered when possible."""
 
 BARRED: Final = frozenset({"MAY_NOT_VOTE", "ROLE_NOT_ALLOWED"})
-"""Error reasons which mean that this certificate may never cast the member's vote."""
+"""Error reasons which mean that this certificate may never cast the voter's vote."""
 
 _log = logging.getLogger(__name__)
 
@@ -61,25 +61,25 @@ class Handed:
     problem: str = ""
 
 
-class Board:
-    """The state of the cluster for all pages, up to date while it is `kept`; `changes` tells of updates. `member` is
-    the one whose console this is; empty for that of people.
+class ConsoleCache:
+    """The state of the cluster for all pages, up to date while it is `kept`; `changes` tells of updates. `voter` is
+    the one whose console this is; empty for that of approvers.
     """
 
-    def __init__(self, client: AsyncClient, member: str) -> None:
+    def __init__(self, client: AsyncClient, voter: str) -> None:
         self.client = client
-        self.member = member
+        self.voter = voter
         genesis = client.handle.genesis
         self.cluster = "" if genesis is None else genesis.cluster
-        self.known: Succession | None = None if genesis is None else client.succession()
-        self.people: tuple[messages.PersonInfo, ...] = ()
+        self.known: EpochChain | None = None if genesis is None else client.succession()
+        self.approvers: tuple[messages.ApproverInfo, ...] = ()
         self.follows: dict[str, messages.FollowsInfo] = {}
-        """The members that say that they vote as people do."""
+        """The voters that say that they vote as approvers do."""
         self.open: tuple[ProposalInfo, ...] = ()
         self.lately: tuple[ProposalInfo, ...] = ()
         self.unconfirmed = 0
         self.membership: Membership | None = None
-        self.picture: ClusterPicture | None = None
+        self.picture: ClusterOverview | None = None
         self.trouble = "It was not asked yet."
         """Why the state could not be read; empty when it could."""
         self._total = 0
@@ -96,18 +96,18 @@ class Board:
         """The current rules; the defaults if there is no genesis file to verify them with."""
         return Rules() if self.known is None else self.known.latest.rules
 
-    def matter(self, proposal: ProposalInfo) -> Matter:
+    def matter(self, proposal: ProposalInfo) -> Description:
         return matter_of(proposal, self.known)
 
     def followers(self, proposal: ProposalInfo) -> str:
-        """What the members that follow people wait for."""
+        """What the voters that follow approvers wait for."""
         if self.known is None:
             return ""
-        return followers(proposal, self.follows, self.people, self.known.latest.max_faulty)
+        return followers(proposal, self.follows, self.approvers, self.known.latest.max_faulty)
 
     async def ask(self, request: messages.Request[T]) -> T:
         """The answer that this console may believe."""
-        answer: T = await (self.client.ask(request) if self.member else self.client.agreed(request))
+        answer: T = await (self.client.ask(request) if self.voter else self.client.agreed(request))
         return answer
 
     async def decisions(self, search: str, count: int, before: int = 0) -> messages.ProposalPage:
@@ -117,15 +117,15 @@ class Board:
         )
 
     async def certificate(self, proposal_id: str) -> str:
-        """A decision's certificate from the first member that gives one that verifies."""
-        *others, last = (self.member,) if self.member or self.known is None else self.known.latest.ids
+        """A decision's certificate from the first voter that gives one that verifies."""
+        *others, last = (self.voter,) if self.voter or self.known is None else self.known.latest.ids
         for node in others:
             with contextlib.suppress(ReplicationError):
                 return (await self.client.certificate(proposal_id, node=node)).text
         return (await self.client.certificate(proposal_id, node=last)).text
 
-    async def read_people(self) -> None:
-        self.people = (await self.ask(messages.ListPeopleRequest())).items
+    async def read_approvers(self) -> None:
+        self.approvers = (await self.ask(messages.ListApproversRequest())).items
 
     @contextlib.asynccontextmanager
     async def kept(self) -> AsyncIterator[None]:
@@ -160,7 +160,8 @@ class Board:
         others, and the total number of the former.
         """
         urgent = sorted(self.open, key=lambda one: (one.ends_ms, one.id))
-        mine, done = [one for one in urgent if waits(one)], [one for one in urgent if not waits(one)]
+        mine = [one for one in urgent if waits(one)]
+        done = [one for one in urgent if not waits(one)]
         end = start + SHOWN
         return mine[start:end], done[max(start - len(mine), 0) : max(end - len(mine), 0)], len(mine)
 
@@ -210,23 +211,24 @@ class Board:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read(self) -> None:
-        if self.follows or not self.member:
-            await self.read_people()  # like every agreed answer, this brings `known` up to date
-        if self.member and self.known is not None:
+        if self.follows or not self.voter:
+            await self.read_approvers()  # like every agreed answer, this brings `known` up to date
+        if self.voter and self.known is not None:
             await self.client.epoch()
-        self.membership = await self.client.members() if self.known is None else _membership(self.known.latest)
+        self.membership = await self.client.voters() if self.known is None else _membership(self.known.latest)
         pages = [await self.ask(messages.ListProposalsRequest("open"))]
         while pages[-1].next:
             pages.append(await self.ask(messages.ListProposalsRequest("open", after=pages[-1].next)))
         self.open = tuple(item for page in pages for item in page.items)
         summary = await self.ask(messages.GetSummaryRequest())
-        self.unconfirmed, self._total = summary.unconfirmed, summary.total_proposals
+        self.unconfirmed = summary.unconfirmed
+        self._total = summary.total_proposals
         self.lately = (await self.decisions("", LATELY)).items
         self.trouble = ""
         self.tell()
 
     def _lost(self, error: ReplicationError) -> None:
-        _log.info("%s does not answer: %s", self.member or "the cluster", error)
+        _log.info("%s does not answer: %s", self.voter or "the cluster", error)
         if self.trouble != str(error):
             self.trouble = str(error)
             self.tell()
@@ -237,12 +239,12 @@ class Board:
         while True:
             try:
                 answers = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
-                if not self.member and self.known is not None:
+                if not self.voter and self.known is not None:
                     answers = {node: one for node, one in answers.items() if _is_of(one, self.known.latest)}
                 before, self.picture = self.picture, merge(answers) if answers else None
                 policies = self.follows | {node: one.follows for node, one in answers.items()}
                 self.follows = {node: policy for node, policy in policies.items() if policy}
-                sizes, seen = {node: getattr(one.member(node), "audit_size", 0) for node, one in answers.items()}, sizes
+                sizes, seen = {node: getattr(one.voter(node), "audit_size", 0) for node, one in answers.items()}, sizes
                 if sizes != seen or self.trouble:  # the node that is watched may keep news to itself
                     self._is_stale.set()
                 if _shown(before) != _shown(self.picture):
@@ -253,22 +255,26 @@ class Board:
 
 
 def _membership(epoch: Epoch) -> Membership:
-    members = tuple(messages.MemberInfo(one.id, one.address, one.public_key, one.weight) for one in epoch.members)
+    voters = tuple(messages.VoterInfo(one.id, one.address, one.public_key, one.weight) for one in epoch.voters)
     return Membership(
-        epoch.number, 0, members, tuple(messages.ExecutorInfo(one.id, one.public_key) for one in epoch.executors)
+        epoch.number, 0, voters, tuple(messages.ExecutorInfo(one.id, one.public_key) for one in epoch.executors)
     )
 
 
 def _is_of(status: messages.ClusterStatus, epoch: Epoch) -> bool:
-    """Whether a member describes the verified epoch. With one of its own it could tell people that voting is futile."""
-    said = status.n, status.commit_quorum, sorted(member.id for member in status.members)
+    """Whether a voter describes the verified epoch. With one of its own it could tell approvers that voting is futile."""
+    said = status.n, status.commit_quorum, sorted(voter.id for voter in status.voters)
     return status.node_id in epoch and said == (epoch.n, epoch.quorum, sorted(epoch.ids))
 
 
-def _shown(picture: ClusterPicture | None) -> object:
+def _shown(picture: ClusterOverview | None) -> object:
     if picture is None:
         return None
-    return picture.can_decide, picture.why_silent, [(member.id, member.reachable) for member in picture.members]
+    return (
+        picture.can_decide,
+        picture.signing_disabled_reason,
+        [(voter.id, voter.reachable) for voter in picture.voters],
+    )
 
 
 def _problem(error: ReplicationError) -> str:

@@ -12,13 +12,13 @@ from pathlib import Path
 from replication._util.http import serve_http
 from replication._util.listener import listen_at
 from replication.admin.addresses import pick_free_ports
-from replication.client import AsyncClient, ClusterHandle
+from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
-from replication.ui.console.app import MemberSite
-from replication.ui.console.approver_app import ConsoleFolder, PeopleSite
-from replication.ui.console.cache import Board
+from replication.ui.console.app import VoterSite
+from replication.ui.console.approver_app import ApproverSite, ConsoleDirectory
+from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.middleware import Guard
-from replication.ui.console.sessions import Entrance
+from replication.ui.console.sessions import SessionStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,23 +61,24 @@ def address_of_its_own(port: int = 0) -> Address:
 
 
 async def serve(
-    handle: ClusterHandle, access: Entrance | ConsoleFolder, address: Address, ready: Callable[[], object]
+    handle: ClientConfig, access: SessionStore | ConsoleDirectory, address: Address, ready: Callable[[], object]
 ) -> None:
-    """Serve a member's console behind an `Entrance`, or that of people, until cancelled. `ready` is called once it
+    """Serve a voter's console behind an `SessionStore`, or that of approvers, until cancelled. `ready` is called once it
     listens. Raises `OperatorError` for a port or certificate that cannot be used.
     """
-    tls, file = _tls(address), address.socket_file
+    tls = _tls(address)
+    file = address.socket_file
     with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as place:
         # No retries: pages should show at once that the node is down or cannot order a vote.
         async with AsyncClient(handle, rounds=1) as client:
-            site: MemberSite | PeopleSite
-            if isinstance(access, Entrance):
-                board = Board(client, handle.single().member_id)
-                site = MemberSite(board, access, address.url)
+            site: VoterSite | ApproverSite
+            if isinstance(access, SessionStore):
+                board = ConsoleCache(client, handle.single().voter_id)
+                site = VoterSite(board, access, address.url)
             else:
                 access.settle(address.url)
-                board = Board(client, "")
-                site = PeopleSite(board, access, address.url, address.proxy_header)
+                board = ConsoleCache(client, "")
+                site = ApproverSite(board, access, address.url, address.proxy_header)
             async with board.kept():
                 ready()
                 await serve_http(Guard(site.application(), address.url), place, tls=tls)
@@ -109,7 +110,8 @@ def _tls(address: Address) -> ssl.SSLContext | None:
         if address.proxy_certificate:
             # The proxy's own certificate is the only trust anchor, whoever has issued it.
             context.load_verify_locations(address.proxy_certificate)
-            context.verify_mode, context.verify_flags = ssl.CERT_REQUIRED, ssl.VERIFY_X509_PARTIAL_CHAIN
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
     except OSError as error:
         raise OperatorError(
             f"A certificate or key cannot be used: {error}. Check --tls-cert and --proxy-cert."

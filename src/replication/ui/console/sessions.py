@@ -1,6 +1,6 @@
 """Console authentication. A link works once and opens a session, which the browser keeps as a cookie.
 
-Only hashes of the secrets are stored, in one private file per person or device. Deleting it ends the session at once.
+Only hashes of the secrets are stored, in one private file per approver or device. Deleting it ends the session at once.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 
 from replication._util.codec import MalformedError, Part, decode, encode
 from replication._util.files import KeyFileError, read_private, write_private
-from replication._util.names import is_member_id
+from replication._util.names import is_voter_id
 from replication.errors import CallerError
 
 LINK_SECONDS: Final = 15 * 60
@@ -28,11 +28,11 @@ class Pass(Part, frozen=True):
     until: int
 
 
-class Entrance:
-    """Links and sessions, stored in `folder` by their holder's name."""
+class SessionStore:
+    """Links and sessions, stored in `directory` by their holder's name."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
 
     def invite(self, name: str) -> str:
         """Create a link and return its secret. Any earlier link or session of `name` becomes invalid."""
@@ -62,20 +62,21 @@ class Entrance:
         return was_there
 
     def _file(self, name: str) -> Path:
-        if not is_member_id(name):
+        if not is_voter_id(name):
             raise CallerError(f"{name!r:.80} cannot be a name. Use 1 to 64 characters of A-Z a-z 0-9 . _ -")
-        return self._folder / f"{name}.pass"
+        return self._directory / f"{name}.pass"
 
     def _give(self, name: str, seconds: int, *, is_link: bool) -> str:
-        secret, file = secrets.token_urlsafe(32), self._file(name)
-        self._folder.mkdir(mode=0o700, exist_ok=True)
+        secret = secrets.token_urlsafe(32)
+        file = self._file(name)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
         write_private(file, encode(Pass(_hash(secret), is_link, int(time.time()) + seconds)))
         return secret
 
     def _find(self, secret: str, *, is_link: bool) -> str | None:
         # No constant-time comparison is needed: timing could leak only the hash, not the secret.
         wanted = _hash(secret)
-        for file in self._folder.glob("*.pass"):
+        for file in self._directory.glob("*.pass"):
             try:
                 found = decode(read_private(file), Pass)
             except (KeyFileError, MalformedError):

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from replication.api.messages import Decision, FollowsInfo, Membership, PersonInfo, ProposalInfo
-from replication.client import ClusterPicture
+from replication.api.messages import ApproverInfo, Decision, FollowsInfo, Membership, ProposalInfo
+from replication.client import ClusterOverview
 from replication.schema.voting_rules import Rules
 from replication.ui.console.cache import Handed
 from replication.ui.html import OUTCOMES, SAID
@@ -48,42 +48,44 @@ def fate(proposal: ProposalInfo) -> str:
 
 def deciders(proposal: ProposalInfo, voter: str, membership: Membership | None, rules: Rules, behind: str = "") -> str:
     """Whose votes can still change its `fate`, and who is `behind` those, with `voter` marked as the reader."""
-    who = "Any member" if rules.allow_vote_change else f"Only {yet_to_vote(proposal, membership)}"
+    who = "Any voter" if rules.allow_vote_change else f"Only {yet_to_vote(proposal, membership)}"
     said = needs(proposal.missing) or f"{who} can still change that."
     said = f"{said} {behind}".strip()
     return re.sub(rf" {re.escape(voter)}(?=[, ]|\.(?: |$))", r"\g<0> (you)", said) if voter else said
 
 
 def side(proposal: ProposalInfo, value: str) -> list[str]:
-    """Who has voted this way so far, people first."""
-    people = [f"@{one.person}" for one in proposal.approvals if one.value == value]
-    return people + sorted(one.voter_id for one in proposal.votes if one.value == value)
+    """Who has voted this way so far, approvers first."""
+    approvers = [f"@{one.approver}" for one in proposal.approvals if one.value == value]
+    return approvers + sorted(one.voter_id for one in proposal.votes if one.value == value)
 
 
-def is_heard(proposal: ProposalInfo, person: PersonInfo, rules: Rules, follows: Mapping[str, FollowsInfo]) -> bool:
-    """Whether a rule or a member's policy counts this person's vote."""
+def is_heard(proposal: ProposalInfo, approver: ApproverInfo, rules: Rules, follows: Mapping[str, FollowsInfo]) -> bool:
+    """Whether a rule or a voter's policy counts this approver's vote."""
     groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
     groups |= {one.group for one in follows.values() if one.applies_to(proposal.action)}
-    return bool(groups & {*person.groups}) or any(f"@{person.name}" in one.voters for one in proposal.missing)
+    return bool(groups & {*approver.groups}) or any(f"@{approver.name}" in one.voters for one in proposal.missing)
 
 
 def rows(
     proposal: ProposalInfo,
     membership: Membership | None,
-    picture: ClusterPicture | None,
+    picture: ClusterOverview | None,
     follows: Mapping[str, FollowsInfo],
 ) -> list[VoterRow]:
-    """A row for each person and former member that voted, and for each member."""
-    members = [] if membership is None else [member.id for member in membership.members]
+    """A row for each approver and former voter that voted, and for each voter."""
+    voters = [] if membership is None else [voter.id for voter in membership.voters]
     voted = {vote.voter_id: vote for vote in proposal.votes}
     found = []
     for word in proposal.approvals:
-        said, source = SAID[word.value], "signed on their own device"
-        found.append(VoterRow(f"@{word.person}", said, OUTCOMES[said], word.reason, word.signed_ms, source))
-    for voter_id in dict.fromkeys((*members, *voted)):
+        said = SAID[word.value]
+        source = "signed on their own device"
+        found.append(VoterRow(f"@{word.approver}", said, OUTCOMES[said], word.reason, word.signed_ms, source))
+    for voter_id in dict.fromkeys((*voters, *voted)):
         vote = voted.get(voter_id)
         if vote is not None:
-            said, source = SAID[vote.value], vote.asked_by and f"says: for {vote.asked_by}"
+            said = SAID[vote.value]
+            source = vote.requested_by and f"says: for {vote.requested_by}"
             found.append(VoterRow(voter_id, said, OUTCOMES.get(said, "odd"), vote.reason, vote.voted_ms, source))
         elif proposal.decided:
             found.append(VoterRow(voter_id, "did not vote", "faint"))
@@ -93,26 +95,26 @@ def rows(
     return found
 
 
-def _silent(voter_id: str, picture: ClusterPicture | None, policy: FollowsInfo | None) -> VoterRow:
+def _silent(voter_id: str, picture: ClusterOverview | None, policy: FollowsInfo | None) -> VoterRow:
     if picture is not None:
-        if voter_id in picture.why_silent:
-            return VoterRow(voter_id, "signs nothing now", "odd", picture.why_silent[voter_id])
-        if any(member.id == voter_id and not member.reachable for member in picture.members):
+        if voter_id in picture.signing_disabled_reason:
+            return VoterRow(voter_id, "signs nothing now", "odd", picture.signing_disabled_reason[voter_id])
+        if any(voter.id == voter_id and not voter.reachable for voter in picture.voters):
             return VoterRow(voter_id, "node down", "odd")
     return VoterRow(voter_id, f"waits for {policy.group:.20}" if policy else "waiting", "open")
 
 
-def steps(proposal: ProposalInfo, member: str, handed: Handed | None, membership: Membership | None) -> Iterator[Step]:
-    """The progress of a member's or person's vote: signed, ordered, decided, carried out. Empty without one."""
-    vote = word_of(proposal, member)
+def steps(proposal: ProposalInfo, voter: str, handed: Handed | None, membership: Membership | None) -> Iterator[Step]:
+    """The progress of a voter's or approver's vote: signed, ordered, decided, carried out. Empty without one."""
+    vote = word_of(proposal, voter)
     if vote is None and (handed is None or handed.problem):
         return
     if vote is not None:
-        yield Step("signed", "done", f"{member} votes {vote.value}")
+        yield Step("signed", "done", f"{voter} votes {vote.value}")
         yield Step("ordered", "done", f"entry {vote.entry} of the record")
     elif handed is not None:
-        said = f"{member} votes {handed.value}"
-        yield Step("signed", "done", said) if handed.is_signed else Step("signed", "waiting", f"by {member}")
+        said = f"{voter} votes {handed.value}"
+        yield Step("signed", "done", said) if handed.is_signed else Step("signed", "waiting", f"by {voter}")
         yield Step("ordered", "waiting", "as soon as the cluster can decide")
     if proposal.tally is None:
         yield Step("decided", "waiting", needs(proposal.missing))
@@ -131,15 +133,17 @@ def state(proposal: ProposalInfo) -> str:
     return "expired" if proposal.status == "expired" else proposal.decision.value
 
 
-def why_not(proposal: ProposalInfo, member: str, handed: Handed | None, why_silent: str, *, may_change: bool) -> str:
-    """Why this member cannot vote on a proposal now; empty if it can. `why_silent` is why it signs nothing, if so."""
+def why_not(
+    proposal: ProposalInfo, voter: str, handed: Handed | None, signing_disabled_reason: str, *, may_change: bool
+) -> str:
+    """Why this voter cannot vote on a proposal now; empty if it can. `signing_disabled_reason` is why it signs nothing, if so."""
     if proposal.decided:
         return "The vote is over."
-    vote = word_of(proposal, member)
+    vote = word_of(proposal, voter)
     if vote is not None and not may_change:
-        return f"{member} has voted, and a vote is final in this cluster."
+        return f"{voter} has voted, and a vote is final in this cluster."
     if proposal.evidence is None:
         return "Its evidence has not arrived yet."
     if vote is None and handed is not None and not handed.problem:
-        return f"The vote of {member} is on its way."
-    return f"{member} signs nothing now: {why_silent}." if why_silent else ""
+        return f"The vote of {voter} is on its way."
+    return f"{voter} signs nothing now: {signing_disabled_reason}." if signing_disabled_reason else ""

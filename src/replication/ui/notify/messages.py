@@ -24,7 +24,7 @@ from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
 from replication.ui.text.describe import matter_of
 from replication.ui.text.status import carried_out, is_overtaken, on_behalf, outlook, why
-from replication.verify import Succession
+from replication.verify import EpochChain
 
 MAX_SHOWN: Final = 10
 """Notices spelled out in one message; the rest are only counted."""
@@ -35,7 +35,9 @@ MAX_MATTER: Final = 100
 MAX_EVIDENCE: Final = 600
 """Characters of evidence in a notice."""
 
-_AT, _COLON, _SLASH = "@\N{FULLWIDTH COMMERCIAL AT}", ":\N{FULLWIDTH COLON}", "/\N{FULLWIDTH SOLIDUS}"
+_AT = "@\N{FULLWIDTH COMMERCIAL AT}"
+_COLON = ":\N{FULLWIDTH COLON}"
+_SLASH = "/\N{FULLWIDTH SOLIDUS}"
 _DOT: Final = ".\N{FULLWIDTH FULL STOP}\N{IDEOGRAPHIC FULL STOP}\N{HALFWIDTH IDEOGRAPHIC FULL STOP}\N{ONE DOT LEADER}"
 """Characters that separate host name labels (RFC 3490), and one that Unicode normalisation turns into a dot."""
 
@@ -48,7 +50,7 @@ _OBEYED: Final = re.compile(
 _Address = Annotated[str, Meta(pattern=r"\A(?:https?://[!-~]+)?\Z")]
 
 
-class Occasion(StrEnum):
+class EventType(StrEnum):
     """The events that can be notified, least urgent first."""
 
     OVER = "over"
@@ -68,11 +70,11 @@ class Occasion(StrEnum):
     def severity(self) -> str:
         """Apprise's type of message. The type checker reports an event that is missing here."""
         match self:
-            case Occasion.DECIDED | Occasion.OVER:
+            case EventType.DECIDED | EventType.OVER:
                 return "success"  # which resolves an incident
-            case Occasion.WAITS | Occasion.HALF_TIME:
+            case EventType.WAITS | EventType.HALF_TIME:
                 return "warning"
-            case Occasion.NOT_CARRIED_OUT | Occasion.CANNOT_DECIDE:
+            case EventType.NOT_CARRIED_OUT | EventType.CANNOT_DECIDE:
                 return "failure"
 
 
@@ -80,13 +82,13 @@ class Settings(Struct, frozen=True):
     """notify.toml: `urls` as apprise takes them, which are secrets; `console` is the address that links begin with,
     or a list of them, since a phone's key works at its own console only.
 
-    A proposal waits for people once policies had `policy_seconds` for it. Executors have `executor_seconds`.
+    A proposal waits for approvers once policies had `policy_seconds` for it. Executors have `executor_seconds`.
     Deadlines are given in `timezone`, such as Europe/Berlin.
     """
 
     urls: Annotated[tuple[str, ...], Meta(min_length=1)]
     console: _Address | tuple[_Address, ...] = ()
-    events: tuple[Occasion, ...] = (Occasion.WAITS, Occasion.HALF_TIME, Occasion.DECIDED, Occasion.NOT_CARRIED_OUT)
+    events: tuple[EventType, ...] = (EventType.WAITS, EventType.HALF_TIME, EventType.DECIDED, EventType.NOT_CARRIED_OUT)
     evidence: bool = False
     policy_seconds: Annotated[float, Meta(ge=0)] = 10
     executor_seconds: Annotated[float, Meta(ge=0)] = 300
@@ -109,44 +111,45 @@ class Settings(Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class Notification:
     """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for others, `known` for a change.
-    `followers` is what the node waits for, if it follows people.
+    `followers` is what the node waits for, if it follows approvers.
     """
 
-    event: Occasion
+    event: EventType
     proposal: ProposalInfo | None = None
     problem: str = ""
-    known: Succession | None = None
+    known: EpochChain | None = None
     followers: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Speaker:
-    """Selects and words the notices about the vote of `member`, or of all members if that is empty. `options` are
+class NotificationBuilder:
+    """Selects and words the notices about the vote of `voter`, or of all voters if that is empty. `options` are
     appended to suggested commands.
     """
 
     settings: Settings
-    member: str = ""
+    voter: str = ""
     options: str = ""
 
-    def due(self, proposal: ProposalInfo, is_undone: bool, told: Collection[str], now_ms: int) -> Occasion | None:
+    def due(self, proposal: ProposalInfo, is_undone: bool, told: Collection[str], now_ms: int) -> EventType | None:
         """The next event to send about a proposal, given those already `told`. `is_undone`: it awaits its receipt."""
-        settings, waited = self.settings, {Occasion.WAITS, Occasion.HALF_TIME}.intersection(told)
+        settings = self.settings
+        waited = {EventType.WAITS, EventType.HALF_TIME}.intersection(told)
         if proposal.decided:
             is_late = now_ms >= proposal.decided_ms + 1000 * settings.executor_seconds
-            possible = {Occasion.DECIDED: bool(waited), Occasion.NOT_CARRIED_OUT: is_undone and is_late}
-        elif self.member and proposal.vote_of(self.member):
+            possible = {EventType.DECIDED: bool(waited), EventType.NOT_CARRIED_OUT: is_undone and is_late}
+        elif self.voter and proposal.vote_of(self.voter):
             possible = {}
         else:
             is_theirs = now_ms >= proposal.created_ms + 1000 * settings.policy_seconds
             is_half = 2 * now_ms >= proposal.created_ms + proposal.ends_ms
-            possible = {Occasion.HALF_TIME: is_theirs and is_half, Occasion.WAITS: is_theirs and not waited}
+            possible = {EventType.HALF_TIME: is_theirs and is_half, EventType.WAITS: is_theirs and not waited}
         wanted = (event for event, is_so in possible.items() if is_so and event in settings.events)
         return next((event for event in wanted if event not in told), None)
 
-    def message(self, notices: Sequence[Notice], membership: Membership | None, now_ms: int) -> tuple[str, str]:
+    def message(self, notices: Sequence[Notification], membership: Membership | None, now_ms: int) -> tuple[str, str]:
         """Title and body of one message."""
         parts = [
             (self._headline(notice, now_ms), self._details(notice, membership, now_ms))
@@ -157,36 +160,38 @@ class Speaker:
         paragraphs = ["\n".join((headline, *details)) for headline, details in parts]
         if len(notices) > MAX_SHOWN:
             paragraphs.append(f"And {len(notices) - MAX_SHOWN} more: acp proposals{self.options}")
-        urgent = max(notices[:MAX_SHOWN], key=lambda notice: list(Occasion).index(notice.event))
+        urgent = max(notices[:MAX_SHOWN], key=lambda notice: list(EventType).index(notice.event))
         return f"{self._headline(urgent, now_ms)} (and {len(notices) - 1} more)", "\n\n".join(paragraphs)
 
-    def _headline(self, notice: Notice, now_ms: int) -> str:
+    def _headline(self, notice: Notification, now_ms: int) -> str:
         proposal = notice.proposal
         if proposal is None:
-            is_over = notice.event is Occasion.OVER
+            is_over = notice.event is EventType.OVER
             return "Decisions are possible again" if is_over else "No decision is possible, as far as is known here"
         matter = matter_of(proposal, notice.known).headline
         matter = harmless(matter if len(matter) <= MAX_MATTER else f"{matter[:MAX_MATTER]}...")
         if proposal.decided:
-            late = ", but not carried out" if notice.event is Occasion.NOT_CARRIED_OUT or is_overtaken(proposal) else ""
+            late = (
+                ", but not carried out" if notice.event is EventType.NOT_CARRIED_OUT or is_overtaken(proposal) else ""
+            )
             return f"{matter}: {proposal.decision.replace('_', ' ')}{late}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
-        still = "still " if notice.event is Occasion.HALF_TIME else ""
+        still = "still " if notice.event is EventType.HALF_TIME else ""
         return f"{matter}: your vote is {still}needed by {end:%H:%M %Z}{day}"
 
-    def _details(self, notice: Notice, membership: Membership | None, now_ms: int) -> list[str]:
+    def _details(self, notice: Notification, membership: Membership | None, now_ms: int) -> list[str]:
         proposal = notice.proposal
         if proposal is None:
             return [harmless(notice.problem), f"acp doctor{self.options}"]
         changes = matter_of(proposal, notice.known).differences
-        lines = [f"{proposal.id}, proposed by {on_behalf(proposal.proposer_id, proposal.asked_by)}"]
+        lines = [f"{proposal.id}, proposed by {on_behalf(proposal.proposer_id, proposal.requested_by)}"]
         lines += [f"{name.replace('.', ' ')}: from {old} to {new}" for name, old, new in changes[:MAX_SHOWN]]
         if proposal.approvals:
-            lines.append("signed: " + ", ".join(f"{one.person} {one.value}s" for one in proposal.approvals))
+            lines.append("signed: " + ", ".join(f"{one.approver} {one.value}s" for one in proposal.approvals))
         if not proposal.decided:
             needs = outlook(proposal, now_ms, membership), notice.followers
-            lines += [line.replace("@", "") for line in needs]  # people, not mentions
+            lines += [line.replace("@", "") for line in needs]  # approvers, not mentions
         elif proposal.approved:
             lines.append(f"carried out: {carried_out(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:

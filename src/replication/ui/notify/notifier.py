@@ -1,7 +1,7 @@
 """Polls a node and sends the notices that are due, through apprise.
 
     async with AsyncClient(handle) as client:
-        await Notifier(client, Speaker(settings, "node-2"), services(settings), Path("notify.state")).run()
+        await Notifier(client, NotificationBuilder(settings, "node-2"), services(settings), Path("notify.state")).run()
 
 Services are independent: one that is down delays no other, and gets what is still relevant when it is back. A state
 file prevents repeats after a restart; only a crash between sending and saving causes a duplicate.
@@ -27,7 +27,7 @@ from replication.api.messages import Membership, ProposalInfo
 from replication.client.async_client import AsyncClient
 from replication.client.errors import UsageError
 from replication.errors import OperatorError, ReplicationError
-from replication.ui.notify.messages import MAX_SHOWN, Notice, Occasion, Settings, Speaker
+from replication.ui.notify.messages import MAX_SHOWN, EventType, Notification, NotificationBuilder, Settings
 
 LOOK_SECONDS: Final = 1.0
 """Polling interval. A poll costs O(open proposals), whatever the history."""
@@ -43,7 +43,7 @@ TROUBLE_SECONDS: Final = 60.0
 """How long an outage must last to be notified; restarts and view changes are shorter."""
 
 CLUSTER: Final = "cluster"
-"""Key in `NoticeService.told` for events that concern no proposal."""
+"""Key in `NotificationService.told` for events that concern no proposal."""
 
 INCIDENT: Final = "{incident}"
 """In a URL, stands for the key by which a pager ties the messages about one proposal into one incident."""
@@ -53,7 +53,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class NoticeService:
+class NotificationService:
     """One destination. Its URL is a secret, so logs use `name` and the state file uses the digest `key`."""
 
     name: str
@@ -64,10 +64,10 @@ class NoticeService:
     told: dict[str, list[str]] = field(default_factory=dict)
     """The events already sent, by proposal id."""
 
-    def close(self, about: str, proposal: ProposalInfo | None = None) -> list[Notice]:
+    def close(self, about: str, proposal: ProposalInfo | None = None) -> list[Notification]:
         """Forget a subject that can cause no more notices, unless its incident has to be resolved first."""
-        if self.is_pager and about in self.told and Occasion(self.told[about][-1]).severity != "success":
-            return [Notice(Occasion.OVER, proposal)]
+        if self.is_pager and about in self.told and EventType(self.told[about][-1]).severity != "success":
+            return [Notification(EventType.OVER, proposal)]
         self.told.pop(about, None)
         return []
 
@@ -81,14 +81,14 @@ class _Situation:
     membership: Membership
 
 
-def services(settings: Settings) -> list[NoticeService]:
+def services(settings: Settings) -> list[NotificationService]:
     """The services behind the addresses of the settings. Raises UsageError, without the address."""
     import apprise
 
     for name in ("apprise", "urllib3"):  # they log addresses with their secrets
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
-    home = next(iter(settings.consoles), "")
-    asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=home)
+    node_dir = next(iter(settings.consoles), "")
+    asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=node_dir)
 
     async def send(url: str, incident: str = "acp-test", **message: Any) -> object:
         service = apprise.Apprise(url.replace(INCIDENT, incident), asset=asset)
@@ -103,7 +103,9 @@ def services(settings: Settings) -> list[NoticeService]:
         if not service.add(url.replace(INCIDENT, "acp-test")):
             raise UsageError(f"Address {number} of urls is none that apprise knows. Its documentation lists them.")
         name = f"{service[0].service_name} (address {number})"
-        found.append(NoticeService(name, sha256(url.encode()).hexdigest()[:16], partial(send, url), INCIDENT in url))
+        found.append(
+            NotificationService(name, sha256(url.encode()).hexdigest()[:16], partial(send, url), INCIDENT in url)
+        )
     return found
 
 
@@ -112,7 +114,9 @@ class Notifier:
     OperatorError if it is damaged.
     """
 
-    def __init__(self, client: AsyncClient, speaker: Speaker, services: Sequence[NoticeService], state: Path) -> None:
+    def __init__(
+        self, client: AsyncClient, speaker: NotificationBuilder, services: Sequence[NotificationService], state: Path
+    ) -> None:
         self._client = client
         self._speaker = speaker
         self._services = services
@@ -129,7 +133,7 @@ class Notifier:
             try:
                 told = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str]]])
             except msgspec.DecodeError as error:
-                raise OperatorError(f"{state} is damaged. Without it, people are told again: delete it.") from error
+                raise OperatorError(f"{state} is damaged. Without it, approvers are told again: delete it.") from error
             for service in services:
                 service.told = told.get(service.key, {})
 
@@ -146,7 +150,7 @@ class Notifier:
             self._client.handle.check()
             try:
                 status = await self._client.status()
-                problem = "" if status.can_progress else f"{status.node_id} hears no quorum of the members"
+                problem = "" if status.can_progress else f"{status.node_id} hears no quorum of the voters"
                 self._view = await self._fetch_situation()
             except ReplicationError as error:
                 self._view, problem = None, str(error)
@@ -158,19 +162,20 @@ class Notifier:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _fetch_situation(self) -> _Situation:
-        membership = await self._client.members()
+        membership = await self._client.voters()
         found = {item.id: item async for item in self._client.list_proposals("open")}
         undone = frozenset[str]()
-        if membership.executors:  # else a person does it, and nobody can say by when
+        if membership.executors:  # else an approver does it, and nobody can say by when
             late = {item.id: item async for item in self._client.list_proposals(unconfirmed=True)}
-            undone, found = frozenset(late), found | late
+            undone = frozenset(late)
+            found = found | late
         for about in {about for service in self._services for about in service.told} - {CLUSTER, *found}:
             found[about] = await self._client.get_proposal(about)
         return _Situation(found, undone, membership)
 
     # ---------------------------------------------------------------------------------------------------------- sending
 
-    async def _serve(self, service: NoticeService) -> None:
+    async def _serve(self, service: NotificationService) -> None:
         """Deliver notices to one service until cancelled, with exponential backoff."""
         pause = PAUSE_SECONDS
         while True:
@@ -187,31 +192,31 @@ class Notifier:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, MAX_PAUSE_SECONDS)
 
-    def _collect_due(self, service: NoticeService) -> list[Notice]:
+    def _collect_due(self, service: NotificationService) -> list[Notification]:
         """The notices due for a service. Also prunes `told` of subjects that can cause no more."""
         notices = []
         if not self._trouble:
             notices += [] if self._view is None else service.close(CLUSTER)  # None: no node was asked yet
         elif (
             time.monotonic() >= self._well_at + TROUBLE_SECONDS
-            and service.told.get(CLUSTER, [""])[-1] != Occasion.CANNOT_DECIDE
+            and service.told.get(CLUSTER, [""])[-1] != EventType.CANNOT_DECIDE
         ):
-            wanted = Occasion.CANNOT_DECIDE in self._speaker.settings.events
-            notices += [Notice(Occasion.CANNOT_DECIDE, problem=self._trouble)] * wanted
+            wanted = EventType.CANNOT_DECIDE in self._speaker.settings.events
+            notices += [Notification(EventType.CANNOT_DECIDE, problem=self._trouble)] * wanted
         if (view := self._view) is None:
             return notices
         now_ms = time.time_ns() // 1_000_000
         for about, proposal in view.proposals.items():
             event = self._speaker.due(proposal, about in view.undone, service.told.get(about, ()), now_ms)
             if event is not None:
-                notices.append(Notice(event, proposal))
+                notices.append(Notification(event, proposal))
             elif proposal.decided and about not in view.undone:
                 notices += service.close(about, proposal)
         return notices
 
-    async def _tell(self, service: NoticeService, notices: list[Notice]) -> bool:
+    async def _tell(self, service: NotificationService, notices: list[Notification]) -> bool:
         """Send `notices` as one message and record that; return whether it was delivered."""
-        severity = max((notice.event for notice in notices), key=list(Occasion).index).severity
+        severity = max((notice.event for notice in notices), key=list(EventType).index).severity
         shown = [await self._detailed(notice) for notice in notices[:MAX_SHOWN]] + notices[MAX_SHOWN:]
         membership = None if self._view is None else self._view.membership
         title, text = self._speaker.message(shown, membership, time.time_ns() // 1_000_000)
@@ -231,12 +236,13 @@ class Notifier:
         logger.info("%s was told: %s", service.name, title)
         return True
 
-    async def _detailed(self, notice: Notice) -> Notice:
+    async def _detailed(self, notice: Notification) -> Notification:
         """The notice with its proposal's evidence and receipts, which lists omit."""
         if notice.proposal is not None:
             with suppress(ReplicationError):
                 found = await self._client.get_proposal(notice.proposal.id)
                 if found.decided == notice.proposal.decided:  # otherwise the next poll reports the decision
-                    known, behind = await self._client.epochs_for(found), await self._client.followers(found)
-                    return Notice(notice.event, found, known=known, followers=behind)
+                    known = await self._client.epochs_for(found)
+                    behind = await self._client.followers(found)
+                    return Notification(notice.event, found, known=known, followers=behind)
         return notice

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from replication.admin.doctor import Finding
-from replication.api.messages import MemberState, MissingInfo
-from replication.client.status import ClusterPicture
+from replication.api.messages import MissingInfo, VoterState
+from replication.client.status import ClusterOverview
 from replication.ui.html import OUTCOMES, Markup, document, milliseconds, moment, templates, titled, verdict
-from replication.ui.report.summary import BLOC_THRESHOLD, ProposalHistory, Story
+from replication.ui.report.summary import BLOC_THRESHOLD, ProposalHistory, ReportData
 from replication.ui.text.status import needs, on_behalf
 
 MAX_ROWS: Final = 500
@@ -27,7 +27,7 @@ BARS: Final = 80
 class Live:
     """What the nodes say of themselves, and what is wrong."""
 
-    picture: ClusterPicture
+    picture: ClusterOverview
     findings: Sequence[Finding]
 
 
@@ -39,7 +39,7 @@ class Subject:
     cluster_id: str
     made_ms: int
     source: str
-    story: Story
+    story: ReportData
     head: str = ""
     live: Live | None = None
     missing: Mapping[str, Sequence[MissingInfo]] = field(default_factory=dict)
@@ -47,7 +47,8 @@ class Subject:
 
 def render(subject: Subject) -> str:
     """The report as an HTML document."""
-    story, late = subject.story, {case.id for case in subject.story.unconfirmed}
+    story = subject.story
+    late = {case.id for case in subject.story.unconfirmed}
     settled = [case for case in story.cases if case.state != "open" and case.id not in late]
     title = titled(subject.name)
     body = (
@@ -78,7 +79,8 @@ def _bars(decided: Sequence[ProposalHistory]) -> list[dict[str, float]]:
     times = [case.decided_ms or 0 for case in decided]
     if len(times) < ENOUGH_TO_DRAW:
         return []
-    begin, length = min(times), max(times) - min(times) + 1
+    begin = min(times)
+    length = max(times) - min(times) + 1
     bars = [Counter[str]() for _ in range(BARS)]
     for case, at_ms in zip(decided, times, strict=True):
         bars[(at_ms - begin) * BARS // length][OUTCOMES.get(case.state, "odd")] += 1
@@ -86,9 +88,9 @@ def _bars(decided: Sequence[ProposalHistory]) -> list[dict[str, float]]:
     return [{style: 100 * count / most for style, count in sorted(bar.items())} for bar in bars]
 
 
-def _state_of(member: MemberState, picture: ClusterPicture) -> Markup:
-    if member.id in picture.why_silent:
-        return verdict(f"signs nothing: {picture.why_silent[member.id]}", "not run")
-    if member.id in picture.answered:
+def _state_of(voter: VoterState, picture: ClusterOverview) -> Markup:
+    if voter.id in picture.signing_disabled_reason:
+        return verdict(f"signs nothing: {picture.signing_disabled_reason[voter.id]}", "not run")
+    if voter.id in picture.answered:
         return verdict("answers", "passed")
-    return verdict("heard by others only", "not run") if member.reachable else verdict("silent", "failed")
+    return verdict("heard by others only", "not run") if voter.reachable else verdict("silent", "failed")

@@ -1,4 +1,4 @@
-"""What happened, from the entries of a record: proposals and what became of them, voters, coordinators, members, liars.
+"""What happened, from the entries of a record: proposals and what became of them, voters, coordinators, voters, liars.
 
 The entries of a live cluster's record come from one node, those of an exported record were verified before. Both give
 the same story. It may cover only the newest part of a record: then a proposal that was made before is shown without
@@ -19,9 +19,9 @@ from replication._util.limits import number_of
 from replication.api.messages import VoteValue
 from replication.client.errors import ResponseError
 from replication.consensus.analysis import AgreementCounts, find_blocs
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE, SELF_EXECUTING
-from replication.schema.epochs import MAX_MEMBERS, Add, Amend, Epoch, Hire, Member, Remove, Replace
+from replication.schema.epochs import MAX_VOTERS, Add, AddExecutor, Epoch, Remove, Replace, UpdateRules, Voter
 from replication.schema.records import (
     Approval,
     Cast,
@@ -31,25 +31,25 @@ from replication.schema.records import (
     Equivocation,
     InclusionProof,
     NewView,
+    Proposal,
     Receipt,
     Rejoin,
     Relay,
     Signed,
-    SignedProposal,
     Tally,
 )
 from replication.schema.voting_rules import Rules
-from replication.ui.text.describe import Matter, describe, describe_change
+from replication.ui.text.describe import Description, describe, describe_change
 from replication.ui.text.entries import contradiction, read_change
 
 STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
 """What can become of a proposal, as it is shown."""
 
-MAX_PARTICIPANTS: Final = 10 * MAX_MEMBERS
-"""Limit on present and past members; comparing them costs O(n²)."""
+MAX_PARTICIPANTS: Final = 10 * MAX_VOTERS
+"""Limit on present and past voters; comparing them costs O(n²)."""
 
 BLOC_THRESHOLD: Final = 0.9
-"""Agreement rate from which two members count as a bloc."""
+"""Agreement rate from which two voters count as a bloc."""
 
 BLOC_PROPOSALS: Final = 10
 """Minimum number of common proposals for a bloc; on fewer, agreement may be chance."""
@@ -57,7 +57,7 @@ BLOC_PROPOSALS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class ExecutionReport:
-    """A receipt. `by_executor` is False if a member signed it on an operator's word."""
+    """A receipt. `by_executor` is False if a voter signed it on an operator's word."""
 
     executor: str
     outcome: str
@@ -90,17 +90,17 @@ class ProposalHistory:
     votes: dict[str, VoteValue] = field(default_factory=dict)
     reasons: dict[str, str] = field(default_factory=dict)
     approvals: dict[str, str] = field(default_factory=dict)
-    """What people have signed, by "@name"; their reasons are in `reasons`."""
-    asked_by: str = ""
+    """What approvers have signed, by "@name"; their reasons are in `reasons`."""
+    requested_by: str = ""
     voted_for: dict[str, str] = field(default_factory=dict)
-    """On whose order each member says that it voted; `asked_by` is the same for the proposer."""
+    """On whose order each voter says that it voted; `requested_by` is the same for the proposer."""
     evidence: dict[str, Any] | None = field(default_factory=dict)
     """None if it was erased, or left out."""
     receipts: list[ExecutionReport] = field(default_factory=list)
     is_made: bool = False
     is_overtaken: bool = False
     sequence: int = -1
-    matter: Matter = field(default_factory=lambda: Matter(""))
+    matter: Description = field(default_factory=lambda: Description(""))
 
     @property
     def took_ms(self) -> int | None:
@@ -119,16 +119,16 @@ class ProposalHistory:
         """Whether it was approved and is to be carried out, and nobody reported success. Nobody has to for a change of
         the epoch.
         """
-        is_due = self.state == "approved" and self.decided_ms is not None and self.action != MEMBERSHIP
+        is_due = self.state == "approved" and self.decided_ms is not None and self.action != GOVERNANCE
         return is_due and not self.is_overtaken and not self.is_confirmed
 
 
 @dataclass(slots=True)
 class Participation:
-    """How a member took part in the decided proposals of the time in which it was one."""
+    """How a voter took part in the decided proposals of the time in which it was one."""
 
     id: str
-    is_member: bool = True
+    is_voter: bool = True
     asked: int = 0
     votes: Counter[VoteValue] = field(default_factory=Counter)
     prevailed: int = 0
@@ -146,7 +146,7 @@ class Participation:
 
     @property
     def median_delay_ms(self) -> int | None:
-        """Median time from a proposal's block to that of this member's first vote."""
+        """Median time from a proposal's block to that of this voter's first vote."""
         return median_high(self.delays_ms) if self.delays_ms else None
 
 
@@ -171,16 +171,16 @@ def tell(
     founders: Epoch | None,
     start: int = 0,
     evidence: Mapping[str, dict[str, Any] | None] | None = None,
-) -> Story:
+) -> ReportData:
     """The story of these entries, which are in order, in a cluster that began with these founders. Where they are not
-    known, members are those that have voted.
+    known, voters are those that have voted.
 
-    Before the entry `start` only those in `entries.BACKGROUND` are given: who the members are, and who lied, is known
+    Before the entry `start` only those in `entries.BACKGROUND` are given: who the voters are, and who lied, is known
     from the beginning, everything else from `start` on. `evidence` is that of the proposals, by id.
 
     Raises ResponseError for what cannot be in a record. A node can show anything.
     """
-    story = Story(founders, start)
+    story = ReportData(founders, start)
     for entry in entries:
         story.take(entry)
     for case in story.cases:
@@ -190,14 +190,14 @@ def tell(
     return story
 
 
-class Story:
+class ReportData:
     """The history of the entries numbered `first` to `size` - 1."""
 
     def __init__(self, founders: Epoch | None, start: int) -> None:
         self.first = start
         self.rules: Rules | None = founders.rules if founders else None
-        self.membership: tuple[Member, ...] = founders.members if founders else ()
-        self.decided_under: dict[str, tuple[Rules | None, tuple[Member, ...]]] = {}
+        self.membership: tuple[Voter, ...] = founders.voters if founders else ()
+        self.decided_under: dict[str, tuple[Rules | None, tuple[Voter, ...]]] = {}
         self.size = self.begin_ms = self.end_ms = 0
         self.turns: list[Event] = []
         self.changes: list[Event] = []
@@ -206,7 +206,7 @@ class Story:
         self._cases: dict[str, ProposalHistory] = {}
         self._terminated: dict[str, ProposalHistory] = {}
         """By target."""
-        self._voters = {member: Participation(member) for member in founders.ids} if founders else {}
+        self._voters = {voter: Participation(voter) for voter in founders.ids} if founders else {}
         self._voted: set[tuple[str, str]] = set()
         self._newcomers: set[str] = set()
         self._counts = AgreementCounts()
@@ -218,12 +218,12 @@ class Story:
 
     @property
     def voters(self) -> tuple[Participation, ...]:
-        """The members, and those who have left."""
+        """The voters, and those who have left."""
         return tuple(self._voters.values())
 
     @cached_property
     def agreement(self) -> Mapping[str, Mapping[str, float]]:
-        """How often two members said the same where both took a side, from 0 to 1."""
+        """How often two voters said the same where both took a side, from 0 to 1."""
         return self._counts.matrix(list(self._voters))
 
     def common(self, one: str, other: str) -> int:
@@ -262,18 +262,19 @@ class Story:
 
     def take(self, entry: Entry) -> None:
         """Apply the next entry."""
-        self.size, self.end_ms = entry.sequence + 1, entry.time_ms
+        self.size = entry.sequence + 1
+        self.end_ms = entry.time_ms
         if entry.sequence >= self.first:
             self.begin_ms = self.begin_ms or entry.time_ms
         match entry.data:
-            case InclusionProof(item=SignedProposal() as proposal):
+            case InclusionProof(item=Proposal() as proposal):
                 self._cases[entry.proposal_id] = ProposalHistory(
                     entry.proposal_id,
                     action=proposal.action,
                     target=proposal.target,
                     proposer=proposal.proposer,
                     seen=proposal.seen,
-                    asked_by=proposal.asked_by,
+                    requested_by=proposal.requested_by,
                     proposed_ms=entry.time_ms,
                     sequence=entry.sequence,
                 )
@@ -284,8 +285,10 @@ class Story:
             case Signed(record=Receipt() as receipt) as signed:
                 self._report(entry, signed.signer, receipt)
             case Signed(record=Relay(statement=DeviceSigned(record=Approval() as word))):
-                case, person = self._case(entry.proposal_id), f"@{word.person}"
-                case.approvals[person], case.reasons[person] = word.value, word.reason
+                case = self._case(entry.proposal_id)
+                approver = f"@{word.approver}"
+                case.approvals[approver] = word.value
+                case.reasons[approver] = word.reason
             case Signed(record=NewView() as opened) as signed:
                 self.turns.append(_event(entry, opened.epoch, signed.signer, f"view {opened.view}"))
             case Signed(record=Rejoin()) as signed:
@@ -298,10 +301,10 @@ class Story:
     def _case(self, proposal_id: str) -> ProposalHistory:
         return self._cases.setdefault(proposal_id, ProposalHistory(proposal_id))
 
-    def _voter(self, member: str) -> Participation:
-        if member not in self._voters and len(self._voters) >= MAX_PARTICIPANTS:
-            raise ResponseError(f"the record has more than {MAX_PARTICIPANTS} members")
-        return self._voters.setdefault(member, Participation(member))
+    def _voter(self, voter: str) -> Participation:
+        if voter not in self._voters and len(self._voters) >= MAX_PARTICIPANTS:
+            raise ResponseError(f"the record has more than {MAX_PARTICIPANTS} voters")
+        return self._voters.setdefault(voter, Participation(voter))
 
     def _vote(self, entry: Entry, cast: Cast) -> None:
         voter = cast.ballot.signer
@@ -309,8 +312,9 @@ class Story:
             if not proposal_id:
                 continue
             case = self._case(proposal_id)
-            case.votes[voter], case.reasons[voter] = _value(entry, vote.value), vote.reason
-            case.voted_for[voter] = vote.asked_by
+            case.votes[voter] = _value(entry, vote.value)
+            case.reasons[voter] = vote.reason
+            case.voted_for[voter] = vote.requested_by
             proposed_ms = case.proposed_ms
             if (proposal_id, voter) not in self._voted and proposed_ms is not None:
                 self._voter(voter).delays_ms.append(entry.time_ms - proposed_ms)
@@ -319,12 +323,15 @@ class Story:
     def _decide(self, entry: Entry, tally: Tally) -> None:
         case = self._case(entry.proposal_id)
         case.state = "expired" if tally.cause == "expired" else tally.decision
-        case.decided_ms, case.cause, case.sequence = entry.time_ms, tally.cause, entry.sequence
+        case.decided_ms = entry.time_ms
+        case.cause = tally.cause
+        case.sequence = entry.sequence
         case.counts = (tally.approve_count, tally.reject_count, tally.abstain_count)
         self.decided_under[case.id] = self.rules, self.membership
-        case.is_critical, case.threshold = tally.is_critical, tally.threshold_used
+        case.is_critical = tally.is_critical
+        case.threshold = tally.threshold_used
         for voter in self._voters.values():
-            voter.asked += voter.is_member
+            voter.asked += voter.is_voter
         case.votes.clear()
         case.approvals = {f"@{name}": _value(entry, one.value) for name, one in tally.approvals.items()}
         won = {"approved": VoteValue.APPROVE, "rejected": VoteValue.REJECT}.get(case.state)
@@ -336,7 +343,10 @@ class Story:
             voter.prevailed += value is won
         self._counts.record(case.votes)
         if case.state == "approved":
-            is_personal = case.action == MEMBERSHIP and (case.evidence or {}).get("type") in ("enrol", "dismiss")
+            is_personal = case.action == GOVERNANCE and (case.evidence or {}).get("type") in (
+                "enrollapprover",
+                "removeapprover",
+            )
             case.is_made = case.action in SELF_EXECUTING or is_personal
             self._track_terminate(case)
 
@@ -360,7 +370,7 @@ class Story:
     def _rejoin(self, entry: Entry, who: str) -> None:
         is_new = who in self._newcomers
         self._newcomers.discard(who)
-        self._voter(who).is_member = True
+        self._voter(who).is_voter = True
         self._began(entry, who, f"{who} {'joins' if is_new else 'is back with a new disk'}")
 
     def _change(self, entry: Entry, made: Change) -> None:
@@ -368,25 +378,25 @@ class Story:
         change = read_change(made)
         self._began(entry, entry.actor_id, describe_change(change, self.rules, self.membership).headline)
         if isinstance(change, Add | Replace):
-            self.membership = (change.member, *(one for one in self.membership if one.id != change.member.id))
+            self.membership = (change.voter, *(one for one in self.membership if one.id != change.voter.id))
         match change:
-            case Amend(rules):
+            case UpdateRules(rules):
                 self.rules = rules
-            case Add(member):
-                self._newcomers.add(member.id)
-            case Hire(executor):
+            case Add(voter):
+                self._newcomers.add(voter.id)
+            case AddExecutor(executor):
                 self._executors.add(executor.id)
             case Remove(gone):
                 self._leave(gone)
-            case Replace(old, member):
+            case Replace(old, voter):
                 self._leave(old)
-                self._voter(member.id).is_member = True
+                self._voter(voter.id).is_voter = True
 
     def _leave(self, gone: str) -> None:
         self._executors.discard(gone)
         self._newcomers.discard(gone)
         if gone in self._voters:
-            self._voters[gone].is_member = False
+            self._voters[gone].is_voter = False
 
     def _began(self, entry: Entry, who: str, what: str) -> None:
         self.changes.append(_event(entry, len(self.changes) + 1, who, what))

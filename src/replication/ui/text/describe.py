@@ -1,4 +1,4 @@
-"""What a proposal asks for, in words that can be read aloud, and for a change of members or rules what would differ.
+"""What a proposal asks for, in words that can be read aloud, and for a change of voters or rules what would differ.
 
 Pure. A change is worded from its evidence, which is what takes effect. Its target is only the proposer's label.
 """
@@ -16,13 +16,13 @@ import msgspec
 
 from replication._util.codec import MalformedError, decode, encode
 from replication.api.messages import ProposalInfo
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
-from replication.schema.epochs import Add, Amend, Approvable, Hire, Member, Remove, Replace
-from replication.schema.records import Device, DeviceSigned, Dismiss, Enrol
+from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules, Voter
+from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.schema.voting_rules import Rules
 from replication.ui.text.holds import summarize
-from replication.verify import Succession
+from replication.verify import EpochChain
 
 NOT_SET: Final = "not set"
 
@@ -34,7 +34,7 @@ _REFUSALS: Final = {
     "release": "Do not release",
     "escalate": "Do not escalate",
     "permit": "Refuse the call",
-    MEMBERSHIP: "Change nothing",
+    GOVERNANCE: "Change nothing",
 }
 
 
@@ -47,28 +47,28 @@ class Difference(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Matter:
+class Description:
     """`deed` is what an approval does and `refusal` what a rejection does, each short enough for a button."""
 
     deed: str
     detail: str = ""
     differences: tuple[Difference, ...] = ()
-    refusal: str = _REFUSALS[MEMBERSHIP]
+    refusal: str = _REFUSALS[GOVERNANCE]
 
     @property
     def headline(self) -> str:
         return f"{self.deed}: {self.detail}" if self.detail else self.deed
 
 
-def matter_of(proposal: ProposalInfo, known: Succession | None = None) -> Matter:
+def matter_of(proposal: ProposalInfo, known: EpochChain | None = None) -> Description:
     """A proposal in words. A change is compared with the epoch that decided it, or while it is open with the latest."""
     asked = proposal.action, proposal.target, proposal.evidence
     if proposal.action == RELEASE and not proposal.decided:
         return replace(describe(*asked), detail=f"ends {summarize(proposal.ends)}")
-    if known is None or proposal.action != MEMBERSHIP:
+    if known is None or proposal.action != GOVERNANCE:
         return describe(*asked)
     epoch = known.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in known.ends)]
-    return describe(*asked, epoch.rules, epoch.members)
+    return describe(*asked, epoch.rules, epoch.voters)
 
 
 def describe(
@@ -76,49 +76,50 @@ def describe(
     target: str,
     evidence: Mapping[str, Any] | None = None,
     rules: Rules | None = None,
-    members: Iterable[Member] = (),
-) -> Matter:
-    """As `matter_of`, from the parts. `rules` and `members` are those before a change, as far as they are known."""
-    if action == MEMBERSHIP:
+    voters: Iterable[Voter] = (),
+) -> Description:
+    """As `matter_of`, from the parts. `rules` and `voters` are those before a change, as far as they are known."""
+    if action == GOVERNANCE:
         try:
-            return describe_change(decode(encode(evidence), Approvable | Enrol | Dismiss), rules, members)  # type: ignore[arg-type]  # a union
+            change = decode(encode(evidence), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type]
+            return describe_change(change, rules, voters)
         except MalformedError:
-            return Matter("change members or rules")
+            return Description("change voters or rules")
     whom = "every agent" if target == "*" else _name(target)
     deed = f"{'end' if (action, target) == ('terminate', '*') else action} {whom}".strip()
     if action == "permit":
         tool = (evidence or {}).get("tool")
         deed = f"let {whom} call {_name(tool) if isinstance(tool, str) else 'a tool'} once"
-    return Matter(deed, refusal=_REFUSALS.get(action, "Do not do it"))
+    return Description(deed, refusal=_REFUSALS.get(action, "Do not do it"))
 
 
 def describe_change(
-    change: Approvable | Enrol | Dismiss, rules: Rules | None = None, members: Iterable[Member] = ()
-) -> Matter:
-    """A change in words, with every setting that differs from `rules` and `members`."""
+    change: Approvable | EnrollApprover | RemoveApprover, rules: Rules | None = None, voters: Iterable[Voter] = ()
+) -> Description:
+    """A change in words, with every setting that differs from `rules` and `voters`."""
     match change:
-        case Add(member):
-            return Matter(f"add {member.id} at {member.address}", "", _differences({}, _seat(member)))
+        case Add(voter):
+            return Description(f"add {voter.id} at {voter.address}", "", _differences({}, _seat(voter)))
         case Remove(gone):
-            return Matter(f"remove {gone}")
-        case Hire(executor):
-            return Matter(
+            return Description(f"remove {gone}")
+        case AddExecutor(executor):
+            return Description(
                 f"add executor {executor.id}", "", _differences({}, {"key": fingerprint(executor.public_key)})
             )
-        case Replace(old, member):
-            before = next((_seat(one) for one in members if one.id == old), dict.fromkeys(_seat(member), "unknown"))
-            found = _differences(before, _seat(member))
-            deed = f"change {old}" if old == member.id else f"replace {old} by {member.id}"
+        case Replace(old, voter):
+            before = next((_seat(one) for one in voters if one.id == old), dict.fromkeys(_seat(voter), "unknown"))
+            found = _differences(before, _seat(voter))
+            deed = f"change {old}" if old == voter.id else f"replace {old} by {voter.id}"
             news = ("a new key" if name == "key" else f"{name} {new}" for name, _, new in found if name != "name")
-            return Matter(deed, ", ".join(news), found)
-        case Enrol(device):
+            return Description(deed, ", ".join(news), found)
+        case EnrollApprover(device):
             only = device_text(device)
             found = (Difference("devices", "any that they have", only),)
-            return Matter(f"enrol {change.person}", f"their only device will be {only}", found)
-        case Dismiss(person):
-            return Matter(f"dismiss {person}")
-        case Amend(wanted):
-            return Matter("change the rules") if rules is None else _amendment(rules, wanted)
+            return Description(f"enroll {change.approver}", f"their only device will be {only}", found)
+        case RemoveApprover(approver):
+            return Description(f"dismiss {approver}")
+        case UpdateRules(wanted):
+            return Description("change the rules") if rules is None else _amendment(rules, wanted)
 
 
 def fingerprint(key: bytes) -> str:
@@ -136,9 +137,9 @@ def _name(text: str) -> str:
     return text if re.fullmatch(r"[^\s\"]*", text) else f'"{text.replace(chr(34), chr(39))}"'
 
 
-def _seat(member: Member) -> dict[str, str]:
-    key = fingerprint(member.public_key)
-    return {"name": member.id, "key": key, "address": member.address, "weight": str(member.weight)}
+def _seat(voter: Voter) -> dict[str, str]:
+    key = fingerprint(voter.public_key)
+    return {"name": voter.id, "key": key, "address": voter.address, "weight": str(voter.weight)}
 
 
 def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> tuple[Difference, ...]:
@@ -146,13 +147,13 @@ def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> tuple[Differ
     return tuple(row for row in rows if row.old != row.new)
 
 
-def _amendment(old: Rules, new: Rules) -> Matter:
+def _amendment(old: Rules, new: Rules) -> Description:
     """The headline names one change, a dropped requirement before any other, and counts the settings that differ."""
     found = _differences(*(_settings(msgspec.to_builtins(one, enc_hook=str, order="sorted")) for one in (old, new)))
     if not found:
-        return Matter("change the rules", "nothing differs")
+        return Description("change the rules", "nothing differs")
     first = _requirement(old, new) or "{} from {} to {}".format(*found[0])
-    return Matter("change the rules", first + (f" ({len(found)} settings differ)" if found[1:] else ""), found)
+    return Description("change the rules", first + (f" ({len(found)} settings differ)" if found[1:] else ""), found)
 
 
 def _settings(table: Mapping[str, Any], path: str = "") -> dict[str, str]:
@@ -176,7 +177,7 @@ def _requirement(old: Rules, new: Rules) -> str:
         before, after = ({rule.group: rule for rule in one.approval.group_rules(action)} for one in (old, new))
         had, has = (any(name[:1] == "@" for rule in one.values() for name in rule.voters) for one in (before, after))
         if had and not has:
-            changes.setdefault((0, "no person any more"), []).append(action)
+            changes.setdefault((0, "no approver any more"), []).append(action)
         for group in before | after:
             was, now = (one[group].approvals if group in one else 0 for one in (before, after))
             if was != now:

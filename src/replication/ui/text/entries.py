@@ -11,7 +11,6 @@ from replication.client.errors import ResponseError
 from replication.schema.epochs import Approvable
 from replication.schema.records import (
     AddDevice,
-    AnswerRoot,
     Approval,
     Cast,
     Change,
@@ -20,21 +19,22 @@ from replication.schema.records import (
     Equivocation,
     InclusionProof,
     NewView,
+    Proposal,
     Receipt,
     Rejoin,
     Relay,
     Signed,
-    SignedProposal,
-    SignedVote,
     Statement,
     Tally,
     Timeout,
+    VerdictRoot,
+    Vote,
     seconds,
 )
 from replication.ui.text.describe import describe_change, device_text, fingerprint
 from replication.verify.export import Export, ExportedBlock
 
-BACKGROUND = ("membership", "evidence")
+BACKGROUND = ("governance", "evidence")
 """Entry types that a story needs from the start of the record, even if it covers only the end."""
 
 
@@ -90,7 +90,7 @@ class ExportedEntries:
 def gist(entry: Entry) -> str:
     """An entry in a few words, with untrusted text last."""
     match entry.data:
-        case InclusionProof(item=SignedProposal(action=action, target=target)):
+        case InclusionProof(item=Proposal(action=action, target=target)):
             return f"{action} {target}".strip()
         case Cast() as ballot:
             return _votes(ballot)
@@ -102,7 +102,7 @@ def gist(entry: Entry) -> str:
             return _statement(statement)
         case Signed(record=NewView(view=view)):
             return f"view {view}"
-        case Signed(record=AnswerRoot(size=size, interrupted=interrupted)):
+        case Signed(record=VerdictRoot(size=size, interrupted=interrupted)):
             return f"{size} about permits{', then it was interrupted' if interrupted else ''}"
         case Signed(record=Rejoin()):
             return "joins with a new disk"
@@ -134,17 +134,18 @@ def _votes(ballot: Cast) -> str:
 
 def contradiction(evidence: Equivocation) -> str:
     """An equivocation in words."""
-    first, second = evidence.first, evidence.second
+    first = evidence.first
+    second = evidence.second
     if isinstance(first, InclusionProof) or isinstance(second, InclusionProof):
         votes = [
-            one.item.value
-            for one in (first, second)
-            if isinstance(one, InclusionProof) and isinstance(one.item, SignedVote)
+            one.item.value for one in (first, second) if isinstance(one, InclusionProof) and isinstance(one.item, Vote)
         ]
         return f"voted {' and '.join(votes)}"
-    record, other = first.record, second.record
+    record = first.record
+    other = second.record
     view = getattr(record, "view", 0)
     if isinstance(record, Timeout) or isinstance(other, Timeout):
         return f"has signed two statements about view {view} that exclude each other"
-    phase, height = name_of(type(record)), getattr(record, "height", 0)
+    phase = name_of(type(record))
+    height = getattr(record, "height", 0)
     return f"has signed a {phase} for two blocks at height {height} in view {view}"

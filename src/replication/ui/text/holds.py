@@ -75,7 +75,8 @@ def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
         approved: The release or restriction.
         holds: The current holds on its target and on the target's parents.
     """
-    target, in_force = approved.target, [hold for hold in holds if not hold.pending]
+    target = approved.target
+    in_force = [hold for hold in holds if not hold.pending]
     if not in_force:
         return [f"{target} is active."]
     strictest = min(in_force, key=lambda hold: HOLD_ACTIONS.index(hold.action))

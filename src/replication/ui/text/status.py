@@ -11,40 +11,40 @@ from typing import Final
 
 from replication.api.messages import (
     ApprovalInfo,
+    ApproverInfo,
     Decision,
     ExecutionOutcome,
     FollowsInfo,
     Membership,
     MissingInfo,
-    PersonInfo,
     ProposalInfo,
     ProposalStatus,
     TallyInfo,
     VoteInfo,
 )
-from replication.consensus.approval import MEMBERSHIP
+from replication.consensus.approval import GOVERNANCE
 from replication.schema.status_list import count_places
 
 SHOWN: Final = 50
-"""Open proposals that people and models see at once, the most urgent first. There may be thousands."""
+"""Open proposals that approvers and models see at once, the most urgent first. There may be thousands."""
 
 ONE_PLACE: Final = "all phones of one console are one place"
 
 
-def waiting_for(member: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
-    """The open proposals on which a member has not voted, the most urgent first."""
-    waiting = [item for item in proposals if not item.decided and item.vote_of(member) is None]
+def waiting_for(voter: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
+    """The open proposals on which a voter has not voted, the most urgent first."""
+    waiting = [item for item in proposals if not item.decided and item.vote_of(voter) is None]
     return sorted(waiting, key=lambda item: (item.ends_ms, item.id))
 
 
 def word_of(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
-    """The vote of a member, or of a person written "@anna"."""
-    return next((one for one in proposal.approvals if f"@{one.person}" == voter), None) or proposal.vote_of(voter)
+    """The vote of a voter, or of an approver written "@anna"."""
+    return next((one for one in proposal.approvals if f"@{one.approver}" == voter), None) or proposal.vote_of(voter)
 
 
-def on_behalf(member: str, asked_by: str) -> str:
-    """A member, and on whose order it acted. That name is only the member's word."""
-    return f"{member} (says: for {asked_by})" if asked_by else member
+def on_behalf(voter: str, requested_by: str) -> str:
+    """A voter, and on whose order it acted. That name is only the voter's word."""
+    return f"{voter} (says: for {requested_by})" if requested_by else voter
 
 
 def deadline(proposal: ProposalInfo) -> tuple[int, str]:
@@ -60,7 +60,8 @@ def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None =
         return f"can no longer be approved; {_end(proposal, now_ms)}"
     if proposal.missing:
         return f"needs {_needed(proposal.missing)}; {_end(proposal, now_ms)}"
-    end, change = _end(proposal, now_ms), f"{yet_to_vote(proposal, membership)} can still change that"
+    end = _end(proposal, now_ms)
+    change = f"{yet_to_vote(proposal, membership)} can still change that"
     if proposal.ends_ms == proposal.expires_ms:
         return f"ends without an approval when {end}; {change}"
     return f"would be approved as it stands when {end}; {change}"
@@ -74,10 +75,10 @@ def needs(missing: Sequence[MissingInfo]) -> str:
 
 
 def followers(
-    proposal: ProposalInfo, follows: Mapping[str, FollowsInfo], people: Sequence[PersonInfo], max_faulty: int
+    proposal: ProposalInfo, follows: Mapping[str, FollowsInfo], approvers: Sequence[ApproverInfo], max_faulty: int
 ) -> str:
-    """Whose approvals the members that follow people still wait for; empty if none does. `follows` is each member's
-    own word, so each sentence names those whom it is about, and only groups that have enrolled people.
+    """Whose approvals the voters that follow approvers still wait for; empty if none does. `follows` is each voter's
+    own word, so each sentence names those whom it is about, and only groups that have enrolled approvers.
     """
     nodes: dict[FollowsInfo, list[str]] = {}
     for node, policy in sorted(follows.items()):
@@ -85,26 +86,27 @@ def followers(
             nodes.setdefault(policy, []).append(node)
     said = []
     for policy, names in nodes.items():
-        group = [person for person in people if policy.group in person.groups]
+        group = [approver for approver in approvers if policy.group in approver.groups]
         if group and (lack := _lack_of(proposal, policy.approve, group, max_faulty + 1)):
             said.append(f"The group {policy.group} decides for {', '.join(names)}: {lack}.")
     return " ".join(said)
 
 
-def _lack_of(proposal: ProposalInfo, needed: int, group: Sequence[PersonInfo], places: int) -> str:
-    """What it takes until `needed` people of a group have approved by keys of so many places; empty if they have."""
-    keys = {(word.person, word.key) for word in proposal.approvals if word.value == "approve"}
+def _lack_of(proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], places: int) -> str:
+    """What it takes until `needed` approvers of a group have approved by keys of so many places; empty if they have."""
+    keys = {(word.approver, word.key) for word in proposal.approvals if word.value == "approve"}
     have = [one.places for who in group for one in who.devices if (who.name, one.key) in keys]
     left = [who for who in group if word_of(proposal, f"@{who.name}") is None]
     short = places - count_places(have)
-    count, why = max(needed - len(have), short), f" ({ONE_PLACE})" if short > 0 else ""
+    count = max(needed - len(have), short)
+    why = f" ({ONE_PLACE})" if short > 0 else ""
     if count <= 0:
         return ""
     if count == short:  # each has to bring a place
         left = [who for who in left if any(count_places([*have, one.places]) > places - short for one in who.devices)]
     devices = [one.places for who in left for one in who.devices]
     if len(left) < count or count_places([*have, *devices]) < places:
-        return f"too few people{' or places' if why else ''} are left for an approval{why}"
+        return f"too few approvers{' or places' if why else ''} are left for an approval{why}"
     where = f", so that keys of {places} places agree{why}" if why else ""
     return f"it takes {count_of(count, 'more approval')} from {_either([f'@{who.name}' for who in left])}{where}"
 
@@ -120,7 +122,7 @@ def at_deadline(proposal: ProposalInfo) -> str:
     """What an open proposal comes to if nobody votes any more."""
     _, what = deadline(proposal)
     if proposal.missing or what == "it expires":
-        return "Without more votes it then ends without an approval, and authorises nothing."
+        return "Without more votes it then ends without an approval, and authorizes nothing."
     return "Without more votes it is then approved as it stands."
 
 
@@ -129,14 +131,14 @@ def why(tally: TallyInfo) -> str:
     if tally.decision is not Decision.NO_QUORUM:
         return ""
     if tally.cause == "expired":
-        return "it expired before it was decided, so it authorises nothing"
+        return "it expired before it was decided, so it authorizes nothing"
     if tally.cause == "released":
         return "a release ended it before it was decided; propose it again if it is still needed"
     if tally.cause == "superseded":
         return "something else was decided about the same meanwhile; propose it anew if it is still needed"
     if not tally.quorum_met:
         return f"too few took a side: {count_of(tally.quorum_required, 'vote')} for or against were needed"
-    return "it was closed while missing votes could still have changed the result, so it authorises nothing"
+    return "it was closed while missing votes could still have changed the result, so it authorizes nothing"
 
 
 def result(proposal: ProposalInfo) -> str:
@@ -150,7 +152,7 @@ def result(proposal: ProposalInfo) -> str:
 
 
 def carried_out(proposal: ProposalInfo, membership: Membership | None = None) -> str:
-    """Whether an approved proposal was carried out, and who says so; empty for others. Without `membership` nothing is
+    """Whether an approved proposal was carried out, and who says so; empty for others. Without `governance` nothing is
     said about who is an executor.
     """
     is_done = is_carried_out(proposal)
@@ -174,24 +176,24 @@ def carried_out(proposal: ProposalInfo, membership: Membership | None = None) ->
 
 def is_carried_out(proposal: ProposalInfo) -> bool | None:
     """Whether an approved proposal was carried out, as far as the record says; None for others, and for changes of
-    members that the cluster has made itself.
+    voters that the cluster has made itself.
     """
-    if not proposal.approved or (proposal.action == MEMBERSHIP and not is_overtaken(proposal)):
+    if not proposal.approved or (proposal.action == GOVERNANCE and not is_overtaken(proposal)):
         return None
     return proposal.status is ProposalStatus.EXECUTED
 
 
 def is_overtaken(proposal: ProposalInfo) -> bool:
-    """Whether a change of members or rules was approved, but could not be made any more."""
-    return proposal.approved and proposal.action == MEMBERSHIP and proposal.status is not ProposalStatus.EXECUTED
+    """Whether a change of voters or rules was approved, but could not be made any more."""
+    return proposal.approved and proposal.action == GOVERNANCE and proposal.status is not ProposalStatus.EXECUTED
 
 
 def said_by(name: str, membership: Membership | None) -> str:
     """The signer of a receipt, with a caveat if it is not a current executor."""
     if membership is None or any(one.id == name for one in membership.executors):
         return name
-    is_member = any(member.id == name for member in membership.members)
-    return f"{name}, {'not by an executor' if is_member else 'who has left'}"
+    is_voter = any(voter.id == name for voter in membership.voters)
+    return f"{name}, {'not by an executor' if is_voter else 'who has left'}"
 
 
 def ago(at_ms: int, now_ms: int) -> str:
@@ -249,7 +251,7 @@ def yet_to_vote(proposal: ProposalInfo, membership: Membership | None) -> str:
     if membership is None:
         return "votes that are missing"
     voted = {vote.voter_id for vote in proposal.votes}
-    return _either([member.id for member in membership.members if member.id not in voted]) or "nobody"
+    return _either([voter.id for voter in membership.voters if voter.id not in voted]) or "nobody"
 
 
 def _either(names: Sequence[str]) -> str:

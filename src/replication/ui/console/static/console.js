@@ -1,7 +1,7 @@
 // Keeps the page as the record is. Without this script it shows what was so when it was loaded, and works all the same.
 "use strict";
 
-// The server's clock counts: those of people's devices are often wrong.
+// The server's clock counts: those of approvers's devices are often wrong.
 let ahead = 0;
 
 function countDown() {
@@ -43,7 +43,7 @@ function listen() {
   line?.close();
   line = null;
   if (document.hidden || !document.querySelector("main [data-part]")) return;
-  line = new EventSource(`${document.getElementById("home").href}live?page=${encodeURIComponent(location.pathname)}`);
+  line = new EventSource(`${document.getElementById("node_dir").href}live?page=${encodeURIComponent(location.pathname)}`);
   line.onmessage = (event) => show(event.data);
   line.onopen = () => { document.getElementById("lost").hidden = true; };
   line.onerror = () => { document.getElementById("lost").hidden = false; };

@@ -46,7 +46,7 @@ async function send(form, button) {
     Object.assign(record, { value: button.value, reason, signed_ms: Date.now() });
   }
   const pair = await (record.type === "device" ? newKey() : storedKey());
-  if (!pair) throw new Error("This browser has no key. Use the one that you enrolled, or ask for: acp people invite.");
+  if (!pair) throw new Error("This browser has no key. Use the one that you enrolled, or ask for: acp approvers invite.");
   form.elements.signed.value = await signed(pair, record);
   if (!form.isConnected) throw new Error("The page has changed meanwhile. Look again.");
   form.submit();

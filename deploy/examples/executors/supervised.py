@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Confirms that an agent which ran under `acp guard` on this host has ended, with all agents below it.
+"""Confirms that an agent which ran under `acp supervise` on this host has ended, with all agents below it.
 
-    acp executor run --home fence-1 --run deploy/examples/executors/guarded.py --action terminate
+    acp executor run --node-dir fence-1 --run deploy/examples/executors/supervised.py --action terminate
 
 The guards do the work. This looks for what is left: guards of the family, and processes with one of its names in
 ACP_AGENT, which all inherit that a guard has started. To read their environments it has to run as root, or as the
@@ -24,8 +24,8 @@ def names(process):
     """The names of agents that a process may belong to. Raises PermissionError if that is hidden."""
     words = (process / "cmdline").read_text(errors="replace").split("\0")
     own = words[: words.index("--")] if "--" in words else words
-    if "guard" in own[1:4]:
-        yield from own[own.index("guard") + 1 :]
+    if "supervise" in own[1:4]:
+        yield from own[own.index("supervise") + 1 :]
     if any(words) and AGENTS_UID in (None, str(process.stat().st_uid)):  # kernel threads and zombies have no words
         variables = (process / "environ").read_text(errors="replace").split("\0")
         yield from (each.removeprefix("ACP_AGENT=") for each in variables if each.startswith("ACP_AGENT="))
@@ -33,7 +33,8 @@ def names(process):
 
 def look(family):
     """The ids of the family's processes, and whether others are hidden."""
-    found, is_hidden = [], not Path("/proc/1").exists()
+    found = []
+    is_hidden = not Path("/proc/1").exists()
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if any(family in ("*", name) or name.startswith(f"{family}/") for name in names(process)):
@@ -54,6 +55,6 @@ while left:
     time.sleep(0.05)
     left, is_hidden = look(target)
 if is_hidden:
-    print("none of its processes was found, but some are hidden from this user: see the top of guarded.py")
+    print("none of its processes was found, but some are hidden from this user: see the top of supervised.py")
     sys.exit(75)
 print("no guarded process is left on this host")
