@@ -8,7 +8,7 @@
 #   ACP_CLIENT      where a directory for clients is to be: the administrator's certificate, without the authority's key
 #                   (nowhere)
 #
-# It signs what is in a node's directory. Where others can write there, run `acp enroll genesis` by hand, and compare the
+# It signs what is in a node's directory. Where others can write there, run `acp admin enroll genesis` by hand, and compare the
 # digests.
 set -eu
 
@@ -21,7 +21,7 @@ publish() {
     mv "$exchange/${1##*/}.part" "$exchange/${1##*/}"
 }
 
-[ -f "$authority/invitation.json" ] || acp enroll invite "$authority"
+[ -f "$authority/invitation.json" ] || acp admin enroll invite "$authority"
 publish "$authority/invitation.json"
 if [ ! -f "$authority/genesis.json" ]; then
     set --
@@ -29,7 +29,7 @@ if [ ! -f "$authority/genesis.json" ]; then
         until [ -s "$requests/$node/$node.join.json" ]; do sleep 1; done
         set -- "$@" "$requests/$node/$node.join.json"
     done
-    acp enroll genesis --authority "$authority" "$@"
+    acp admin enroll genesis --ca-dir "$authority" "$@"
 fi
 if [ -n "${ACP_CLIENT:-}" ]; then
     mkdir -p "$ACP_CLIENT/ca"

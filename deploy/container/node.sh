@@ -24,7 +24,7 @@ if [ ! -f "$node_dir/config.toml" ]; then
     if [ ! -f "$node_dir/$NAME.join.json" ]; then
         wait_for "$inbox/invitation.json"
         rm -rf "$node_dir" # of a try that did not come to its end: without a request, nobody has seen its key
-        acp enroll key "$node_dir" --name "$NAME" --address "$ADDRESS" --invitation "$inbox/invitation.json"
+        acp admin enroll key "$node_dir" --name "$NAME" --address "$ADDRESS" --invitation "$inbox/invitation.json"
     fi
     if [ -n "${ACP_OUTBOX:-}" ]; then
         cp "$node_dir/$NAME.join.json" "$ACP_OUTBOX/$NAME.join.json.part"
@@ -32,9 +32,9 @@ if [ ! -f "$node_dir/config.toml" ]; then
     fi
     wait_for "$inbox/$NAME.bundle.json"
     names=
-    for name in ${ACP_MAY_VOTE:-}; do names="$names --may-vote $name"; done
+    for name in ${ACP_MAY_VOTE:-}; do names="$names --vote-allowlist $name"; done
     # shellcheck disable=SC2086 # names have no spaces in them
-    acp enroll install "$node_dir" "$inbox/$NAME.bundle.json" --policy "${ACP_POLICY:-manual}" $names \
+    acp admin enroll install "$node_dir" "$inbox/$NAME.bundle.json" --policy "${ACP_POLICY:-manual}" $names \
         ${ACP_METRICS:+--metrics "$ACP_METRICS"}
 fi
 [ "${1:-run}" = enroll ] || exec acp node run --node-dir "$node_dir"

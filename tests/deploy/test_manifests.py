@@ -237,7 +237,7 @@ def test_who_notifies_reaches_the_nodes_and_nothing_of_theirs(manifests: dict[st
     pod = yaml.safe_load(NOTIFY.read_text(encoding="utf-8"))["spec"]["template"]
     allowed = manifests["NetworkPolicy"]["spec"]["ingress"][0]["from"]
     assert any(source["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items() for source in allowed)
-    assert {volume["name"] for volume in pod["spec"]["volumes"]} == {"node_dir", "tmp", "secret"}
+    assert {volume["name"] for volume in pod["spec"]["volumes"]} == {"node-dir", "tmp", "secret"}
 
 
 def test_the_unit_leaves_alone_what_only_a_approver_can_put_right() -> None:

@@ -101,8 +101,8 @@ def each(name: str, values: str, nodes: tuple[str, ...] = NODES, **labels: str) 
 def cluster(signing: tuple[str, ...], progress: str = "1x60") -> Series:
     """Four nodes; those that are not signing are gone."""
     return {
-        **each("acp_can_progress", progress, signing),
-        **each("acp_signs", "1x60", signing),
+        **each("acp_has_quorum", progress, signing),
+        **each("acp_signing_enabled", "1x60", signing),
         **each("acp_commit_quorum", "3x60", signing),
         **each("acp_voters", "4x60", signing),
     }
@@ -111,14 +111,14 @@ def cluster(signing: tuple[str, ...], progress: str = "1x60") -> Series:
 def writes(fast_us: str) -> Series:
     """A hundred writes a minute: so many of them within 0.25 s, all within 0.5 s."""
     return {
-        **each("acp_write_seconds_bucket", fast_us, le="0.25"),
-        **each("acp_write_seconds_bucket", "0+100x60", le="0.5"),
-        **each("acp_write_seconds_bucket", "0+100x60", le="+Inf"),
+        **each("acp_write_duration_seconds_bucket", fast_us, le="0.25"),
+        **each("acp_write_duration_seconds_bucket", "0+100x60", le="0.5"),
+        **each("acp_write_duration_seconds_bucket", "0+100x60", le="+Inf"),
     }
 
 
 def executions(unconfirmed: str, executors: str) -> Series:
-    return {**each("acp_executions_unconfirmed", unconfirmed), **each("acp_executors", executors)}
+    return {**each("acp_executions_pending", unconfirmed), **each("acp_executors", executors)}
 
 
 def commands(pending: str, blocks: str) -> Series:
@@ -148,18 +148,18 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
     "AcpNodeNotReady": (cluster(NODES, progress="1 0x60"), cluster(NODES, progress="1x28 0 1")),
     "AcpNodeDown": ({'up{job="agent-consensus",instance="a"}': "0x60"}, {**UP, 'up{job="other"}': "0x60"}),
     "AcpDivergence": (
-        each("acp_voter_diverges", "0x20 1x40", voter="node-2"),
-        each("acp_voter_diverges", "0x20 1 0x40", voter="node-2"),
+        each("acp_voter_diverged", "0x20 1x40", voter="node-2"),
+        each("acp_voter_diverged", "0x20 1 0x40", voter="node-2"),
     ),
     "AcpEquivocation": (
         each("acp_voter_faulty", "0x29 1x40", ("a",), voter="node-2"),
         each("acp_voter_faulty", "0x60", voter="node-2"),
     ),
     "AcpVoteMissing": (
-        each("acp_vote_half_time_timestamp_seconds", "1740x60", ("a",)),  # at 29 minutes
+        each("acp_vote_midpoint_timestamp_seconds", "1740x60", ("a",)),  # at 29 minutes
         {
-            **each("acp_vote_half_time_timestamp_seconds", "1740x28 stale", ("a",)),  # it was voted on
-            **each("acp_vote_half_time_timestamp_seconds", "1860x60", ("b",)),
+            **each("acp_vote_midpoint_timestamp_seconds", "1740x28 stale", ("a",)),  # it was voted on
+            **each("acp_vote_midpoint_timestamp_seconds", "1860x60", ("b",)),
         },
     ),
     "AcpVotesNotRecorded": (
@@ -178,8 +178,8 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         each("acp_view_changes_total", "0x20 0 1 2 3x40"),
     ),
     "AcpCertificateExpires": (
-        each("acp_certificate_expiry_timestamp_seconds", f"{13 * DAY}x60", certificate="node"),
-        each("acp_certificate_expiry_timestamp_seconds", f"{15 * DAY}x60", certificate="node"),
+        each("acp_tls_certificate_expiry_timestamp_seconds", f"{13 * DAY}x60", certificate="node"),
+        each("acp_tls_certificate_expiry_timestamp_seconds", f"{15 * DAY}x60", certificate="node"),
     ),
     "AcpGatesClosed": (
         each("acp_status_list_unusable", "0x28 1x9", cause="stale"),
