@@ -1,5 +1,6 @@
-"""Addresses of nodes: ``host:port``, with an IPv6 address in brackets. The one grammar for files, options and
-records.
+"""Parsing of ``host:port`` addresses, with IPv6 addresses in brackets.
+
+Configuration files, command-line options and signed records all use this syntax.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ _PORT: Final = re.compile(r"[1-9][0-9]{0,4}", re.ASCII)
 
 
 def is_address(text: object) -> bool:
-    """Whether `text` is a legal address."""
+    """Return whether `text` is a valid ``host:port`` address."""
     if not isinstance(text, str):
         return False
     host, _, port = text.rpartition(":")
@@ -21,11 +22,12 @@ def is_address(text: object) -> bool:
 
 
 def is_host(text: str) -> bool:
-    """Whether `text` is a host name, an IPv4 address, or an IPv6 address in brackets."""
+    """Return whether `text` is a host name, an IPv4 address, or an IPv6 address in brackets."""
     try:
         if text.startswith("["):
             return text.endswith("]") and ipaddress.ip_address(text[1:-1]).version == 6
-        if re.fullmatch(r"[0-9.]+", text):  # what looks like a number is one, or nothing: resolvers disagree on 127.1
+        # Resolvers disagree on short forms such as 127.1, so numeric text must be a complete IPv4 address.
+        if re.fullmatch(r"[0-9.]+", text):
             return ipaddress.ip_address(text).version == 4
     except ValueError:
         return False
@@ -33,7 +35,7 @@ def is_host(text: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` is a loopback address or ``localhost``."""
+    """Return whether `host` is a loopback address or ``localhost``."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -41,7 +43,11 @@ def is_loopback(host: str) -> bool:
 
 
 def split_address(text: str) -> tuple[str, int]:
-    """Host (without brackets) and port of a legal address. Raises ValueError."""
+    """Split an address into its host, without brackets, and its port.
+
+    Raises:
+        ValueError: The address is invalid.
+    """
     if not is_address(text):
         raise ValueError(f"must be host:port with a port from 1 to 65535, IPv6 as [address]:port, not {text!r:.80}")
     host, _, port = text.rpartition(":")

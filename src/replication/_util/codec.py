@@ -1,14 +1,13 @@
-"""The one form of everything that is written: typed values and their canonical JSON (RFC 8785).
+"""Canonical JSON (RFC 8785) for typed values.
 
-A value is described once, as a dataclass or a `Form`. `encode` gives the bytes that are signed, hashed, sent, stored
-and shown; `decode` reads them strictly: what does not encode to the same bytes again is refused, so there is no second
-way to say a thing. `read` takes what approvers write by hand (TOML, JSON with white space), with the same types and
-errors.
+Each format is declared once, as a dataclass or a `TaggedStruct`. `encode` returns the bytes that are signed, hashed,
+sent and stored. `decode` rejects any input that does not encode back to the same bytes, so every value has exactly one
+encoding. `from_builtins` converts hand-written TOML or JSON to the same types.
 
-Hashes are 64 lower-case hex digits, keys and signatures base64, fractions text such as "2/3", times milliseconds since
-the Unix epoch. Numbers with a fraction occur only in evidence, which is carried as the text that was signed (`Raw`),
-and in the time of an audit entry. msgspec writes all else as RFC 8785 does; a property test holds it against an encoder
-written apart.
+Hashes are 64 lowercase hex digits, keys and signatures are base64, fractions are strings such as "2/3", and times are
+milliseconds since the Unix epoch. Non-integer numbers occur only in the timestamp of an audit entry and in evidence,
+which is passed through as the signed text (`Raw`). For all other values, the output of msgspec conforms to RFC 8785. A
+property test compares it with an independent encoder.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ T = TypeVar("T")
 
 
 Digest = Annotated[str, Meta(pattern=r"\A[0-9a-f]{64}\Z")]
-"""A SHA-256 in hex."""
+"""A SHA-256 digest in lowercase hex."""
 
 Name = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{1,64}\Z")]
-"""Of a voter, an executor or a request. ASCII, so that names that look alike are the same bytes."""
+"""The ID of a voter, an executor or a request. IDs are ASCII to rule out look-alike Unicode characters."""
 
 Number = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
 
@@ -44,12 +43,12 @@ if TYPE_CHECKING:
     cached = functools.cached_property
 else:
 
-    class cached:  # noqa: N801  # as functools names it
-        """`functools.cached_property` without the lock that it takes each time before Python 3.12."""
+    class cached:  # noqa: N801  # lowercase like other decorators
+        """A `functools.cached_property` without the lock that Python versions before 3.12 acquire."""
 
-        def __init__(self, make):
-            self._make = make
-            self.__doc__ = make.__doc__
+        def __init__(self, compute):
+            self._compute = compute
+            self.__doc__ = compute.__doc__
 
         def __set_name__(self, owner, name):
             self._name = name
@@ -57,60 +56,70 @@ else:
         def __get__(self, instance, owner=None):
             if instance is None:
                 return self
-            value = instance.__dict__[self._name] = self._make(instance)
+            value = self._compute(instance)
+            instance.__dict__[self._name] = value
             return value
 
 
 class MalformedError(PeerError, reason="MALFORMED"):
-    """The bytes are not the canonical JSON of the expected type."""
+    """A message or file is not the canonical JSON encoding of the expected type.
+
+    The data was edited, reformatted or truncated, or was written by an incompatible release. Use an unmodified copy,
+    and check that both sides run compatible releases.
+    """
 
 
-class Part(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, dict=True):
-    """A value without a ``type`` tag, nested in others. Fields that equal their default are omitted."""
+class CanonicalStruct(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, dict=True):
+    """The base class of immutable values that have no ``type`` tag. Fields with their default value are not encoded."""
 
 
-class Form(Part, frozen=True, tag_field="type", tag="form"):
-    """A value with a ``type`` tag. Each subclass spells out its own, so that renaming a class changes no format."""
+class TaggedStruct(CanonicalStruct, frozen=True, tag_field="type", tag="form"):
+    """The base class of values that are encoded with a ``type`` tag.
+
+    Each subclass declares its tag explicitly, so that renaming a class does not change the wire format.
+    """
 
 
-def name_of(kind: type[Any]) -> str:
-    """The ``type`` tag of a `Form` class."""
+def type_tag(kind: type[Any]) -> str:
+    """Return the ``type`` tag of a `TaggedStruct` subclass."""
     return str(kind.__struct_config__.tag)
 
 
-def _write_other(value: Any) -> Any:
+def _encode_hook(value: Any) -> Any:
     if isinstance(value, Fraction):
         return str(value)
-    raise NotImplementedError(f"{type(value).__name__} has no canonical form")
+    raise NotImplementedError(f"cannot encode a value of type {type(value).__name__} as canonical JSON")
 
 
-def _read_other(kind: type[Any], value: Any) -> Any:
+def _decode_hook(kind: type[Any], value: Any) -> Any:
     if kind is Fraction and isinstance(value, str) and _FRACTION.fullmatch(value):
         return Fraction(value)
     raise ValueError('must be an exact fraction as text, such as "2/3" or "0.5"')
 
 
-_encoder: Final = msgspec.json.Encoder(order="sorted", enc_hook=_write_other)
+_encoder: Final = msgspec.json.Encoder(order="sorted", enc_hook=_encode_hook)
 
 
 @functools.cache
 def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(kind, dec_hook=_read_other)
+    return msgspec.json.Decoder(kind, dec_hook=_decode_hook)
 
 
 def encode(value: object) -> bytes:
-    """The canonical JSON of a value."""
+    """Return the canonical JSON encoding of a value."""
     return _encoder.encode(value)
 
 
 def digest_of(value: object) -> str:
-    """SHA-256 of the canonical JSON, in hex."""
+    """Return the SHA-256 of a value's canonical JSON, in hex."""
     return sha256(_encoder.encode(value)).hexdigest()
 
 
 def signing_input(kind: str, value: object) -> bytes:
-    """What is signed: the pre-authentication encoding of DSSE (github.com/secure-systems-lab/dsse, protocol.md), with
-    the kind of the value as payload type and its canonical JSON as payload.
+    """Return the bytes to sign for a value, in the pre-authentication encoding of DSSE.
+
+    The payload type is derived from `kind`, and the payload is the canonical JSON of `value`. See protocol.md in
+    github.com/secure-systems-lab/dsse.
     """
     payload_type = payload_type_of(kind).encode()
     payload = _encoder.encode(value)
@@ -118,60 +127,74 @@ def signing_input(kind: str, value: object) -> bytes:
 
 
 def payload_type_of(kind: str) -> str:
-    """The DSSE payload type of a kind of value."""
+    """Return the DSSE payload type for a type tag."""
     return f"application/vnd.agent-consensus.{kind}+json"
 
 
 def decode(raw: bytes, kind: type[T]) -> T:
-    """Read a value. Raises MalformedError unless `raw` is exactly what `encode` makes of it."""
+    """Decode canonical JSON as a value of type `kind`.
+
+    Raises:
+        MalformedError: `raw` is not exactly the result of `encode` for a value of that type.
+    """
     try:
-        value = _decoder(kind).decode(raw)  # type: ignore[arg-type]  # types can be hashed
+        value = _decoder(kind).decode(raw)  # type: ignore[arg-type]  # types are hashable
         if _encoder.encode(value) == raw:
             return value  # type: ignore[no-any-return]  # the decoder was made for `kind`
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise MalformedError(f"not a legal {_named(kind)}: {error!s:.200}") from error
-    raise MalformedError(f"a {_named(kind)} must be in canonical JSON (RFC 8785), with nothing added")
+        raise MalformedError(f"invalid {_type_name(kind)}: {error!s:.200}") from error
+    raise MalformedError(
+        f"the {_type_name(kind)} is not in canonical JSON (RFC 8785); it may have been edited or reformatted"
+    )
 
 
-def as_written(raw: bytes) -> bytes:
-    """Strip what editors, mail and git add to a text file: a byte order mark, carriage returns, final newlines."""
+def normalize_text_file(raw: bytes) -> bytes:
+    """Remove the byte order mark, carriage returns and trailing newlines that editors, mail and git add to a file."""
     return raw.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n").rstrip(b"\n")
 
 
-def to_file(value: object) -> bytes:
-    """The canonical JSON of a value, indented, for files that approvers read."""
+def encode_pretty(value: object) -> bytes:
+    """Return the canonical JSON of a value with indentation, for human-readable files."""
     return msgspec.json.format(_encoder.encode(value), indent=2) + b"\n"
 
 
-def from_file(raw: bytes, kind: type[T]) -> T:
-    """Read a value in exactly the layout of `to_file`, apart from line endings. Raises MalformedError."""
-    raw = as_written(raw)
+def decode_pretty(raw: bytes, kind: type[T]) -> T:
+    """Decode the output of `encode_pretty`, allowing only the line endings to differ.
+
+    Raises:
+        MalformedError: The JSON is invalid, has the wrong type, or has been reformatted.
+    """
+    raw = normalize_text_file(raw)
     try:
         value = decode(msgspec.json.format(raw, indent=-1), kind)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise MalformedError(f"no JSON: {error!s:.200}") from error
-    if to_file(value) != raw + b"\n":
-        raise MalformedError("it is not laid out as this program does")
+        raise MalformedError(f"invalid JSON: {error!s:.200}") from error
+    if encode_pretty(value) != raw + b"\n":
+        raise MalformedError("the JSON has been reformatted; use the file exactly as acp wrote it")
     return value
 
 
-def read(value: object, kind: type[T]) -> T:
-    """Convert parsed TOML or JSON to `kind`. Raises ValueError with the path of an invalid value or unknown key."""
+def from_builtins(value: object, kind: type[T]) -> T:
+    """Convert parsed TOML or JSON to a value of type `kind`.
+
+    Raises:
+        ValueError: A value is invalid or a key is unknown. The message contains the path of the key.
+    """
     try:
-        found = msgspec.convert(value, kind, dec_hook=_read_other)
+        converted = msgspec.convert(value, kind, dec_hook=_decode_hook)
     except msgspec.ValidationError as error:
         raise ValueError(str(error).replace("`$.", "`")) from error
-    _require_known(value, msgspec.to_builtins(found, enc_hook=_write_other), "")
-    return found
+    _reject_unknown_keys(value, msgspec.to_builtins(converted, enc_hook=_encode_hook), "")
+    return converted
 
 
-def _require_known(given: object, meant: object, place: str) -> None:
-    if isinstance(given, dict) and isinstance(meant, dict):
+def _reject_unknown_keys(given: object, known: object, prefix: str) -> None:
+    if isinstance(given, dict) and isinstance(known, dict):
         for key, value in given.items():
-            if key not in meant:
-                raise ValueError(f"`{place}{key}` is not known; known are {', '.join(sorted(meant))}")
-            _require_known(value, meant[key], f"{place}{key}.")
+            if key not in known:
+                raise ValueError(f"unknown key `{prefix}{key}`; valid keys are {', '.join(sorted(known))}")
+            _reject_unknown_keys(value, known[key], f"{prefix}{key}.")
 
 
-def _named(kind: Any) -> str:
+def _type_name(kind: Any) -> str:
     return kind.__name__.lower() if isinstance(kind, type) else "record"

@@ -1,9 +1,10 @@
-"""Escapes untrusted text for terminals, logs and reports.
+"""Escaping of untrusted text for terminals, logs and reports.
 
-Targets, reasons, evidence, peers' messages and errors that quote them may try to control a terminal or imitate this
-program's output. Escape text where it is printed, never where it is stored or compared.
+Targets, reasons, evidence, peer messages and the errors that quote them can contain terminal control sequences, or
+imitate this program's output. Escape text where it is printed, never where it is stored or compared.
 
-What is printable depends on this Python's Unicode tables, so nothing signed, ordered or stored may depend on it.
+The set of printable characters depends on the Unicode tables of the Python version, so no signed, ordered or stored
+data may depend on this module.
 """
 
 from __future__ import annotations
@@ -15,41 +16,41 @@ import unicodedata
 from collections.abc import Callable
 from typing import Final
 
-OWN_MARK: Final = "\N{BLACK SQUARE}"
-"""Starts a line with this program's verdict. It is escaped in all other text, so such lines cannot be forged."""
+RESULT_MARKER: Final = "\N{BLACK SQUARE}"
+"""The prefix of an output line that states a result. It is escaped in all other text, so it cannot be forged."""
 
 _UNUSUAL: Final = re.compile(r"[^ -\[\]-~]+")
-"""Runs of characters that may need escaping: the backslash, and all but printable ASCII."""
+"""A run of characters that may need escaping: backslashes, and any character that is not printable ASCII."""
 
 _UNUSUAL_IN_JSON: Final = re.compile(r"[^\n -~]+")
-"""A line feed in a JSON text stands between values, never in one; a backslash begins an escape already."""
+"""A run of characters that may need escaping in JSON, where newlines and backslashes are already part of the syntax."""
 
 _NOT_THEIRS: Final = re.compile(
-    f"[{OWN_MARK}\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180d\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
+    f"[{RESULT_MARKER}\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180d\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
-"""`OWN_MARK`, and invisible characters that Python counts as printable."""
+"""`RESULT_MARKER`, and invisible characters that Python counts as printable."""
 
 
 def printable(text: str) -> str:
-    r"""`text` on one line, with an escape for each character that is not seen as itself.
+    r"""Return `text` as one line, with every invisible or control character escaped.
 
-    Escaped, as Python writes them (``\n``, ``\x1b``, ``\u202e``), are line feeds and other controls, marks
-    that turn the direction of what follows, blanks other than the space, characters without width, halves of
-    surrogate pairs, and accents that would land on the text before. A backslash is doubled, so that no text
-    looks like the escape of another. Apply it once, where the text goes out.
+    The escapes use Python syntax (``\n``, ``\x1b``, ``\u202e``). They cover newlines and other control characters,
+    bidirectional marks, whitespace other than the space, zero-width characters, lone surrogates, and combining marks
+    that would attach to the preceding text. Backslashes are doubled, so that different texts never look the same. Apply
+    this function once, at the point of output.
     """
     return _UNUSUAL.sub(lambda run: _escaped(run, _as_python), text)
 
 
-def quoted(path: str | os.PathLike[str]) -> str:
-    """A path as a word of a command that approvers copy into a shell."""
+def shell_quote(path: str | os.PathLike[str]) -> str:
+    """Quote a path for use in a shell command that the user may copy."""
     return shlex.quote(os.fspath(path))
 
 
 def printable_json(text: str) -> str:
-    """An equivalent JSON text in which the characters that `printable` escapes are JSON escapes.
+    """Return equivalent JSON in which the characters that `printable` escapes are written as JSON escapes.
 
-    Its line feeds and escapes stay as they are.
+    Existing newlines and escapes are unchanged.
     """
     return _UNUSUAL_IN_JSON.sub(lambda run: _escaped(run, _as_json), text)
 
@@ -57,13 +58,13 @@ def printable_json(text: str) -> str:
 def _escaped(run: re.Match[str], escape: Callable[[str], str]) -> str:
     start = run.start()
     has_base = start > 0 and run.string[start - 1].isalnum()
-    shown = []
+    pieces = []
     for char in run[0]:
         is_mark = unicodedata.category(char).startswith("M")
-        is_seen = char.isprintable() and char != "\\" and not _NOT_THEIRS.match(char) and (has_base or not is_mark)
-        shown.append(char if is_seen else escape(char))
-        has_base = is_seen and (is_mark or char.isalnum())
-    return "".join(shown)
+        is_visible = char.isprintable() and char != "\\" and not _NOT_THEIRS.match(char) and (has_base or not is_mark)
+        pieces.append(char if is_visible else escape(char))
+        has_base = is_visible and (is_mark or char.isalnum())
+    return "".join(pieces)
 
 
 def _as_python(char: str) -> str:

@@ -1,7 +1,7 @@
-"""Bounded reads, atomic writes, permission checks, and passphrase encryption for secrets that leave the host.
+"""Size-limited reads, atomic writes, permission checks, and passphrase encryption for secrets that leave the host.
 
-The check looks at mode bits and not at whether *this* process may read: a node that runs as root may read
-everything, and still must not start on a key that every user of the host could have copied.
+The permission checks inspect the mode bits, not the access rights of this process. A node that runs as root can read
+any file, but must still refuse to start with a key that other users could have copied.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from replication._util.escape import quoted
+from replication._util.escape import shell_quote
 from replication.errors import OperatorError
 
 MAX_PEM_BYTES: Final = 64 * 1024
-"""A key or certificate has about 1 KiB; anything much larger is the wrong file."""
+"""The size limit for a key or TLS certificate file. Such a file has about 1 KiB, so a larger file is a mistake."""
 
-MIN_PASSPHRASE: Final = 12
-"""In characters. An attacker with the file can try a few passphrases per second and core, offline."""
+MIN_PASSPHRASE_LENGTH: Final = 12
+"""The minimum passphrase length in characters. An attacker with the file can try a few guesses per second per core."""
 
 _SALT_BYTES: Final = 16
 _NONCE_BYTES: Final = 12
@@ -39,13 +39,22 @@ _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
 
 
 class KeyFileError(OperatorError, reason="KEY_FILE_REFUSED"):
-    """A key file is missing, damaged, locked with another passphrase, or open to other users."""
+    """A private key or another protected file is missing, damaged, or accessible to other users.
+
+    This error also reports a wrong or too short passphrase. Check the path, and correct the owner and permissions with
+    the command in the message. Replace a key that other users may have read.
+    """
 
 
 def read_file(
     path: str | os.PathLike[str], limit: int, error_class: type[OperatorError] = OperatorError, hint: str = ""
 ) -> bytes:
-    """The contents of a file of at most `limit` bytes. Raises `error_class`, with `hint` if it cannot be read."""
+    """Return the contents of a file of at most `limit` bytes.
+
+    Raises:
+        OperatorError: The file is unreadable or too large. The error has the class `error_class`, and ends with `hint`
+            if the file is unreadable.
+    """
     try:
         with Path(path).open("rb") as file:
             data = file.read(limit + 1)
@@ -58,36 +67,40 @@ def read_file(
 
 
 @contextlib.contextmanager
-def new_file(
+def atomic_write(
     path: str | os.PathLike[str], error_class: type[OperatorError] = OperatorError, *, private: bool = False
 ) -> Iterator[BinaryIO]:
-    """Yield a file that atomically and durably replaces `path` when the block ends without an error.
+    """Yield a file that atomically and durably replaces `path` if the `with` block ends without an error.
 
-    A device or pipe is written to directly, so that root cannot replace /dev/null by accident. Raises `error_class` if
-    the directory is missing, full or not writable.
+    A device or pipe is written directly, so that root cannot replace /dev/null by accident. With `private`, the file
+    gets mode 0600.
+
+    Raises:
+        OperatorError: The directory is missing, full or not writable. The error has the class `error_class`.
     """
     target = Path(path)
-    draft = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
-    mode = _PRIVATE_MODE if private else 0o666  # which the umask narrows
+    temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
+    mode = _PRIVATE_MODE if private else 0o666  # The umask restricts this further.
     try:
         if target.exists() and not target.is_file():
-            descriptor = os.open(target, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a pipe without a reader fails
+            # O_NONBLOCK makes a pipe without a reader fail instead of hanging.
+            descriptor = os.open(target, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             os.set_blocking(descriptor, True)
             with os.fdopen(descriptor, "wb") as file:
                 yield file
             return
         try:
-            descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
             with os.fdopen(descriptor, "wb") as file:
                 if private:
-                    os.fchmod(file.fileno(), mode)  # whatever the umask took away
+                    os.fchmod(file.fileno(), mode)  # Restore the bits that the umask removed.
                 yield file
                 file.flush()
                 os.fsync(file.fileno())
-            draft.replace(target)
+            temporary.replace(target)
         except BaseException:
             with contextlib.suppress(OSError):
-                draft.unlink()
+                temporary.unlink()
             raise
         sync_directory(target.parent)
     except OSError as error:
@@ -97,90 +110,95 @@ def new_file(
 
 
 def write_file(path: str | os.PathLike[str], data: bytes, error_class: type[OperatorError] = OperatorError) -> None:
-    """Replace `path` with `data`, atomically and durably. Raises `error_class`."""
-    with new_file(path, error_class) as file:
+    """Replace `path` with `data` atomically and durably, raising `error_class` on failure."""
+    with atomic_write(path, error_class) as file:
         file.write(data)
 
 
 def write_private(path: str | os.PathLike[str], data: bytes) -> None:
-    """`write_file` for a secret, with mode 0600. Raises KeyFileError."""
-    with new_file(path, KeyFileError, private=True) as file:
+    """Write a secret to `path` atomically with mode 0600, raising `KeyFileError` on failure."""
+    with atomic_write(path, KeyFileError, private=True) as file:
         file.write(data)
 
 
-def require_guarded(node_dir: Path, *files: Path) -> None:
-    """Raise KeyFileError if other users could change or replace one of `files`; missing files are skipped.
+def require_protected(node_dir: Path, *files: Path) -> None:
+    """Raise `KeyFileError` if other users could modify or replace one of `files`. Missing files are skipped.
 
-    Modes inside `node_dir` are ignored if others cannot enter it.
+    Permissions inside `node_dir` are ignored if other users cannot enter that directory.
     """
-    is_closed = not node_dir.stat().st_mode & _OTHERS_ENTER
+    is_unreachable = not node_dir.stat().st_mode & _OTHERS_ENTER
     for path in dict.fromkeys((node_dir, *(file.parent for file in files if file.is_relative_to(node_dir)), *files)):
         if path.exists():
             is_inside = path.is_relative_to(node_dir)
             if not is_inside:
-                require_safe_way(path)
-            require_own(path, is_closed=is_inside and is_closed)
+                require_safe_parents(path)
+            require_owned(path, is_unreachable=is_inside and is_unreachable)
 
 
-def require_own(path: Path, *, is_closed: bool = False) -> None:
-    """Raise KeyFileError if `path` belongs to another user, or is writable by others. `is_closed` says that they cannot
-    reach it, and skips the second check.
+def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
+    """Raise `KeyFileError` if `path` belongs to another user or is writable by other users.
+
+    Set `is_unreachable` if other users cannot reach the path, to skip the check of the write permissions.
     """
     status = path.stat()
     _require_owner(path, status)
-    if status.st_mode & _OTHERS_WRITE and not is_closed:
+    if status.st_mode & _OTHERS_WRITE and not is_unreachable:
         raise KeyFileError(
-            f"{path} can be changed by other users, who could decide what is done here, and whom to trust. Read it; if "
-            f"nobody has changed it, run: chmod go-w {quoted(path)}"
+            f"{path} can be changed by other users, who could take control of this program. Check that its "
+            f"contents are unmodified, then run: chmod go-w {shell_quote(path)}"
         )
 
 
-def require_safe_way(path: Path) -> None:
-    """Raise KeyFileError unless every directory and symbolic link leading to `path` belongs to this user or root, and is
-    writable by no one else. OpenSSH applies the same rule to authorized_keys.
+def require_safe_parents(path: Path) -> None:
+    """Raise `KeyFileError` if another user controls a directory or symbolic link on the way to `path`.
+
+    Each must belong to this user or root, and must not be writable by other users. OpenSSH applies the same rule to
+    authorized_keys.
     """
-    *way, _ = _parts(path)
-    for part in way:
+    *parents, _ = _resolve_steps(path)
+    for part in parents:
         status = part.lstat()
         if status.st_uid not in _owners():
             problem = "belongs to another user"
-            remedy = "Choose a directory of your own."
+            remedy = "Use a directory that you own."
         elif stat.S_ISDIR(status.st_mode) and _is_shared(part, status):
             problem = "can be written by other users"
-            remedy = f"Run: chmod go-w {quoted(part)}"
+            remedy = f"Run: chmod go-w {shell_quote(part)}"
         else:
             continue
-        raise KeyFileError(f"{part} {problem}, who could exchange {path}. {remedy}")
+        raise KeyFileError(f"{part} {problem}, who could replace {path}. {remedy}")
 
 
-def _parts(path: Path) -> Iterator[Path]:
-    """Each directory and symbolic link visited while resolving `path`, from the root to the target."""
-    here = Path("/")
-    left = [*reversed(path.absolute().parts)]
-    while left:
-        here = here.parent if left[-1] == ".." else here / left[-1]
-        left.pop()
-        yield here
-        if here.is_symlink():
-            left += reversed(here.readlink().parts)
-            here = here.parent
+def _resolve_steps(path: Path) -> Iterator[Path]:
+    """Yield each directory and symbolic link that is visited while resolving `path`, from the root to the target."""
+    current = Path("/")
+    remaining = [*reversed(path.absolute().parts)]
+    while remaining:
+        current = current.parent if remaining[-1] == ".." else current / remaining[-1]
+        remaining.pop()
+        yield current
+        if current.is_symlink():
+            remaining += reversed(current.readlink().parts)
+            current = current.parent
 
 
 def _is_shared(directory: Path, status: os.stat_result) -> bool:
-    """Whether other users can replace entries of a directory. Sticky directories such as /tmp are safe. Mount points are
-    exempt: Kubernetes makes a container's private volumes world-writable.
+    """Return whether other users can replace the entries of a directory.
+
+    Sticky directories such as /tmp are safe. Mount points are exempt, because Kubernetes makes a container's private
+    volumes world-writable.
     """
-    who = status.st_mode & _OTHERS_WRITE
-    if not who or status.st_mode & stat.S_ISVTX or directory.is_mount():
+    write_bits = status.st_mode & _OTHERS_WRITE
+    if not write_bits or status.st_mode & stat.S_ISVTX or directory.is_mount():
         return False
-    return who != stat.S_IWGRP or not _is_own_group(status.st_gid)
+    return write_bits != stat.S_IWGRP or not _is_own_group(status.st_gid)
 
 
-def _is_own_group(number: int) -> bool:
-    """Whether nobody else is in a group: many systems make one for each user, and let it write by default."""
-    voters = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == number), [])
+def _is_own_group(gid: int) -> bool:
+    """Return whether a group contains no other user. Many systems give each user such a group, with write access."""
+    members = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == gid), [])
     others = (user for user in pwd.getpwall() if user.pw_uid not in _owners())
-    return number == os.getegid() and not any(user.pw_gid == number or user.pw_name in voters for user in others)
+    return gid == os.getegid() and not any(user.pw_gid == gid or user.pw_name in members for user in others)
 
 
 def _owners() -> tuple[int, int]:
@@ -190,17 +208,22 @@ def _owners() -> tuple[int, int]:
 def _require_owner(path: str | os.PathLike[str], status: os.stat_result) -> None:
     if status.st_uid not in _owners():
         raise KeyFileError(
-            f"{path} belongs to another user (uid {status.st_uid}), who could change it at any time. Run this as that "
-            f"user; or read it, and run: chown {os.geteuid()} {quoted(path)}"
+            f"{path} belongs to another user (uid {status.st_uid}), who could change it at any time. Run this "
+            f"command as that user, or check the contents and run: chown {os.geteuid()} {shell_quote(path)}"
         )
 
 
 def read_private(path: str | os.PathLike[str]) -> bytes:
-    """Contents of a private file. Owner and mode are those of the open file, so no swap can come in between. Raises
-    KeyFileError: the file is missing, not a regular file, too large, of another user, or open to others in any way.
+    """Return the contents of a file that only its owner can access.
+
+    The owner and mode are checked on the open file, so the file cannot be swapped between the check and the read.
+
+    Raises:
+        KeyFileError: The file is missing, is not a regular file, is too large, belongs to another user, or grants any
+            permission to other users.
     """
     try:
-        # O_NONBLOCK: opening a named pipe by mistake must not hang the start of a node.
+        # O_NONBLOCK keeps a node from hanging at startup if the path is a named pipe.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         with os.fdopen(descriptor, "rb") as file:
             _require_private(path, os.fstat(file.fileno()))
@@ -214,31 +237,33 @@ def read_private(path: str | os.PathLike[str]) -> bytes:
     return data
 
 
-def seal(data: bytes, passphrase: str, bound_to: bytes) -> bytes:
+def seal(data: bytes, passphrase: str, associated_data: bytes) -> bytes:
     """Encrypt and authenticate `data` with AES-256-GCM, under a key derived from `passphrase` by scrypt.
 
-    `bound_to` is associated data: not encrypted, but required by `unseal`. Raises KeyFileError if the passphrase is
-    shorter than `MIN_PASSPHRASE`.
+    `associated_data` is authenticated but not encrypted, and has to be passed to `unseal` too.
+
+    Raises:
+        KeyFileError: The passphrase is shorter than `MIN_PASSPHRASE_LENGTH`.
     """
-    if len(passphrase) < MIN_PASSPHRASE:
-        raise KeyFileError(f"A passphrase of under {MIN_PASSPHRASE} characters is soon guessed. Choose another.")
+    if len(passphrase) < MIN_PASSPHRASE_LENGTH:
+        raise KeyFileError(f"The passphrase is too short. Use at least {MIN_PASSPHRASE_LENGTH} characters.")
     salt = os.urandom(_SALT_BYTES)
     nonce = os.urandom(_NONCE_BYTES)
-    return salt + nonce + AESGCM(_stretch(passphrase, salt)).encrypt(nonce, data, bound_to)
+    return salt + nonce + AESGCM(_derive_key(passphrase, salt)).encrypt(nonce, data, associated_data)
 
 
-def unseal(sealed: bytes, passphrase: str, bound_to: bytes) -> bytes:
-    """Decrypt the result of `seal`. Raises KeyFileError for a wrong passphrase or modified data."""
+def unseal(sealed: bytes, passphrase: str, associated_data: bytes) -> bytes:
+    """Decrypt the result of `seal`, raising `KeyFileError` if the passphrase is wrong or the data was modified."""
     salt = sealed[:_SALT_BYTES]
     nonce = sealed[_SALT_BYTES : _SALT_BYTES + _NONCE_BYTES]
     try:
-        return AESGCM(_stretch(passphrase, salt)).decrypt(nonce, sealed[len(salt + nonce) :], bound_to)
+        return AESGCM(_derive_key(passphrase, salt)).decrypt(nonce, sealed[len(salt + nonce) :], associated_data)
     except (InvalidTag, ValueError) as error:
-        raise KeyFileError("The passphrase is wrong, or somebody has changed the file.") from error
+        raise KeyFileError("The passphrase is wrong, or the file has been modified.") from error
 
 
-def _stretch(passphrase: str, salt: bytes) -> bytes:
-    """Derive a key with OWASP's scrypt parameters: 64 MiB and some tenths of a second per attempt."""
+def _derive_key(passphrase: str, salt: bytes) -> bytes:
+    """Derive a key with OWASP's scrypt parameters, which cost 64 MiB and a few tenths of a second per attempt."""
     return Scrypt(salt, length=32, n=2**16, r=8, p=2).derive(passphrase.encode("utf-8"))
 
 
@@ -249,13 +274,13 @@ def _require_private(path: str | os.PathLike[str], status: os.stat_result) -> No
     if status.st_mode & _GROUP_AND_OTHER:
         mode = stat.S_IMODE(status.st_mode)
         raise KeyFileError(
-            f"{path} has mode {mode:04o}: other users could read or change this secret. "
-            f"If nobody has, run: chmod 600 {quoted(path)}; otherwise replace the key."
+            f"{path} has mode {mode:04o}, so other users could read or change this secret. If it may have "
+            f"been exposed, replace the key. Otherwise run: chmod 600 {shell_quote(path)}"
         )
 
 
 def sync_directory(directory: Path) -> None:
-    """fsync a directory, so that a rename in it survives a power loss."""
+    """Flush a directory to disk, so that a rename in it survives a power loss."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

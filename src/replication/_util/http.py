@@ -1,4 +1,4 @@
-"""HTTP for the console and the gate as a service: an ASGI application at a `listening.Listener`."""
+"""An HTTP server that runs an ASGI application on a `Listener`, for the console and the sidecar."""
 
 from __future__ import annotations
 
@@ -11,48 +11,65 @@ from typing import Any, Final
 from uvicorn.config import Config
 from uvicorn.server import ServerState
 
-from replication._util.listener import Connection, Listener, room_for_connections
+from replication._util.listener import Connection, Listener, connection_limit
 
 STOP_SECONDS: Final = 1.0
-"""Grace period for running requests at shutdown. Event streams of open pages never end by themselves."""
+"""The grace period for running requests at shutdown. It is limited because event streams never end by themselves."""
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 
-def visit_of(scope: Message) -> Connection:
-    """The connection of a request. It is closed soon unless the application calls `Connection.used_by`."""
-    visit: Connection = scope["state"]["visit"]
-    return visit
+def connection_of(scope: Message) -> Connection:
+    """Return the connection of a request, which is soon closed unless the application calls `mark_used` on it."""
+    connection: Connection = scope["state"]["connection"]
+    return connection
 
 
 async def serve_http(
     application: Any,
-    *places: socket.socket,
+    *sockets: socket.socket,
     tls: ssl.SSLContext | None = None,
-    rest_seconds: int = 5,
+    keep_alive_seconds: int = 5,
     connections: int = 0,
 ) -> None:
-    """Serve at these sockets, which listen, until this is cancelled. Connections may rest for `rest_seconds` between
-    requests. `connections` limits their number, where the process needs its open files for more than this.
+    """Serve an ASGI application until the task is cancelled.
+
+    Args:
+        application: The ASGI application.
+        *sockets: The listening sockets.
+        tls: The TLS context, or None for plain HTTP.
+        keep_alive_seconds: The time that a connection may stay idle between requests.
+        connections: The maximum number of connections, for a process that needs file descriptors for other work. The
+            default of 0 uses `connection_limit`.
     """
-    config, state = Config(
-        application, http="h11", ws="none", lifespan="off", proxy_headers=False, timeout_keep_alive=rest_seconds,
-        log_config=None, log_level="error", access_log=False,
-    ), ServerState()  # fmt: skip
+    state = ServerState()
+    config = Config(
+        application,
+        http="h11",
+        ws="none",
+        lifespan="off",
+        proxy_headers=False,
+        timeout_keep_alive=keep_alive_seconds,
+        log_config=None,
+        log_level="error",
+        access_log=False,
+    )
     config.load()
 
-    def protocol(visit: Connection) -> asyncio.Protocol:
-        make: Any = config.http_protocol_class  # used as uvicorn's own server does it
-        made: asyncio.Protocol = make(config=config, server_state=state, app_state={"visit": visit})
-        return made
+    def protocol(connection: Connection) -> asyncio.Protocol:
+        protocol_class: Any = config.http_protocol_class  # Uvicorn's own server instantiates it the same way.
+        instance: asyncio.Protocol = protocol_class(
+            config=config, server_state=state, app_state={"connection": connection}
+        )
+        return instance
 
     try:
-        await Listener(protocol, connections or room_for_connections(), tls).serve(*places)
+        await Listener(protocol, connections or connection_limit(), tls).serve(*sockets)
     finally:
         for _ in range(2):
             if state.tasks:
                 await asyncio.wait({*state.tasks}, timeout=STOP_SECONDS)
-            for connection in [*state.connections]:
-                connection.transport.close()
+            for open_connection in [*state.connections]:
+                open_connection.transport.close()

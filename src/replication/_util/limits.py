@@ -1,7 +1,7 @@
-"""Limits and names that both ends of a connection, or the writer and the reader of a file, must agree on.
+"""Limits and constants on which both ends of a connection, or the writer and the reader of a file, must agree.
 
-Changing one changes what is accepted from older and newer releases. Bounds of the ordering protocol are in
-`ordering.limits`; a node's own quotas for its callers are in `node.fairness`.
+Changing a value affects compatibility with other releases. The limits of the ordering protocol are in
+`ordering.limits`, and a node's quotas for its callers are in `node.quotas`.
 """
 
 from __future__ import annotations
@@ -9,47 +9,52 @@ from __future__ import annotations
 from typing import Final
 
 PROTOCOL_VERSION: Final = 1
-"""The newest version of messages, records and their execution that this release knows. A release that adds anything to
-them raises it by one, and neither sends nor accepts the addition until the cluster's `Rules.protocol_version` follows.
+"""The newest version of the messages, records and execution rules that this release supports.
+
+A release that extends any of them increments the version. It neither sends nor accepts the extension until the
+cluster's `ClusterRules.protocol_version` has been raised too.
 """
 
 MAX_MESSAGE_BYTES: Final = 4 * 1024 * 1024
-"""Largest gRPC message that a node accepts. A page of blocks that ends with a block of maximum size must fit."""
+"""The largest gRPC message that a node accepts. It must fit a page of blocks that ends with a maximum-size block."""
 
-MAX_ANSWER_BYTES: Final = 17 * 1024 * 1024
-"""Largest gRPC message that a client accepts. One line of an export, a whole block with its proofs, must fit."""
+MAX_RESPONSE_BYTES: Final = 17 * 1024 * 1024
+"""The largest gRPC message that a client accepts. It must fit one export line: a whole block with its proofs."""
 
 MAX_EVIDENCE_BYTES: Final = 64 * 1024
-"""Largest evidence of a proposal, as canonical JSON. Every voter stores it and passes it to its policy."""
+"""The maximum size of a proposal's evidence as canonical JSON. Every voter stores it and passes it to its policy."""
 
 MAX_TEXT: Final = 1024
-"""Longest reason of a vote or detail of a receipt, in characters: a few sentences for approvers."""
+"""The maximum length of a vote's reason or a receipt's detail, in characters."""
 
 MAX_GENESIS_BYTES: Final = 1024 * 1024
-"""Largest genesis file. A hundred voters take about 50 KiB."""
+"""The maximum size of a genesis file. A hundred voters take about 50 KiB."""
 
 MAX_INTEGER: Final = 2**53 - 1
-"""The largest whole number that every JSON reader keeps exact (RFC 8785, section 3.2.2.3)."""
+"""The largest integer that every JSON parser represents exactly (RFC 8785, section 3.2.2.3)."""
 
 DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 500
-"""Items in one page of a list."""
+"""The maximum number of items in one page of a list response."""
 
 ERROR_DOMAIN: Final = "agent-consensus"
-"""Domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""
+"""The domain of the `google.rpc.ErrorInfo` that nodes attach to errors. Clients ignore reasons of other domains."""
 
 
-def shortened(text: str, limit: int = MAX_TEXT) -> str:
-    """`text` in at most `limit` characters, ending in … if it was cut. Lone surrogates, which UTF-8 lacks, become ?."""
+def truncate_text(text: str, limit: int = MAX_TEXT) -> str:
+    """Truncate `text` to `limit` characters, ending with an ellipsis if it was cut.
+
+    Lone surrogates, which UTF-8 cannot encode, are replaced with question marks.
+    """
     text = text if len(text) <= limit else text[: limit - 1] + "…"
     return text.encode("utf-8", "replace").decode("utf-8")
 
 
-def id_of(number: int) -> str:
-    """The id of the proposal with this number, counted from 1: ``prop-0001``."""
+def format_proposal_id(number: int) -> str:
+    """Return the ID of the proposal with this 1-based number, such as ``prop-0001``."""
     return f"prop-{number:04d}"
 
 
-def number_of(proposal_id: str) -> int:
-    """Return the number of the proposal with this id. The inverse of `id_of`."""
+def parse_proposal_id(proposal_id: str) -> int:
+    """Return the number of the proposal with this ID."""
     return int(proposal_id.removeprefix("prop-"))

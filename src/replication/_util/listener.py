@@ -1,8 +1,8 @@
-"""Listening sockets and connection limits, shared by gRPC (`connections`) and all HTTP servers.
+"""Listening sockets and connection limits, shared by the gRPC server and all HTTP servers.
 
-Each connection takes a file descriptor. Near the limit, the holder with the most connections loses its oldest ones. All
-unidentified connections count as one holder and are closed after `REQUEST_SECONDS`, so idle connections cannot lock
-anybody out.
+Each connection uses a file descriptor. Near the limit, the client with the most connections loses its oldest
+connections. All unidentified connections count as one client and are closed after `REQUEST_SECONDS`, so idle
+connections cannot lock other clients out.
 """
 
 from __future__ import annotations
@@ -26,43 +26,44 @@ from replication._util.ratelimit import RateLimiter
 from replication.errors import OperatorError
 
 MAX_CONNECTIONS: Final = 2048
-"""Limit of incoming connections. An unauthenticated one takes about 20 KiB: 40 MiB in the worst case."""
+"""The maximum number of incoming connections. Each unauthenticated connection takes about 20 KiB, 40 MiB in total."""
 
 RESERVED_FILES: Final = 192
-"""Descriptors kept for the store, temporary files, metrics, and connections to up to 99 peers."""
+"""The file descriptors reserved for the database, temporary files, metrics, and connections to up to 99 peers."""
 
-LEAST_CONNECTIONS: Final = 16
+MIN_CONNECTIONS: Final = 16
 
 REQUEST_SECONDS: Final = 5.0
-"""Time allowed for a new connection to authenticate or send a request."""
+"""The time within which a new connection has to authenticate or send a request."""
 
 MAX_REQUEST_BYTES: Final = 8 * 1024
-MAX_REQUEST_PIECES: Final = 32
-"""Limits of `OneRequest`: the size of a request, and the number of its packets, and of the headers that are read."""
+"""The maximum size of a request to `SingleRequestProtocol`."""
+MAX_REQUEST_CHUNKS: Final = 32
+"""The maximum number of packets in a request to `SingleRequestProtocol`, and of the headers that it parses."""
 
 BACKLOG: Final = 1024
-"""Connections that may wait to be accepted: all followers of a node come at once when its list changes."""
+"""The length of the accept queue. All subscribers of a node reconnect at once when its status list changes."""
 
-SCARCE: Final = 3 / 4
-"""Fraction of the limit above which eviction starts."""
+HIGH_WATERMARK: Final = 3 / 4
+"""The fraction of the connection limit above which eviction starts."""
 
-ENOUGH: Final = 5 / 8
-"""Fraction of the limit down to which connections are evicted."""
+LOW_WATERMARK: Final = 5 / 8
+"""The fraction of the connection limit at which eviction stops."""
 
-TIDY_SECONDS: Final = 0.5
-"""Interval for closing silent connections."""
+SWEEP_SECONDS: Final = 0.5
+"""The interval between checks for unidentified connections that have timed out."""
 
 RETRY_SECONDS: Final = 0.1
-"""Pause after accept(2) failed for lack of descriptors or memory."""
+"""The pause after accept(2) fails for lack of file descriptors or memory."""
 
-COMPLAIN_SECONDS: Final = 60.0
+WARNING_INTERVAL_SECONDS: Final = 60.0
 
-STRANGERS: Final = ""
-"""The holder of all unidentified connections."""
+ANONYMOUS: Final = ""
+"""The client name under which all unidentified connections are counted."""
 
 _REASONS: Final = {
-    errno.EADDRINUSE: "another process listens there; ss -ltnp shows which",
-    errno.EADDRNOTAVAIL: "it is no address of this host",
+    errno.EADDRINUSE: "another process listens there (find it with `ss -ltnp`)",
+    errno.EADDRNOTAVAIL: "the address does not belong to this host",
     errno.EACCES: "this user may only use ports above 1023",
 }
 
@@ -71,28 +72,34 @@ _log = logging.getLogger(__name__)
 
 
 class ListenError(OperatorError, reason="CANNOT_LISTEN"):
-    """The address cannot be bound."""
+    """The server cannot listen on the configured address.
+
+    The port is in use, needs privileges, or the address does not belong to this host. Stop the other process, or choose
+    another address with the option or setting that the message names.
+    """
 
 
 def listen_at(address: str, setting: str) -> socket.socket:
-    """A socket listening at HOST:PORT. Raises ListenError, which names `setting` as the place to change it."""
+    """Return a socket that listens on a ``host:port`` address.
+
+    Raises:
+        ListenError: The address cannot be bound. The message names `setting` as the way to change the address.
+    """
     try:
         host, port = split_address(address)
-        family, *_, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-        is_both = host == "::" and socket.has_dualstack_ipv6()
-        listener = socket.create_server(place, family=family, backlog=BACKLOG, dualstack_ipv6=is_both)
+        family, *_, socket_address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        is_dual_stack = host == "::" and socket.has_dualstack_ipv6()
+        listener = socket.create_server(socket_address, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual_stack)
     except (OSError, ValueError) as error:
-        why = _REASONS.get(getattr(error, "errno", None) or 0) or getattr(error, "strerror", None) or str(error)
-        raise ListenError(f"Nobody can listen at {address}: {why}. Another address is set with {setting}.") from error
+        reason = _REASONS.get(getattr(error, "errno", None) or 0) or getattr(error, "strerror", None) or str(error)
+        raise ListenError(f"Cannot listen on {address}: {reason}. Choose another address with {setting}.") from error
     # Accepted connections inherit this. With Nagle's algorithm, a response in two writes waits 40 ms for an ACK.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listener
 
 
-def room_for_connections() -> int:
-    """Raise this process's limit on open files as far as it is needed and allowed; returns how many incoming
-    connections it may take.
-    """
+def connection_limit() -> int:
+    """Raise the process's open-file limit as far as needed and allowed, and return the resulting connection limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_CONNECTIONS + RESERVED_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -100,15 +107,17 @@ def room_for_connections() -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return MAX_CONNECTIONS
-    room = max(soft - RESERVED_FILES, LEAST_CONNECTIONS)
+    limit = max(soft - RESERVED_FILES, MIN_CONNECTIONS)
     _log.warning(
-        "only %d files may be open, so at most %d connections are taken. Raise the hard limit to %d "
-        "(ulimit -Hn, LimitNOFILE=).",
+        (
+            "the open-file limit is %d, which allows only %d connections. Raise the hard limit to %d (ulimit "
+            "-Hn, LimitNOFILE=)."
+        ),
         soft,
-        room,
+        limit,
         wanted,
     )
-    return room
+    return limit
 
 
 class Capacity:
@@ -116,161 +125,188 @@ class Capacity:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._complaints = RateLimiter(1 / COMPLAIN_SECONDS, 1)
+        self._warning_limiter = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
 
-    def is_scarce(self, taken: int) -> bool:
-        """Whether eviction is needed with `taken` connections open."""
-        return taken > SCARCE * self._size
+    def is_near_limit(self, open_count: int) -> bool:
+        """Return whether eviction is needed when `open_count` connections are open."""
+        return open_count > HIGH_WATERMARK * self._size
 
-    def surplus(self, holders: Mapping[T, str], taken: int) -> list[T]:
-        """The connections to evict with `taken` open. `holders` maps candidates to their holders, oldest first."""
-        if not self.is_scarce(taken):
+    def select_evictions(self, holders: Mapping[T, str], open_count: int) -> list[T]:
+        """Return the connections to evict when `open_count` connections are open.
+
+        `holders` maps the candidate connections, oldest first, to the names of their clients.
+        """
+        if not self.is_near_limit(open_count):
             return []
-        evicted = surplus(holders, taken - int(ENOUGH * self._size))
-        if self._complaints.try_acquire("", time.monotonic()):
-            counts = Counter(holders[connection] or "strangers" for connection in evicted)
-            named = ", ".join(f"{count} of {name}" for name, count in counts.most_common(5))
-            _log.warning("connections get scarce; the oldest of those who have most are closed: %s", named)
+        evicted = select_evictions(holders, open_count - int(LOW_WATERMARK * self._size))
+        if self._warning_limiter.try_acquire("", time.monotonic()):
+            counts = Counter(holders[connection] or "unidentified clients" for connection in evicted)
+            summary = ", ".join(f"{count} from {name}" for name, count in counts.most_common(5))
+            _log.warning(
+                "near the connection limit; closing the oldest connections of the clients that have the most: %s",
+                summary,
+            )
         return evicted
 
 
-def surplus(holders: Mapping[T, str], count: int) -> list[T]:
-    """Choose `count` connections, each time the oldest of the holder with the most. `holders` is oldest first."""
-    held: defaultdict[str, list[T]] = defaultdict(list)
+def select_evictions(holders: Mapping[T, str], count: int) -> list[T]:
+    """Select `count` connections, each time the oldest connection of the client that has the most.
+
+    `holders` maps the connections, oldest first, to the names of their clients.
+    """
+    by_client: defaultdict[str, list[T]] = defaultdict(list)
     for connection, holder in holders.items():
-        held[holder].append(connection)
-    return [max(held.values(), key=len).pop(0) for _ in range(min(count, len(holders)))]
+        by_client[holder].append(connection)
+    return [max(by_client.values(), key=len).pop(0) for _ in range(min(count, len(holders)))]
 
 
 @dataclass(slots=True, eq=False)
 class Connection:
-    """An accepted connection, its holder, and the monotonic time of its last use in seconds."""
+    """An accepted connection, with the name of its client and the monotonic time of its last use in seconds."""
 
     connection: socket.socket
-    holder: str = STRANGERS
+    holder: str = ANONYMOUS
     since: float = field(default_factory=time.monotonic)
     transport: asyncio.Transport | None = None
 
-    def used_by(self, holder: str) -> None:
-        """Attribute the connection to `holder` and reset its age."""
-        self.holder, self.since = holder, time.monotonic()
+    def mark_used(self, holder: str) -> None:
+        """Attribute the connection to the client `holder`, and reset its idle time."""
+        self.holder = holder
+        self.since = time.monotonic()
 
     def end(self) -> None:
         """Shut the connection down."""
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)
-        if self.transport is not None:  # one that does not read would not notice, and keep its descriptor
+        # A transport that is not reading would miss the shutdown and keep its file descriptor.
+        if self.transport is not None:
             self.transport.abort()
 
 
 class Listener:
-    """Accepts up to `room` connections and gives each a `protocol`, after a handshake if `tls` is set.
+    """A server that accepts up to `limit` connections and runs a `protocol` on each, over TLS if `tls` is set.
 
-    `admits` says by its address whether a connection is served. None is accepted while it takes its time.
+    `admits` decides from the remote address whether to serve a connection. No other connection is accepted on that
+    socket while `admits` runs.
     """
 
     def __init__(
         self,
         protocol: Callable[[Connection], asyncio.Protocol],
-        room: int,
+        limit: int,
         tls: ssl.SSLContext | None = None,
         admits: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
         self._admits = admits
         self._protocol = protocol
-        self._room = Capacity(room)
+        self._capacity = Capacity(limit)
         self._tls = tls
-        self._visits: set[Connection] = set()
-        self._complaints = RateLimiter(1 / COMPLAIN_SECONDS, 1)
+        self._connections: set[Connection] = set()
+        self._warning_limiter = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
 
-    async def serve(self, *places: socket.socket) -> None:
+    async def serve(self, *sockets: socket.socket) -> None:
         """Accept connections on listening sockets until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for place in places:
-                place.setblocking(False)
-                tasks.create_task(self._accept(place, tasks))
+            for listener in sockets:
+                listener.setblocking(False)
+                tasks.create_task(self._accept(listener, tasks))
             while True:
-                await asyncio.sleep(TIDY_SECONDS)
-                self._tidy()
+                await asyncio.sleep(SWEEP_SECONDS)
+                self._sweep()
 
-    async def _accept(self, place: socket.socket, tasks: asyncio.TaskGroup) -> None:
+    async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         while True:
             try:
-                connection, address = await asyncio.get_running_loop().sock_accept(place)
-            except OSError as error:  # asyncio's own servers write up to a hundred tracebacks for each
-                if self._complaints.try_acquire("", time.monotonic()):
-                    _log.warning("no connection can be taken: %s", error.strerror)
+                accepted, address = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError as error:  # Log one line. The servers of asyncio log up to a hundred tracebacks per failure.
+                if self._warning_limiter.try_acquire("", time.monotonic()):
+                    _log.warning("cannot accept connections: %s", error.strerror)
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if self._admits is not None and not await self._admits(address[0]):
-                connection.close()
+                accepted.close()
                 continue
-            visit = Connection(connection)
-            self._visits.add(visit)
-            if self._room.is_scarce(len(self._visits)):
-                self._tidy()
-            tasks.create_task(self._welcome(visit))
-            await asyncio.sleep(0)  # yield after each accept, so that a flood cannot starve other tasks
+            connection = Connection(accepted)
+            self._connections.add(connection)
+            if self._capacity.is_near_limit(len(self._connections)):
+                self._sweep()
+            tasks.create_task(self._start_protocol(connection))
+            await asyncio.sleep(0)  # Yield after each accept, so that a flood cannot starve other tasks.
 
-    async def _welcome(self, visit: Connection) -> None:
+    async def _start_protocol(self, connection: Connection) -> None:
         seconds = None if self._tls is None else REQUEST_SECONDS
-        with suppress(Exception):  # a disconnect or failed handshake must not end the listener
-            visit.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: self._protocol(visit), visit.connection, ssl=self._tls, ssl_handshake_timeout=seconds
+        with suppress(Exception):  # A disconnect or a failed handshake must not stop the listener.
+            connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: self._protocol(connection), connection.connection, ssl=self._tls, ssl_handshake_timeout=seconds
             )
-        if visit not in self._visits:  # evicted before it had a transport
-            visit.end()
+        if connection not in self._connections:  # The connection was evicted before it had a transport.
+            connection.end()
 
-    def _tidy(self) -> None:
-        """Forget closed connections; evict silent and surplus ones."""
+    def _sweep(self) -> None:
+        """Forget closed connections, and evict unidentified connections that have timed out and surplus connections."""
         now = time.monotonic()
-        left = sorted((visit for visit in self._visits if visit.connection.fileno() >= 0), key=lambda one: one.since)
-        ending = {visit for visit in left if not visit.holder and now - visit.since > REQUEST_SECONDS}
-        ending.update(self._room.surplus({visit: visit.holder for visit in left}, len(left)))
-        for visit in ending:
-            visit.end()
-        self._visits = {*left} - ending
+        still_open = sorted(
+            (connection for connection in self._connections if connection.connection.fileno() >= 0),
+            key=lambda connection: connection.since,
+        )
+        evicted = {
+            connection
+            for connection in still_open
+            if not connection.holder and now - connection.since > REQUEST_SECONDS
+        }
+        evicted.update(
+            self._capacity.select_evictions(
+                {connection: connection.holder for connection in still_open}, len(still_open)
+            )
+        )
+        for connection in evicted:
+            connection.end()
+        self._connections = {*still_open} - evicted
 
 
-Answer = tuple[HTTPStatus, Mapping[str, str], bytes]
-"""Status, headers and body."""
+HttpResponse = tuple[HTTPStatus, Mapping[str, str], bytes]
+"""The status, headers and body of an HTTP response."""
 
 
-class OneRequest(asyncio.Protocol):
-    """HTTP for the ports of a node that anybody may call: one short request a connection, whose body is never read.
-    So a connection costs a bounded time, which with a full server it does not. `answer` gets method, path and headers.
+class SingleRequestProtocol(asyncio.Protocol):
+    """A minimal HTTP server for a node's unauthenticated ports, which handles one short request per connection.
+
+    The request body is never read, so the work per connection is bounded, unlike with a full HTTP server. `handler` is
+    called with the method, the path and the headers.
     """
 
-    def __init__(self, answer: Callable[[str, str, Mapping[str, str]], Awaitable[Answer]]) -> None:
-        self._answer = answer
-        self._pieces: list[bytes] = []
+    def __init__(self, handler: Callable[[str, str, Mapping[str, str]], Awaitable[HttpResponse]]) -> None:
+        self._handler = handler
+        self._chunks: list[bytes] = []
         self._task: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """See `asyncio.Protocol`."""
+        """Store the transport of the new connection."""
         self._transport: Any = transport
 
     def data_received(self, data: bytes) -> None:
-        """Answer when the head of the request is complete."""
-        self._pieces.append(data[:MAX_REQUEST_BYTES])
-        said = b"".join(self._pieces)
-        head, end, _ = said[:MAX_REQUEST_BYTES].partition(b"\r\n\r\n")
+        """Buffer request data, and respond once the headers are complete."""
+        self._chunks.append(data[:MAX_REQUEST_BYTES])
+        received = b"".join(self._chunks)
+        head, end, _ = received[:MAX_REQUEST_BYTES].partition(b"\r\n\r\n")
         if end:
             self._transport.pause_reading()
-            self._task = asyncio.ensure_future(self._respond(head.decode("latin-1").split("\r\n", MAX_REQUEST_PIECES)))
-        elif len(said) >= MAX_REQUEST_BYTES or len(self._pieces) >= MAX_REQUEST_PIECES:
+            self._task = asyncio.ensure_future(self._respond(head.decode("latin-1").split("\r\n", MAX_REQUEST_CHUNKS)))
+        elif len(received) >= MAX_REQUEST_BYTES or len(self._chunks) >= MAX_REQUEST_CHUNKS:
             self._transport.abort()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Nobody waits for the answer any more."""
+        """Cancel the response, because the client has disconnected."""
         if self._task is not None:
             self._task.cancel()
 
     async def _respond(self, lines: list[str]) -> None:
-        asked = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
+        request_headers = {
+            name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])
+        }
         method, path, *_ = *lines[0].split(maxsplit=2), "", ""
         with closing(self._transport):
-            status, headers, body = await self._answer(method, path, asked)
+            status, headers, body = await self._handler(method, path, request_headers)
             head = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
             text = f"HTTP/1.1 {status.value} {status.phrase}\r\n{head}Connection: close\r\nContent-Length: {len(body)}"
             has_body = method != "HEAD" and status != HTTPStatus.NOT_MODIFIED

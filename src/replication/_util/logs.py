@@ -1,10 +1,10 @@
-"""The log of a node or executor: one line an event, in key=value form or as a JSON object, on stderr.
+"""Logging for nodes and executors: one line per event on stderr, as key=value pairs or as a JSON object.
 
-A message may hold text of strangers (a target, a peer's words). Every value is quoted as JSON where it holds
-anything but plain characters, so that nobody can forge a line or drive a terminal.
+A message can contain untrusted text, such as a target or an error from a peer. Every value with special characters is
+quoted as JSON, so that an attacker cannot forge a log line or control a terminal.
 
-What is logged while a call is answered has the id of the call, ``call=…``: it is in the error that the client
-got.
+Events that are logged during an RPC include its ID as ``call=…``. The error that the client receives contains the same
+ID.
 """
 
 from __future__ import annotations
@@ -18,24 +18,26 @@ from contextvars import ContextVar
 from typing import Final, TextIO
 
 CALL_ID: Final[ContextVar[str]] = ContextVar("call_id", default="")
-"""The call that this task answers; empty in all others."""
+"""The ID of the RPC that the current task is handling, or an empty string."""
 
 _PLAIN: Final = re.compile(r"[A-Za-z0-9._:/@-]+", re.ASCII)
 _PACKAGE: Final = "replication."
 
 
 class LineFormatter(logging.Formatter):
-    """``time=… level=… node=… at=… msg="…"``, with ``call=…`` before the last where there is a call, and
-    ``error="…"`` with the traceback where there is one; or the same keys as a JSON object of strings.
+    """A log formatter that writes each event as one line of key=value pairs or JSON.
+
+    The keys are ``time``, ``level``, ``node``, ``at`` (the logger), ``call`` (during an RPC), ``msg``, and ``error``
+    (the traceback, if there is one). All JSON values are strings.
     """
 
-    def __init__(self, node: str, form: str = "text") -> None:
+    def __init__(self, node: str, log_format: str = "text") -> None:
         super().__init__()
         self._node = node
-        self._form = form
+        self._log_format = log_format
 
     def format(self, record: logging.LogRecord) -> str:
-        """The record in one line."""
+        """Format a log record as one line."""
         stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         parts = {
             "time": f"{stamp}.{int(record.msecs):03d}Z",
@@ -48,33 +50,34 @@ class LineFormatter(logging.Formatter):
         parts["msg"] = record.getMessage()
         if record.exc_info:
             parts["error"] = self.formatException(record.exc_info)
-        if self._form == "json":
+        if self._log_format == "json":
             return json.dumps(parts)
         plain = _PLAIN.fullmatch
         return " ".join(f"{key}={value if plain(value) else json.dumps(value)}" for key, value in parts.items())
 
 
-def configure_logging(level: str, node: str, stream: TextIO | None = None, form: str = "text") -> None:
-    """Send the log of this process to `stream` (default: stderr). `level` is one of `config.LOG_LEVELS`,
-    `form` one of `config.LOG_FORMATS`.
+def configure_logging(level: str, node: str, stream: TextIO | None = None, log_format: str = "text") -> None:
+    """Send the log of this process to `stream`, which defaults to stderr.
+
+    `level` is one of `config.LOG_LEVELS`, and `log_format` is one of `config.LOG_FORMATS`.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(LineFormatter(node, form))
-    # gRPC logs an error with a traceback when a caller leaves just as it is answered, which any caller can repeat.
+    handler.setFormatter(LineFormatter(node, log_format))
+    # gRPC logs a traceback when a client disconnects just as the response is sent. Any client could flood the log.
     handler.addFilter(lambda record: not str(record.msg).startswith("ExecuteBatchError raised in core"))
     logging.basicConfig(handlers=[handler], force=True)
     set_log_level(level)
 
 
 def log_level() -> str:
-    """The level at which this process logs."""
+    """Return the current log level of this process."""
     return logging.getLevelName(logging.getLogger().level).lower()
 
 
 def set_log_level(level: str) -> None:
-    """Log at `level`, one of `config.LOG_LEVELS`, from now on; a restart reads the configuration again."""
+    """Set the log level of this process to one of `config.LOG_LEVELS` until the process restarts."""
     root = logging.getLogger()
     root.setLevel(level.upper())
-    # Below warning level, these libraries log only what their own developers need.
+    # Below the warning level, these libraries log only their own internals.
     for noisy in ("asyncio", "grpc"):
         logging.getLogger(noisy).setLevel(max(logging.WARNING, root.level))

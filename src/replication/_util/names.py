@@ -1,8 +1,8 @@
-"""What names of voters, requests and certificates are made of. Actions and targets have alphabets of their own
-(`replication.consensus.model`).
+"""The syntax of identifiers for voters, requests and TLS certificates.
 
-An identifier matches ``[A-Za-z0-9._-]{1,64}``. It is ASCII on purpose: two identifiers that look alike to a
-approver are then (nearly) always the same bytes, and every identifier is safe in a log line, a URI and a file name.
+An identifier matches ``[A-Za-z0-9._-]{1,64}``. It is limited to ASCII so that identifiers that look alike are almost
+always equal, and so that every identifier is safe in a log line, a URI and a file name. Actions and targets have their
+own syntax, in `replication.consensus.model`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 
 
 def is_id(text: object) -> bool:
-    """Whether `text` is a legal identifier."""
+    """Return whether `text` is a valid identifier."""
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
 def is_voter_id(text: object) -> bool:
-    """Whether `text` may name a voter or a certificate.
+    """Return whether `text` is a valid name for a voter or a TLS certificate.
 
-    As `is_id`, but not ``.`` or ``..``: tools make a directory for each voter, and those two lead out of it.
+    The names ``.`` and ``..`` are excluded, because tools create a directory for each voter.
     """
     return is_id(text) and text not in (".", "..")

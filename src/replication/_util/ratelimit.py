@@ -1,59 +1,55 @@
-"""TODO: describe this module (split from node/quotas.py)."""
+"""A rate limiter and a fair queue. Neither reads a clock, so both can run in simulated time."""
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
-
-if TYPE_CHECKING:
-    pass
-
+from typing import Final, Generic, TypeVar
 
 # ---------------------------------------------------------------------------------------------------------- rate limits
 
-MAX_REMEMBERED: Final = 4096
-"""Names that a `RateLimiter` tracks. Those within their rate are evicted first."""
+MAX_TRACKED_NAMES: Final = 4096
+"""The maximum number of names that a `RateLimiter` tracks. Names that are within their rate are evicted first."""
 
 
 class RateLimiter:
-    """A rate limiter per name (the generic cell rate algorithm, ITU-T I.371).
+    """A rate limiter with one budget per name, using the generic cell rate algorithm (ITU-T I.371).
 
-    `per_second` is the sustained rate and `burst` the amount allowed at once. `longest_seconds` caps both the delay and
-    the debt that a name can build up.
+    `per_second` is the sustained rate, and `burst` is the amount allowed at once. `max_delay_seconds` caps both the
+    delay and the debt that a name can accumulate.
     """
 
-    def __init__(self, per_second: float, burst: int, longest_seconds: float = 0.0) -> None:
+    def __init__(self, per_second: float, burst: int, max_delay_seconds: float = 0.0) -> None:
         self._interval = 1 / per_second
         self._credit = burst / per_second
-        self._longest = longest_seconds
+        self._max_delay = max_delay_seconds
         self._due: dict[str, float] = {}
 
     def reserve(self, name: str, now: float, count: float = 1) -> float:
-        """Charge `count` to `name` and return the seconds that it must wait. `now` is monotonic, in seconds."""
+        """Charge `count` units to `name` and return the seconds that it must wait. `now` is monotonic, in seconds."""
         earliest = now - self._credit
-        due = min(max(self._due.get(name, earliest), earliest) + count * self._interval, now + self._longest)
-        if name not in self._due and len(self._due) >= MAX_REMEMBERED:
-            self._forget(now)
+        due = min(max(self._due.get(name, earliest), earliest) + count * self._interval, now + self._max_delay)
+        if name not in self._due and len(self._due) >= MAX_TRACKED_NAMES:
+            self._evict(now)
         self._due[name] = due
         return max(0.0, due - now)
 
     def try_acquire(self, name: str, now: float, count: float = 1) -> bool:
-        """Charge `count` to `name` if that needs no wait; return whether it was charged."""
+        """Charge `count` units to `name` if that requires no waiting, and return whether they were charged."""
         if name in self._due and self._due[name] + count * self._interval > now:
             return False
         self.reserve(name, now, count)
         return True
 
-    def forgive(self, name: str) -> None:
+    def refund(self, name: str) -> None:
         """Refund one unit to `name`."""
         if name in self._due:
             self._due[name] -= self._interval
 
-    def _forget(self, now: float) -> None:
+    def _evict(self, now: float) -> None:
         for name in [name for name, due in self._due.items() if due <= now]:
             del self._due[name]
-        while len(self._due) >= MAX_REMEMBERED:
+        while len(self._due) >= MAX_TRACKED_NAMES:
             del self._due[next(iter(self._due))]
 
 
@@ -77,7 +73,7 @@ class FairQueue(Generic[Owner, Item]):
         self._waiting: OrderedDict[Owner, deque[Item]] = OrderedDict()
         self._cost: dict[Owner, float] = {}
         self._level = 0.0
-        """Virtual time: the accumulated cost of the owner served last."""
+        """The virtual time, which is the accumulated cost of the owner that was served last."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -95,9 +91,11 @@ class FairQueue(Generic[Owner, Item]):
             self._queue_of(owner).appendleft(item)
             self._waiting.move_to_end(owner, last=False)
 
-    def take(self, may: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
-        """Remove and return the next item among the owners that `may` accepts; None if there is none."""
-        owner = min(filter(may, self._waiting), key=self._cost.__getitem__, default=None)
+    def take(self, is_eligible: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
+        """Remove and return the next item of an owner for which `is_eligible` is true, or None if there is no such
+        item.
+        """
+        owner = min(filter(is_eligible, self._waiting), key=self._cost.__getitem__, default=None)
         if owner is None:
             return None
         self._level = max(self._level, self._cost[owner])
@@ -126,5 +124,5 @@ class FairQueue(Generic[Owner, Item]):
             if len(self._cost) > len(self._waiting) + _REMEMBERED:
                 level = self._level
                 waiting = self._waiting
-                self._cost = {who: cost for who, cost in self._cost.items() if cost > level or who in waiting}
+                self._cost = {name: cost for name, cost in self._cost.items() if cost > level or name in waiting}
         return self._waiting[owner]

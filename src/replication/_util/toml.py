@@ -1,4 +1,4 @@
-"""Reads hand-written TOML into validated types, with errors that name the file, the key and the legal values."""
+"""Reading and writing of TOML files, with errors that name the file, the key and the valid values."""
 
 from __future__ import annotations
 
@@ -9,28 +9,31 @@ import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NoReturn, TypeVar
 
-from replication._util.codec import read
+from replication._util.codec import from_builtins
 from replication.errors import OperatorError
 
 T = TypeVar("T")
 
 
 class TomlError(ValueError):
-    """The text is not TOML; the message says why."""
+    """The text is not valid TOML."""
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """The tables of a TOML document. Raises TomlError, also for integers of more than 64 bits, which `tomllib` lets
-    through: one of thousands of digits can neither be compared in reasonable time nor be shown.
+    """Parse a TOML document into a dictionary.
+
+    Raises:
+        TomlError: The text is invalid, or has an integer of more than 64 bits. `tomllib` accepts such integers, but an
+            integer with thousands of digits is too slow to compare and cannot be printed.
     """
     try:
-        data = tomllib.loads(text.removeprefix("\ufeff"))  # the byte order mark of some editors
+        data = tomllib.loads(text.removeprefix("\ufeff"))  # Some editors add a byte order mark.
         if any(not -(2**63) <= number < 2**63 for number in _integers(data)):
             raise TomlError("an integer has more than 64 bits")
     except ValueError as error:  # TOMLDecodeError, or a decimal number with thousands of digits
         raise TomlError(str(error)[:300]) from error
     except RecursionError as error:
-        raise TomlError("it is nested too deeply") from error
+        raise TomlError("the document is nested too deeply") from error
     return data
 
 
@@ -43,9 +46,13 @@ def _integers(value: object) -> Iterator[int]:
 
 
 def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[OperatorError] = OperatorError) -> T:
-    """Parse a document into `kind`, refusing unknown keys. Raises `error_class`, naming `origin` and the key."""
+    """Parse a TOML document into a value of type `kind`, rejecting unknown keys.
+
+    Raises:
+        OperatorError: The document is invalid. The error has the class `error_class`, and names `origin` and the key.
+    """
     try:
-        return read(parse_toml(text if isinstance(text, str) else text.decode("utf-8")), kind)
+        return from_builtins(parse_toml(text if isinstance(text, str) else text.decode("utf-8")), kind)
     except UnicodeDecodeError as error:
         raise error_class(f"{origin} is not UTF-8 text (byte {error.start}); save it as UTF-8") from error
     except TomlError as error:
@@ -55,26 +62,31 @@ def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[O
 
 
 class ConfigError(OperatorError, ValueError, reason="CONFIG_INVALID"):
-    """A setting is not legal, or config.toml cannot be read or written."""
+    """A setting is invalid, or config.toml cannot be read or written.
+
+    Correct the key or the file that the message names. The configuration reference lists the valid values.
+    """
 
 
-def refuse_setting(key: str, value: object, legal: str) -> NoReturn:
-    raise ConfigError(f"{key} = {value!r:.100} is not legal: {legal}")
+def reject_setting(key: str, value: object, requirement: str) -> NoReturn:
+    """Raise a `ConfigError` that names a setting, its invalid value and the requirement that the value violates."""
+    raise ConfigError(f"{key} = {value!r:.100} is invalid: {requirement}")
 
 
-def require_one_of(key: str, value: str, legal: Collection[str]) -> None:
-    if value not in legal:
-        refuse_setting(key, value, f"it must be one of {', '.join(legal)}")
+def require_one_of(key: str, value: str, choices: Collection[str]) -> None:
+    """Raise `ConfigError` unless the value of a setting is one of `choices`."""
+    if value not in choices:
+        reject_setting(key, value, f"it must be one of {', '.join(choices)}")
 
 
 def did_you_mean(key: str, known: Collection[str]) -> str:
-    """A hint for an unknown `key`: the closest known one if there is one, else all of them."""
+    """Return a hint for an unknown key: the closest known key, or the list of all known keys if none is close."""
     close = difflib.get_close_matches(key, known, n=1)
     return f'did you mean "{close[0]}"?' if close else f"known keys: {', '.join(known)}"
 
 
 def toml_lines(table: Mapping[str, Any], comments: Mapping[str, str], path: str = "") -> list[str]:
-    """Plain values as TOML, with `comments` beside top-level keys. None and tables without keys are left out."""
+    """Format a table as lines of TOML, with `comments` next to top-level keys. None and empty tables are omitted."""
     lines = []
     tables = []
     for name, value in table.items():
@@ -83,6 +95,6 @@ def toml_lines(table: Mapping[str, Any], comments: Mapping[str, str], path: str 
         if isinstance(value, dict) and value:
             tables += ["", f"[{path}{key}]{comment}", *toml_lines(value, {}, f"{path}{key}.")]
         elif value not in (None, {}):
-            # JSON and TOML agree on printable text, numbers and lists.
+            # JSON and TOML have the same syntax for printable strings, numbers and lists.
             lines.append(f"{key} = {json.dumps(value, ensure_ascii=False)}{comment}")
     return lines + tables

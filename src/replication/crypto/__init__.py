@@ -1,1 +1,7 @@
-"""TODO: describe this package."""
+"""Cryptographic primitives and the cluster's public key infrastructure.
+
+* `keys`: Ed25519 keys and signatures, which authenticate votes and consensus messages.
+* `merkle`: Merkle trees and inclusion proofs (RFC 6962).
+* `pki`: the certificate authority (CA), and the issuing and validation of TLS certificates.
+* `roles`: the identity (cluster, role and name) in a TLS certificate, and the certificate errors.
+"""

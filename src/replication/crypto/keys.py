@@ -1,35 +1,36 @@
-"""Ed25519: the only module that signs, verifies, or validates a public key.
+"""Ed25519 signing, signature verification and public key validation.
 
-Why one place: Ed25519 verifiers disagree on signatures made on purpose (Chalkias, Garillot and Nikolaenko,
-"Taming the many EdDSAs"). Two nodes that verify by different code could split over one signature. Everything
-here goes through libsodium (PyNaCl), which measured about twice as fast as OpenSSL, refuses public keys and
-commitments of small order, non-canonical keys and unreduced scalars, and uses the cofactorless equation.
-`cryptography` only reads and writes key files.
+All Ed25519 operations go through this module, because implementations disagree on maliciously crafted signatures
+(Chalkias, Garillot and Nikolaenko, "Taming the many EdDSAs"). Two nodes with different verifiers could diverge over one
+signature. This module uses libsodium (PyNaCl), which measured about twice as fast as OpenSSL. It rejects small-order
+public keys and commitments, non-canonical keys and unreduced scalars, and uses the cofactorless equation. The
+`cryptography` package only reads and writes key files.
 
-Admission of a public key (`admit_public_key`) is stricter than verification: canonical encoding, a point on the
-curve, not of small order, and in the subgroup of prime order. Every honest key is. With an admitted key the
-cofactorless and the cofactored equation differ only for a commitment R of mixed order, which only the owner of
-the key can make; and since all nodes use the one equation of this module, not even that splits them. The 12
-cases of `ed25519-speccheck`, and what each function says:
+`validate_public_key` is stricter than `verify`. It requires a canonically encoded point on the curve that is in the
+prime-order subgroup and does not have small order. Every correctly generated key qualifies. For such a key, the
+cofactorless and cofactored equations differ only for a commitment R of mixed order, which only the key's owner can
+create. Even that cannot make nodes diverge, because they all use the same equation.
+
+The two functions give these results for the 12 cases of `ed25519-speccheck`:
 
 ==== ============================================ ============ =========
-case public key A; commitment R; scalar S         admission    verify
+case public key A; commitment R; scalar S         validation   verify
 ==== ============================================ ============ =========
-0    A small order; R small order                 refused      refused
-1    A small order; R mixed order                 refused      refused
-2    A mixed order; R small order                 refused      refused
-3    A, R mixed order; both equations hold        refused      accepted
-4    A, R mixed order; only cofactored holds      refused      refused
-5    A mixed order; only cofactored holds         refused      refused
-6    S greater than L                             admitted     refused
-7    S much greater than L                        admitted     refused
-8    A mixed order; R non-canonical, small order  refused      refused
-9    A mixed order; R non-canonical, small order  refused      refused
-10   A non-canonical, small order; R mixed        refused      refused
-11   A non-canonical, small order; R mixed        refused      refused
+0    A small order; R small order                 rejected     rejected
+1    A small order; R mixed order                 rejected     rejected
+2    A mixed order; R small order                 rejected     rejected
+3    A, R mixed order; both equations hold        rejected     accepted
+4    A, R mixed order; only cofactored holds      rejected     rejected
+5    A mixed order; only cofactored holds         rejected     rejected
+6    S greater than L                             accepted     rejected
+7    S much greater than L                        accepted     rejected
+8    A mixed order; R non-canonical, small order  rejected     rejected
+9    A mixed order; R non-canonical, small order  rejected     rejected
+10   A non-canonical, small order; R mixed        rejected     rejected
+11   A non-canonical, small order; R mixed        rejected     rejected
 ==== ============================================ ============ =========
 
-So no signature of the table verifies under a key that was admitted.
+No signature in the table verifies under a key that passes validation.
 """
 
 from __future__ import annotations
@@ -54,11 +55,14 @@ SIGNATURE_SIZE: Final = 64
 
 
 class KeyRefusedError(OperatorError, ValueError, reason="KEY_REFUSED"):
-    """A public key is malformed or weak, and must not become a voter's."""
+    """An Ed25519 public key is malformed or weak, so it cannot be registered.
+
+    Check that the key was copied completely. If it was, generate a new key pair.
+    """
 
 
 class VerificationCounter:
-    """How often `verify` was called in this process, for benchmarks and metrics."""
+    """A counter of the calls of `verify` in this process, for benchmarks and metrics."""
 
     __slots__ = ("count",)
 
@@ -70,14 +74,14 @@ verifications: Final = VerificationCounter()
 
 _VALID_REMEMBERED: Final = 4096
 _valid: Final[dict[tuple[bytes, bytes], bytes]] = {}
-"""Public key and signature to the SHA-256 of the message, for signatures lately made or verified here."""
+"""The SHA-256 of the message for each recently created or verified signature, by public key and signature."""
 
 
 def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
-    """Whether `signature` (64 bytes) over `message` verifies under `public_key` (32 bytes).
+    """Return whether the 64-byte `signature` of `message` is valid for the 32-byte `public_key`.
 
-    Never raises: whatever is not a valid signature is False, wrong types and lengths included. What this process has
-    lately signed or verified is recognised by a hash: the same certificate comes with every voter's TIMEOUT.
+    This function never raises. It returns False for arguments of the wrong type or length. Recently created and
+    verified signatures are cached, because every replica's TIMEOUT contains the same quorum certificate.
     """
     verifications.count += 1
     if type(public_key) is not bytes or type(signature) is not bytes or type(message) is not bytes:
@@ -91,18 +95,18 @@ def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
         nacl.bindings.crypto_sign_open(signature + message, public_key)
     except nacl.exceptions.BadSignatureError:
         return False
-    _remember(public_key, signature, message)
+    _cache_valid(public_key, signature, message)
     return True
 
 
-def _remember(public_key: bytes, signature: bytes, message: bytes) -> None:
+def _cache_valid(public_key: bytes, signature: bytes, message: bytes) -> None:
     if len(_valid) >= _VALID_REMEMBERED:
         _valid.clear()
     _valid[public_key, signature] = sha256(message).digest()
 
 
 class Signer(Protocol):
-    """A private key, and the public key that verifies what it signs."""
+    """The interface of a private key that can sign messages and provide its public key."""
 
     @property
     def public_key(self) -> bytes: ...
@@ -111,42 +115,50 @@ class Signer(Protocol):
 
 
 class SigningKey:
-    """An Ed25519 private key, made from its 32-byte seed. The secret is kept out of `repr` and cannot be pickled."""
+    """An Ed25519 private key, derived from a 32-byte seed. The secret is omitted from `repr` and cannot be pickled."""
 
     __slots__ = ("_expanded", "_public_key")
 
     def __init__(self, seed: bytes) -> None:
         if type(seed) is not bytes or len(seed) != SEED_SIZE:
-            raise ValueError(f"the seed of an Ed25519 key has {SEED_SIZE} bytes")
+            raise ValueError(f"the seed of an Ed25519 key must be {SEED_SIZE} bytes")
         self._public_key, self._expanded = nacl.bindings.crypto_sign_seed_keypair(seed)
 
     @classmethod
     def generate(cls) -> SigningKey:
-        """A new key from the operating system's random numbers."""
+        """Generate a key from the operating system's random number generator."""
         return cls(os.urandom(SEED_SIZE))
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> SigningKey:
-        """The key in a PKCS8 PEM file. Raises KeyFileError: the file is missing, open to others, encrypted, or holds no
-        Ed25519 key in PEM.
+        """Load a key from a PKCS #8 PEM file.
+
+        Raises:
+            KeyFileError: The file is missing, accessible to other users, encrypted, or not an Ed25519 key in PEM
+                format.
         """
         pem = read_private(path)
         try:
             private = serialization.load_pem_private_key(pem, None)
         except TypeError as error:
-            raise KeyFileError(f"{path} is encrypted, and nobody is there to give its passphrase.") from error
+            raise KeyFileError(f"{path} is encrypted. Provide the key without a passphrase.") from error
         except (ValueError, UnsupportedAlgorithm) as error:
             raise KeyFileError(f"{path} is not a PEM private key.") from error
         if not isinstance(private, Ed25519PrivateKey):
-            raise KeyFileError(f"{path} holds a key of another kind. A voter signs with Ed25519.")
+            raise KeyFileError(f"{path} is not an Ed25519 key. Signing keys must use Ed25519.")
         return cls(private.private_bytes_raw())
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the key as PKCS8 PEM, atomically, with mode 0600. Raises KeyFileError: the file exists (a key is never
-        overwritten: it may be the only copy), or could not be written.
+        """Write the key atomically to a PKCS #8 PEM file with mode 0600.
+
+        Raises:
+            KeyFileError: The file cannot be written, or already exists. An existing file is never overwritten, because
+                it may be the only copy of another key.
         """
         if Path(path).exists():
-            raise KeyFileError(f"{path} exists and may be the only copy of a key. Move it away first.")
+            raise KeyFileError(
+                f"{path} already exists and may be the only copy of a key. Move the file, or choose another path."
+            )
         private = Ed25519PrivateKey.from_private_bytes(self._expanded[:SEED_SIZE])
         write_private(
             path,
@@ -161,29 +173,29 @@ class SigningKey:
         return self._public_key
 
     def sign(self, message: bytes) -> bytes:
-        """Signature over `message`, 64 bytes; deterministic (RFC 8032)."""
+        """Return the deterministic 64-byte signature of `message` (RFC 8032)."""
         signature = nacl.bindings.crypto_sign(message, self._expanded)[:SIGNATURE_SIZE]
-        _remember(self._public_key, signature, message)
+        _cache_valid(self._public_key, signature, message)
         return signature
 
     def __repr__(self) -> str:
         return f"SigningKey(public_key={self._public_key.hex()})"
 
     def __reduce__(self) -> tuple[object, ...]:
-        raise TypeError("a SigningKey does not pickle: use save")
+        raise TypeError("a SigningKey cannot be pickled; use save() instead")
 
 
-def admit_public_key(raw: bytes) -> None:
-    """Validate a public key before it becomes a voter's.
+def validate_public_key(raw: bytes) -> None:
+    """Check that a public key is safe to register for a voter, an executor or a device.
 
     Raises:
-        KeyRefusedError: not 32 bytes; y not canonical; not on the curve; the non-canonical zero; small order;
-            outside the subgroup of prime order.
+        KeyRefusedError: The key is not 32 bytes, is not canonically encoded, is not on the curve, has small order, or
+            is outside the prime-order subgroup.
     """
     if type(raw) is not bytes or len(raw) != PUBLIC_KEY_SIZE:
-        raise KeyRefusedError(f"a public key has {PUBLIC_KEY_SIZE} raw bytes, not {raw!r:.80}")
+        raise KeyRefusedError(f"a public key must be {PUBLIC_KEY_SIZE} raw bytes, not {raw!r:.80}")
     if not nacl.bindings.crypto_core_ed25519_is_valid_point(raw):
         raise KeyRefusedError(
-            f"public key {raw.hex()} is refused: it is not the canonical encoding of a point of prime order, so that "
-            "signatures could mean two things. Make a new key; honest ones never look so."
+            f"public key {raw.hex()} is not the canonical encoding of a point of prime order, so its "
+            "signatures would be ambiguous. Generate a new key."
         )

@@ -1,10 +1,10 @@
-"""Merkle trees as in RFC 6962, section 2.1, with inclusion paths checked as in RFC 9162, section 2.1.3.2.
+"""Merkle trees (RFC 6962, section 2.1) and the verification of inclusion paths (RFC 9162, section 2.1.3.2).
 
-Leaves and inner nodes are hashed under different prefixes, so that an inner node can never be passed off as a
-leaf. A tree of n leaves splits at the largest power of two below n; equivalently, and that is how it is
-computed here, nodes are paired level by level and an odd last node moves up unchanged.
+Leaves and inner nodes are hashed with different prefixes, so an inner node cannot be passed off as a leaf. A tree of n
+leaves splits at the largest power of two below n. This module computes the same tree by pairing nodes level by level,
+and moving an odd last node up unchanged.
 
-Functions take the *data* of leaves; a `Tree` takes their hashes, which records remember.
+The functions take the *data* of the leaves. `Tree` takes their hashes, which callers usually have cached.
 """
 
 from __future__ import annotations
@@ -18,22 +18,22 @@ EMPTY_ROOT: Final = sha256(b"").digest()
 
 
 def leaf_hash(data: bytes) -> bytes:
-    """Hash of a leaf with this data: SHA-256(0x00 || data)."""
+    """Return the hash of a leaf: SHA-256(0x00 || data)."""
     return sha256(b"\x00" + data).digest()
 
 
 def node_hash(left: bytes, right: bytes) -> bytes:
-    """Hash of an inner node over its two children: SHA-256(0x01 || left || right)."""
+    """Return the hash of an inner node: SHA-256(0x01 || left || right)."""
     return sha256(b"\x01" + left + right).digest()
 
 
 def merkle_root(leaves: Iterable[bytes]) -> bytes:
-    """Root of the tree over `leaves` (their data, in order); `EMPTY_ROOT` if there are none."""
+    """Return the root of the Merkle tree over the data in `leaves`, or `EMPTY_ROOT` if there are no leaves."""
     return Tree([leaf_hash(leaf) for leaf in leaves]).root
 
 
 class Tree:
-    """A tree, hashed once, over the hashes of its leaves."""
+    """A Merkle tree that is built from leaf hashes and stores all of its levels."""
 
     def __init__(self, leaves: list[bytes]) -> None:
         self._levels = [leaves]
@@ -49,12 +49,12 @@ class Tree:
         return top[0] if top else EMPTY_ROOT
 
     def path(self, index: int) -> list[bytes]:
-        """The inclusion path of a leaf."""
+        """Return the inclusion path of the leaf at `index`."""
         siblings = ((level, (index >> height) ^ 1) for height, level in enumerate(self._levels))
         return [level[sibling] for level, sibling in siblings if sibling < len(level)]
 
     def hex_paths(self) -> list[tuple[str, ...]]:
-        """The paths of all leaves, in hex. Neighbors share all but the beginning, so this is quicker than `path`."""
+        """Return the inclusion paths of all leaves in hex. This is faster than `path`, since neighbors share a suffix."""
         paths: list[tuple[str, ...]] = [()] * len(self._levels[-1])
         for level in reversed(self._levels[:-1]):
             above = paths
@@ -64,23 +64,23 @@ class Tree:
 
 
 def root_from_path(leaf_data: bytes, index: int, size: int, path: Sequence[bytes]) -> bytes:
-    """Root that a tree of `size` leaves must have if `leaf_data` is its leaf `index`, by this `path`.
+    """Compute the Merkle root from the data of a leaf, its index, the number of leaves and its inclusion path.
 
-    The caller compares the answer with a root it trusts.
+    The caller compares the result with a trusted root.
 
     Raises:
-        ValueError: no tree of `size` leaves has such an index, or a path of such a shape.
+        ValueError: The index is out of range, or the path has the wrong shape for this index and size.
     """
     if not 0 <= index < size:
-        raise ValueError(f"leaf {index} does not exist in a tree of {size}")
+        raise ValueError(f"leaf {index} does not exist in a Merkle tree with {size} leaves")
     position = index
     last = size - 1
     root = leaf_hash(leaf_data)
     for sibling in path:
         if len(sibling) != HASH_SIZE:
-            raise ValueError(f"a path holds hashes of {HASH_SIZE} bytes, not {len(sibling)}")
+            raise ValueError(f"an inclusion path must consist of hashes of {HASH_SIZE} bytes, not {len(sibling)}")
         if last == 0:
-            raise ValueError(f"a path of {len(path)} hashes is too long for leaf {index} of {size}")
+            raise ValueError(f"an inclusion path of {len(path)} hashes is too long for leaf {index} of {size}")
         if position & 1 or position == last:
             root = node_hash(sibling, root)
             while not position & 1 and position:
@@ -92,5 +92,5 @@ def root_from_path(leaf_data: bytes, index: int, size: int, path: Sequence[bytes
         position = position >> 1
         last = last >> 1
     if last:
-        raise ValueError(f"a path of {len(path)} hashes is too short for leaf {index} of {size}")
+        raise ValueError(f"an inclusion path of {len(path)} hashes is too short for leaf {index} of {size}")
     return root

@@ -1,18 +1,17 @@
-"""Transport certificates: a cluster's own authority, and the identity (cluster, role, name) in a certificate.
+"""The cluster's certificate authority (CA), and the issuing and validation of TLS certificates.
 
-Certificates are ECDSA P-256, because gRPC cannot do TLS with Ed25519. The identity stands in a subject
-alternative name of type URI, ``acp://<cluster id in hex>/<role>/<name>``; common names are for approvers and
-never trusted. A node's certificate also has the DNS name that follows from its voter's id (`server_name`),
-and no other: it proves the voter, not a host.
+Certificates use ECDSA P-256, because gRPC does not support TLS with Ed25519. The identity is a subject alternative name
+with the URI ``acp://<cluster ID in hex>/<role>/<name>``. Common names are informational and never trusted. A node's
+certificate also has exactly one DNS name, derived from its voter ID (`server_name`), so it authenticates the voter and
+not a host.
 
-The first authority is made before the genesis file, which holds its certificate, and so pins it by the
-cluster's id; leaf certificates are issued afterwards, and name the cluster. An authority can be followed by
-another: who judges certificates has a file of the authorities to trust, one after the other.
+The first CA is created before the genesis file. The genesis file contains the CA certificate, so the cluster ID pins
+the CA. Leaf certificates are issued afterwards and name the cluster. To allow CA rotation, verifiers trust a bundle of
+CA certificates.
 
-A certificate opens a connection and carries a role. It never signs a vote: that is what the Ed25519 keys in
-the genesis file are for.
+A TLS certificate only authenticates a connection and assigns a role. Votes are signed with the voters' Ed25519 keys.
 
-Certificates and keys are PEM as bytes, as gRPC wants them.
+Certificates and keys are passed as PEM bytes, which is the format that gRPC takes.
 """
 
 from __future__ import annotations
@@ -40,37 +39,34 @@ from replication.crypto.roles import (
     server_name,
 )
 
-AUTHORITY_DAYS: Final = 3650
-"""The authority's certificate is part of the genesis file; another authority can follow it."""
+CA_DAYS: Final = 3650
+"""The default lifetime of a CA certificate, in days. The CA can be rotated even though it is in the genesis file."""
 
 LEAF_DAYS: Final = 365
-"""Certificates of nodes and clients are renewed within a year."""
+"""The default lifetime of a node's or client's TLS certificate, in days."""
 
 CLOCK_ALLOWANCE: Final = dt.timedelta(minutes=5)
-"""New certificates are valid from a little earlier, for hosts whose clock is behind."""
+"""The time by which new certificates are backdated, for hosts whose clock is behind."""
 
 
-MAX_AUTHORITIES: Final = 4
-"""Authorities trusted at once: two during a rotation, and spares for rotations that were interrupted."""
+MAX_TRUSTED_CAS: Final = 4
+"""The maximum number of CAs in a bundle: two during a rotation, and spares for interrupted rotations."""
 
 _E = TypeVar("_E", bound=x509.ExtensionType)
 
 
-# ---------------------------------------------------------------------------------------- making certificates
+# --------------------------------------------------------------------------------------- issuing certificates
 
 
-def create_authority(
-    name: str, days: float = AUTHORITY_DAYS, not_before: dt.datetime | None = None
-) -> tuple[bytes, bytes]:
-    """A new authority for one cluster: (certificate, private key), both PEM.
+def create_ca(name: str, days: float = CA_DAYS, not_before: dt.datetime | None = None) -> tuple[bytes, bytes]:
+    """Create a CA for one cluster, and return its certificate and private key as PEM.
 
-    It may sign leaf certificates only (path length 0). The key belongs in a file by `write_private`, off the
-    nodes.
+    The CA can sign only leaf certificates (path length 0). Store its key with `write_private`, and not on a node.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    first, last = _validity(days, not_before)
+    valid_from, valid_until = _validity(days, not_before)
     subject = _subject(name)
-    builder = _builder(subject, subject, key.public_key(), first, last)
+    builder = _builder(subject, subject, key.public_key(), valid_from, valid_until)
     certificate = (
         builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
@@ -79,45 +75,48 @@ def create_authority(
     return certificate_to_pem(certificate), _key_pem(key)
 
 
-def create_request(name: str) -> tuple[bytes, bytes]:
-    """A new private key and a request to certify it (PKCS #10): (request, private key), both PEM.
+def create_csr(name: str) -> tuple[bytes, bytes]:
+    """Generate a private key, and return a certificate signing request (PKCS #10) and the key as PEM.
 
-    The `name` is for approvers. What the certificate will say is decided by whoever issues it.
+    `name` is informational. The issuer decides the identity in the certificate.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(_subject(name)).sign(key, hashes.SHA256())
     return request.public_bytes(serialization.Encoding.PEM), _key_pem(key)
 
 
-def issue_requested(
-    authority_cert: bytes,
-    authority_key: bytes,
+def sign_csr(
+    ca_pem: bytes,
+    ca_key: bytes,
     request_pem: bytes,
     identity: Identity,
     *,
     days: float = LEAF_DAYS,
     not_before: dt.datetime | None = None,
 ) -> bytes:
-    """The certificate (PEM) of the key in a request, for `identity`; nothing else of the request is used.
+    """Issue a TLS certificate for `identity` with the public key of a signing request, and return it as PEM.
 
-    A node's certificate serves, under the voter's `server_name`, and connects; all others only connect. Certificates
-    do not outlive the authority's own. Of several authorities, the one that the key belongs to issues. Raises
-    CertificateError: a bad request or number of days; a key that is not the authority's; an authority that is no longer
-    valid when the certificate would begin.
+    All other fields of the request are ignored. A node's certificate is valid for clients and servers, and other
+    certificates only for clients. The certificate expires no later than the CA certificate. If `ca_pem` is a bundle,
+    the issuer is the CA that `ca_key` belongs to.
+
+    Raises:
+        CertificateError: The request or `days` is invalid, the key does not belong to the CA, or the CA expires before
+            the certificate would become valid.
     """
-    signer = load_key(authority_key)
-    authority = _with_key(authority_cert, signer)
-    first, last = _validity(days, not_before)
-    last = min(last, authority.not_valid_after_utc)
-    if last <= first:
+    signer = load_key(ca_key)
+    ca = _with_key(ca_pem, signer)
+    valid_from, valid_until = _validity(days, not_before)
+    valid_until = min(valid_until, ca.not_valid_after_utc)
+    if valid_until <= valid_from:
         raise CertificateExpiredError(
-            f"the authority's certificate expired on {last:%Y-%m-%d}. Nothing can be issued. Replace it: acp certs "
-            "rotate"
+            f"the CA certificate expired on {valid_until:%Y-%m-%d} and cannot issue certificates. Replace the "
+            "CA with `acp admin certs rotate`."
         )
-    key = requested_key(request_pem)
+    key = csr_public_key(request_pem)
     role = identity.role
-    builder = _builder(_subject(f"{role.value} {identity.name}"), authority.subject, key, first, last)
-    for part in _shape(identity):
+    builder = _builder(_subject(f"{role.value} {identity.name}"), ca.subject, key, valid_from, valid_until)
+    for part in _leaf_extensions(identity):
         builder = builder.add_extension(part, critical=isinstance(part, x509.BasicConstraints))
     certificate = (
         builder.add_extension(_key_usage(signs_certificates=False), critical=True)
@@ -131,56 +130,62 @@ def issue_requested(
 
 
 def identity_from_certificate(certificate_pem: bytes) -> Identity:
-    """The identity in a certificate, without checking issuer or validity. Raises `CertificateMalformedError`."""
+    """Return the identity in a TLS certificate, without checking the issuer or the validity period."""
     return _identity(load_certificate(certificate_pem))
 
 
 def fingerprint(certificate_pem: bytes) -> bytes:
-    """SHA-256 of a certificate's DER encoding. Raises `CertificateMalformedError`."""
+    """Return the SHA-256 of the DER encoding of a PEM certificate."""
     return load_certificate(certificate_pem).fingerprint(hashes.SHA256())
 
 
 def expiry(certificate_pem: bytes) -> dt.datetime:
-    """The end of a certificate's validity, in UTC. Raises `CertificateMalformedError`."""
+    """Return the time at which a PEM certificate expires, in UTC."""
     return load_certificate(certificate_pem).not_valid_after_utc
 
 
 def check_certificate(
     cert_pem: bytes,
-    authority_pem: bytes,
+    ca_pem: bytes,
     now: dt.datetime,
     *,
     cluster: str | None = None,
     roles: Collection[Role] | None = None,
     name: str | None = None,
 ) -> Identity:
-    """Validate a certificate's issuer, dates, extensions and identity, and return the identity.
+    """Validate the issuer, validity period, extensions and identity of a TLS certificate, and return the identity.
 
-    `authority_pem` are the authorities to trust; the one that issued it must be valid `now`, too. It has to be for this
-    `cluster`, one of these `roles` and this `name`, where they are given.
+    Args:
+        cert_pem: The certificate to validate.
+        ca_pem: The bundle of trusted CA certificates. The issuing CA must also be valid at `now`.
+        now: The time at which the certificate must be valid, with a time zone.
+        cluster: The required cluster ID, or None to accept any cluster.
+        roles: The allowed roles, or None to accept any role.
+        name: The required name, or None to accept any name.
 
     Raises:
-        CertificateMalformedError: not a certificate, or not of the shape that `issue_requested` makes.
-        CertificateForeignError: issued by another authority, or for another cluster.
-        CertificateExpiredError, CertificateNotYetValidError: it, or the authority's, is not valid now.
-        CertificateWrongRoleError: for another role or name.
+        CertificateMalformedError: The certificate is unreadable, or differs in format from those of `sign_csr`.
+        CertificateForeignError: The certificate is from an untrusted CA or for another cluster.
+        CertificateExpiredError: The certificate or its CA has expired.
+        CertificateNotYetValidError: The certificate or its CA is not valid yet.
+        CertificateWrongRoleError: The certificate is for another role or name.
     """
-    authorities = load_authorities(authority_pem)
+    trusted_cas = load_ca_bundle(ca_pem)
     certificate = load_certificate(cert_pem)
-    authority = _issuer(certificate, authorities)
-    _require_valid_at(authority, "the authority's certificate", now)
-    _require_valid_at(certificate, "the certificate", now)
+    ca = _issuer(certificate, trusted_cas)
+    _require_valid_at(ca, "the CA certificate", now)
+    _require_valid_at(certificate, "the TLS certificate", now)
     identity = _identity(certificate)
-    for part in _shape(identity):
+    for part in _leaf_extensions(identity):
         if extension(certificate, type(part)) != part:
             raise CertificateMalformedError(
-                f"the {type(part).__name__} of the certificate is not that of {identity.role.value} {identity.name}. "
-                "Issue a new one."
+                f"the {type(part).__name__} extension of the TLS certificate is wrong for "
+                f"{identity.role.value} {identity.name}. Issue a new certificate."
             )
     if cluster is not None and identity.cluster != cluster:
         raise CertificateForeignError(
-            f"the certificate is for cluster {identity.cluster}, this is {cluster}. "
-            "Use the certificate that was issued for this cluster's genesis file."
+            f"the TLS certificate is for cluster {identity.cluster}, not for cluster {cluster}. Use a "
+            "certificate that was issued for this cluster's genesis file."
         )
     if roles is not None and identity.role not in roles:
         wanted = " or ".join(sorted(role.value for role in roles))
@@ -195,45 +200,42 @@ def check_certificate(
     return identity
 
 
-def check_authority(authority_pem: bytes) -> None:
-    """Raise `CertificateMalformedError` unless it is one self-signed P-256 authority with path length 0, whatever its
-    dates.
+def check_ca(ca_pem: bytes) -> None:
+    """Raise `CertificateMalformedError` unless the PEM is one self-signed P-256 CA certificate with path length 0.
+
+    The validity period is not checked.
     """
-    _as_authority(load_certificate(authority_pem))
+    _require_ca(load_certificate(ca_pem))
 
 
-def check_authorities(authority_pem: bytes) -> bytes:
-    """Validate a bundle of authorities, ignoring dates; return it as normalised PEM. Raises
-    `CertificateMalformedError`.
-    """
-    return b"".join(map(certificate_to_pem, load_authorities(authority_pem)))
+def check_ca_bundle(ca_pem: bytes) -> bytes:
+    """Validate a bundle of CA certificates, except for their validity periods, and return it as normalized PEM."""
+    return b"".join(map(certificate_to_pem, load_ca_bundle(ca_pem)))
 
 
-def authority_of(certificate_pem: bytes, authority_pem: bytes) -> bytes:
-    """The one of several authorities that issued a certificate, PEM. Raises `CertificateForeignError` if none of them
-    did, `CertificateMalformedError`.
-    """
-    return certificate_to_pem(_issuer(load_certificate(certificate_pem), load_authorities(authority_pem)))
+def issuing_ca(certificate_pem: bytes, ca_pem: bytes) -> bytes:
+    """Return the PEM of the CA in a bundle that issued a certificate, or raise `CertificateForeignError`."""
+    return certificate_to_pem(_issuer(load_certificate(certificate_pem), load_ca_bundle(ca_pem)))
 
 
-def authority_with_key(key_pem: bytes, authority_pem: bytes) -> bytes:
-    """The one of several authorities that a private key belongs to, PEM. Raises `CertificateMalformedError`."""
-    return certificate_to_pem(_with_key(authority_pem, load_key(key_pem)))
+def ca_for_key(key_pem: bytes, ca_pem: bytes) -> bytes:
+    """Return the PEM of the CA in a bundle that a private key belongs to, or raise `CertificateMalformedError`."""
+    return certificate_to_pem(_with_key(ca_pem, load_key(key_pem)))
 
 
 def require_key_pair(cert_pem: bytes, key_pem: bytes) -> None:
-    """Raise `CertificateMalformedError` for a private key that does not belong to a certificate."""
+    """Raise `CertificateMalformedError` unless the private key belongs to the certificate."""
     if load_key(key_pem).public_key() != load_certificate(cert_pem).public_key():
         raise CertificateMalformedError(
-            "the private key and the certificate are not a pair. Give the two that belong together."
+            "the private key does not match the TLS certificate. Use the key that the certificate was issued for."
         )
 
 
-# ------------------------------------------------------------------ reading PEM: ECDSA P-256 and nothing else
+# ------------------------------------------------------------------------------ parsing PEM (ECDSA P-256 only)
 
 
 def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """Parse an unencrypted ECDSA P-256 private key. Raises `CertificateMalformedError`."""
+    """Parse an unencrypted ECDSA P-256 private key, or raise `CertificateMalformedError`."""
     try:
         key = serialization.load_pem_private_key(pem, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
@@ -243,48 +245,50 @@ def load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def requested_key(pem: bytes) -> ec.EllipticCurvePublicKey:
-    """The public key of a correctly self-signed PKCS #10 request. Raises `CertificateMalformedError`."""
+def csr_public_key(pem: bytes) -> ec.EllipticCurvePublicKey:
+    """Return the public key of a PKCS #10 signing request, after verifying the request's self-signature."""
     try:
         request = x509.load_pem_x509_csr(pem)
         key = request.public_key()
         signed = request.is_signature_valid
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise CertificateMalformedError("this is not a request for a certificate in PEM. Make a new one.") from error
+        raise CertificateMalformedError(
+            "the data is not a certificate signing request in PEM format. Create a new request."
+        ) from error
     if not isinstance(key, ec.EllipticCurvePublicKey) or not _is_p256(key) or not signed:
         raise CertificateMalformedError(
-            "a request for a certificate must be signed by its own ECDSA P-256 key. Make a new one."
+            "a certificate signing request must be signed by its own ECDSA P-256 key. Create a new request."
         )
     return key
 
 
 def load_certificate(pem: bytes) -> x509.Certificate:
-    """The one certificate in `pem`."""
+    """Parse PEM data that contains exactly one certificate."""
     certificates = _load_pem(pem)
     if len(certificates) != 1:
-        raise CertificateMalformedError(f"one certificate is expected, not {len(certificates)}. Check the file.")
-    return _readable(certificates[0])
+        raise CertificateMalformedError(f"expected one certificate, found {len(certificates)}. Check the file.")
+    return _require_supported(certificates[0])
 
 
-def load_authorities(pem: bytes) -> list[x509.Certificate]:
-    """The authorities in `pem`, at most `MAX_AUTHORITIES`."""
+def load_ca_bundle(pem: bytes) -> list[x509.Certificate]:
+    """Parse and validate a bundle of at most `MAX_TRUSTED_CAS` CA certificates."""
     certificates = _load_pem(pem)
-    if len(certificates) > MAX_AUTHORITIES:
+    if len(certificates) > MAX_TRUSTED_CAS:
         raise CertificateMalformedError(
-            f"at most {MAX_AUTHORITIES} authorities are trusted at a time, not {len(certificates)}. Keep "
-            "those that certificates in use were issued by."
+            f"a CA bundle can contain at most {MAX_TRUSTED_CAS} certificates, not {len(certificates)}. Remove "
+            "the CAs whose certificates are no longer in use."
         )
-    return [_as_authority(_readable(certificate)) for certificate in certificates]
+    return [_require_ca(_require_supported(certificate)) for certificate in certificates]
 
 
 def _load_pem(pem: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(pem)
     except (ValueError, TypeError, x509.InvalidVersion) as error:
-        raise CertificateMalformedError("this is not a certificate in PEM. Check the file.") from error
+        raise CertificateMalformedError("the data is not a certificate in PEM format. Check the file.") from error
 
 
-def _readable(certificate: x509.Certificate) -> x509.Certificate:
+def _require_supported(certificate: x509.Certificate) -> x509.Certificate:
     try:
         public_key = certificate.public_key()
         _ = certificate.extensions
@@ -296,7 +300,7 @@ def _readable(certificate: x509.Certificate) -> x509.Certificate:
     ) as error:
         raise CertificateMalformedError(f"the certificate cannot be read: {error}") from error
     if not _is_p256(public_key):
-        raise CertificateMalformedError("the key of a certificate must be ECDSA P-256. Issue a new one.")
+        raise CertificateMalformedError("the key of a TLS certificate must be ECDSA P-256. Issue a new certificate.")
     return certificate
 
 
@@ -304,24 +308,24 @@ def _is_p256(public_key: object) -> bool:
     return isinstance(public_key, ec.EllipticCurvePublicKey) and isinstance(public_key.curve, ec.SECP256R1)
 
 
-def _as_authority(authority: x509.Certificate) -> x509.Certificate:
-    """Refuse all but a self-signed authority that may sign leaves and nothing else."""
-    constraints = extension(authority, x509.BasicConstraints)
-    usage = extension(authority, x509.KeyUsage)
-    # Only an authority can have a path length (RFC 5280, section 4.2.1.9; reading any other fails above).
+def _require_ca(ca: x509.Certificate) -> x509.Certificate:
+    """Return the certificate if it is a self-signed CA that can sign only leaf certificates, and raise otherwise."""
+    constraints = extension(ca, x509.BasicConstraints)
+    usage = extension(ca, x509.KeyUsage)
+    # Only a CA can have a path length (RFC 5280, section 4.2.1.9). Parsing rejects any other certificate with one.
     if constraints is None or constraints.path_length != 0:
-        raise CertificateMalformedError("an authority's certificate must say that it is one, with path length 0")
+        raise CertificateMalformedError("a CA certificate must have the basic constraints CA:TRUE and path length 0")
     if usage is None or not usage.key_cert_sign:
-        raise CertificateMalformedError("an authority's certificate must allow its key to sign certificates")
+        raise CertificateMalformedError("a CA certificate must allow its key to sign certificates")
     try:
-        authority.verify_directly_issued_by(authority)
+        ca.verify_directly_issued_by(ca)
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise CertificateMalformedError("an authority's certificate must be signed by its own key") from error
-    return authority
+        raise CertificateMalformedError("a CA certificate must be signed by its own key") from error
+    return ca
 
 
 def extension(certificate: x509.Certificate, kind: type[_E]) -> _E | None:
-    """The certificate's extension of that kind, if it has one."""
+    """Return the certificate's extension of type `kind`, or None."""
     try:
         return certificate.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
@@ -329,7 +333,7 @@ def extension(certificate: x509.Certificate, kind: type[_E]) -> _E | None:
 
 
 def certificate_to_pem(certificate: x509.Certificate) -> bytes:
-    """The PEM encoding of a certificate."""
+    """Return the PEM encoding of a certificate."""
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
@@ -340,26 +344,28 @@ def _validity(days: float, not_before: dt.datetime | None) -> tuple[dt.datetime,
     if not days > 0:
         raise CertificateMalformedError(f"a certificate must be valid for more than 0 days, not {days}")
     now = dt.datetime.now(dt.UTC)
-    first = not_before or now - CLOCK_ALLOWANCE
-    last = (not_before or now) + dt.timedelta(days=days)
-    # Certificates count whole seconds; cut here, so that the dates compare as they will be written.
-    return first.replace(microsecond=0), last.replace(microsecond=0)
+    valid_from = not_before or now - CLOCK_ALLOWANCE
+    valid_until = (not_before or now) + dt.timedelta(days=days)
+    # Certificates store whole seconds. Truncate here, so that comparisons use the stored values.
+    return valid_from.replace(microsecond=0), valid_until.replace(microsecond=0)
 
 
 def _subject(name: str) -> x509.Name:
     try:
-        # RFC 5280 allows 64 characters; the name is for approvers, so it is cut and not refused.
+        # RFC 5280 allows 64 characters. The name is informational, so it is truncated and not rejected.
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
     except ValueError as error:
-        raise CertificateMalformedError(f"{name!r:.80} cannot name a certificate: {error}") from error
+        raise CertificateMalformedError(
+            f"{name!r:.80} is not a valid common name for a certificate: {error}"
+        ) from error
 
 
 def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     public_key: ec.EllipticCurvePublicKey,
-    first: dt.datetime,
-    last: dt.datetime,
+    valid_from: dt.datetime,
+    valid_until: dt.datetime,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -367,8 +373,8 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(first)
-        .not_valid_after(last)
+        .not_valid_before(valid_from)
+        .not_valid_after(valid_until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
     )
 
@@ -387,8 +393,8 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _shape(identity: Identity) -> list[x509.ExtensionType]:
-    """The exact extensions of a leaf certificate: never a CA; server authentication for nodes only."""
+def _leaf_extensions(identity: Identity) -> list[x509.ExtensionType]:
+    """Return the required extensions of a leaf certificate. It is never a CA, and only a node's can act as a server."""
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(uri) for uri in identity.uris]
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if identity.role is Role.NODE:
@@ -412,32 +418,35 @@ def _identity(certificate: x509.Certificate) -> Identity:
     return identity_from_uris(names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else ())
 
 
-def _issuer(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> x509.Certificate:
-    for authority in authorities:
+def _issuer(certificate: x509.Certificate, trusted_cas: Sequence[x509.Certificate]) -> x509.Certificate:
+    for ca in trusted_cas:
         with contextlib.suppress(ValueError, TypeError, InvalidSignature):
-            certificate.verify_directly_issued_by(authority)
-            return authority
+            certificate.verify_directly_issued_by(ca)
+            return ca
     raise CertificateForeignError(
-        "the certificate was not issued by this cluster's authority. Issue a new one, or bring this cluster's ca.crt."
+        "the TLS certificate was not issued by this cluster's CA. Issue a new certificate, or install this "
+        "cluster's ca.crt."
     )
 
 
-def _with_key(authority_pem: bytes, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    for authority in load_authorities(authority_pem):
-        if authority.public_key() == key.public_key():
-            return authority
+def _with_key(ca_pem: bytes, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
+    for ca in load_ca_bundle(ca_pem):
+        if ca.public_key() == key.public_key():
+            return ca
     raise CertificateMalformedError(
-        "the authority's key and certificate are not a pair. Give the two that belong together."
+        "the CA key does not match the CA certificate. Use the key and the certificate from the same CA directory."
     )
 
 
-def _require_valid_at(certificate: x509.Certificate, what: str, now: dt.datetime) -> None:
-    first = certificate.not_valid_before_utc
-    last = certificate.not_valid_after_utc
-    if now < first:
+def _require_valid_at(certificate: x509.Certificate, label: str, now: dt.datetime) -> None:
+    valid_from = certificate.not_valid_before_utc
+    valid_until = certificate.not_valid_after_utc
+    if now < valid_from:
         raise CertificateNotYetValidError(
-            f"{what} is valid from {first:%Y-%m-%d %H:%M:%S} UTC, and this host's clock says "
+            f"{label} is valid from {valid_from:%Y-%m-%d %H:%M:%S} UTC, but the time on this host is "
             f"{now.astimezone(dt.UTC):%Y-%m-%d %H:%M:%S}. Check the clock, or wait."
         )
-    if now > last:
-        raise CertificateExpiredError(f"{what} expired on {last:%Y-%m-%d %H:%M:%S} UTC. Renew it: acp certs")
+    if now > valid_until:
+        raise CertificateExpiredError(
+            f"{label} expired on {valid_until:%Y-%m-%d %H:%M:%S} UTC. Renew it with `acp admin certs`."
+        )

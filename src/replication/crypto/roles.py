@@ -1,7 +1,8 @@
-"""The identity in a transport certificate: cluster, role and name.
+"""The identity in a TLS certificate, which consists of a cluster, a role and a name.
 
-The URI is ``acp://<cluster id in hex>/<role>/<name>``, a subject alternative name. This module only reads it;
-whether the certificate can be trusted is for TLS on a connection, and for `tls.check_certificate` on a file.
+The identity is a subject alternative name with the URI ``acp://<cluster ID in hex>/<role>/<name>``. This module only
+parses the URI. The TLS handshake validates the certificate of a connection, and `pki.check_certificate` validates a
+certificate file.
 """
 
 from __future__ import annotations
@@ -23,35 +24,54 @@ _URI: Final = re.compile(r"acp://([0-9a-f]{64})/([a-z]+)/([A-Za-z0-9._-]{1,64})"
 _CLUSTER: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _LABEL_LENGTH: Final = 63
-"""The longest label of a DNS name (RFC 1035, section 2.3.4)."""
+"""The maximum length of a label in a DNS name (RFC 1035, section 2.3.4)."""
 
 
 class CertificateError(OperatorError, reason="CERTIFICATE_REFUSED"):
-    """A transport certificate (or the authority's) cannot be used. The subclass says why."""
+    """A TLS certificate or a CA certificate cannot be used.
+
+    The message gives the cause. Run `acp doctor` to check the certificates of a node directory.
+    """
 
 
 class CertificateMalformedError(CertificateError, reason="CERTIFICATE_MALFORMED"):
-    """Not a certificate, or not of the shape that `tls.issue_requested` and `tls.create_authority` make."""
+    """A TLS certificate, its key or a signing request is unreadable or does not have the required format.
+
+    Check that the path names the right PEM file, and that the key belongs to the certificate. Certificates must use
+    ECDSA P-256 and have the extensions that `acp` writes, so reissue any certificate that another tool created.
+    """
 
 
 class CertificateExpiredError(CertificateError, reason="CERTIFICATE_EXPIRED"):
-    """The certificate is past its last day."""
+    """A TLS certificate or the CA certificate has expired.
+
+    Renew a TLS certificate with `acp admin certs renew`. Replace the CA with `acp admin certs rotate`.
+    """
 
 
 class CertificateNotYetValidError(CertificateError, reason="CERTIFICATE_NOT_YET_VALID"):
-    """The certificate's first day is still to come, or the clock of this host is behind."""
+    """The validity period of a TLS certificate or the CA certificate has not started.
+
+    Check the clocks of this host and of the host that issued the certificate.
+    """
 
 
 class CertificateForeignError(CertificateError, reason="CERTIFICATE_FOREIGN"):
-    """The certificate was issued by another authority, or names another cluster."""
+    """A TLS certificate was issued by an untrusted CA or for another cluster.
+
+    Use a certificate of this cluster. After a CA rotation, install the current ca.crt.
+    """
 
 
 class CertificateWrongRoleError(CertificateError, reason="CERTIFICATE_WRONG_ROLE"):
-    """The certificate is good, but for another role or name than the one called for."""
+    """A TLS certificate is valid, but was issued for another role or name than the operation requires.
+
+    Use or issue a certificate for the role and name in the message.
+    """
 
 
 class Role(StrEnum):
-    """The role in a certificate. `api.CALLS` says which roles may make each call."""
+    """The role in a TLS certificate, which determines the RPCs that its holder may call (see `api.methods`)."""
 
     VIEWER = "viewer"
     OPERATOR = "operator"
@@ -63,26 +83,27 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The authenticated peer of a connection. `cluster` is its id in hex. Raises CertificateMalformedError."""
+    """The authenticated identity of a TLS peer. Invalid fields raise `CertificateMalformedError`."""
 
     cluster: str
+    """The cluster ID in hex."""
     role: Role
     name: str
     agents: tuple[str, ...] = ()
-    """For which agents, with all below them, an enforcer may ask for permits."""
+    """The agents, including their descendants, for which an enforcer may request permits."""
 
     def __post_init__(self) -> None:
         if _CLUSTER.fullmatch(self.cluster) is None:
             raise CertificateMalformedError(
-                f"the cluster of a certificate must be 64 hex digits, not {self.cluster!r:.80}"
+                f"the cluster ID in a TLS certificate must be 64 hex digits, not {self.cluster!r:.80}"
             )
         if not isinstance(self.role, Role):
-            raise CertificateMalformedError(f"{self.role!r:.80} is not a role; known are {', '.join(Role)}")
+            raise CertificateMalformedError(f"{self.role!r:.80} is not a role; valid roles are {', '.join(Role)}")
         if not all(map(is_family, self.agents)):
             raise CertificateMalformedError(f"an agent must be * or {AGENT_FORM}, not {self.agents!r:.200}")
         if not is_voter_id(self.name):
             raise CertificateMalformedError(
-                f"the name in a certificate must be 1 to 64 of A-Z a-z 0-9 . _ -, not {self.name!r:.80}"
+                f"the name in a certificate must be 1 to 64 characters from A-Z a-z 0-9 . _ -, not {self.name!r:.80}"
             )
 
     @property
@@ -92,16 +113,16 @@ class Identity:
 
     @property
     def uris(self) -> list[str]:
-        """All subject alternative names of type URI: the identity, and ``acp-agent:NAME`` for each agent."""
+        """The URI subject alternative names: the identity, and ``acp-agent:NAME`` for each agent."""
         return [self.uri, *(_AGENT_SCHEME + quote(agent) for agent in self.agents)]
 
 
 def server_name(voter_id: str) -> str:
-    """The DNS name by which a voter is known in TLS, wherever its address leads: ``node-1.voter.acp``.
+    """Return the DNS name in a voter's TLS certificate, such as ``node-1.voter.acp``.
 
-    It follows from the id alone, so that a certificate is good for one voter and for no host. DNS names
-    ignore case and allow fewer characters than ids do; an id that is no lower-case label stands there in hex,
-    as ``4e31.hex.voter.acp`` for ``N1``. No two ids share a name.
+    The name depends only on the voter ID, so the certificate authenticates a voter and not a host. DNS names are
+    case-insensitive and allow fewer characters than IDs. An ID that is not a lowercase DNS label is therefore
+    hex-encoded: ``N1`` becomes ``4e31.hex.voter.acp``. Different IDs always get different names.
     """
     if _LABEL.fullmatch(voter_id):
         return f"{voter_id}.voter.acp"
@@ -111,20 +132,22 @@ def server_name(voter_id: str) -> str:
 
 
 def identity_from_uris(uris: Collection[str]) -> Identity:
-    """The identity among the subject alternative names of type URI. Raises CertificateMalformedError: there is not
-    exactly one identity, or it is not spelt as `Identity.uri`.
+    """Parse the identity from the URI subject alternative names of a TLS certificate.
+
+    Raises:
+        CertificateMalformedError: There is not exactly one identity, or it does not have the format of `Identity.uri`.
     """
-    found = [uri for uri in uris if uri.lower().startswith(_SCHEME)]
-    if len(found) != 1:
+    identities = [uri for uri in uris if uri.lower().startswith(_SCHEME)]
+    if len(identities) != 1:
         raise CertificateMalformedError(
-            f"a certificate must name one identity (acp://cluster/role/name), this one names {len(found)}. "
-            "Issue a new one with this program."
+            "a TLS certificate must contain exactly one identity (acp://cluster/role/name), but has "
+            f"{len(identities)}. Issue a new certificate with acp."
         )
-    match = _URI.fullmatch(found[0])
+    match = _URI.fullmatch(identities[0])
     if match is None or match[2] not in set(Role):
         raise CertificateMalformedError(
-            f"{found[0]!r:.200} is not an identity acp://<cluster id, 64 hex digits>/<role>/<name>; "
-            f"roles are {', '.join(Role)}"
+            f"{identities[0]!r:.200} is not an identity of the form acp://<cluster ID, 64 hex "
+            f"digits>/<role>/<name>; valid roles are {', '.join(Role)}"
         )
     agents = tuple(unquote(uri.removeprefix(_AGENT_SCHEME)) for uri in uris if uri.startswith(_AGENT_SCHEME))
     return Identity(match[1], Role(match[2]), match[3], agents)

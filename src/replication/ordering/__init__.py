@@ -1,19 +1,30 @@
-"""The ordering protocol: one Byzantine fault-tolerant replica as a synchronous state machine.
+"""The Byzantine fault-tolerant ordering protocol, implemented as a synchronous state machine.
 
-Voters agree on a log of blocks, one height at a time, in two phases under a stable coordinator. PROTOCOL.md in this
-directory has the whole protocol, its terms and its proof; `§4` in the code means its section 4.
+Replicas agree on a log of blocks, one height at a time, in two phases under a stable coordinator (leader). PROTOCOL.md
+in this directory specifies the protocol, defines its terms and proves its safety. `§4` in the code means section 4 of
+that file.
 
-No message may leave before what it promises is on disk: this rule is the safety argument. The replica has no clock,
-disk or network. Each input is a call with the time, and `replica.Output` says what to write, and then what to send.
+Safety depends on one rule for the caller: a message may be sent only after the state that it depends on is durable. The
+replica has no clock, disk or network. Each input is a method call that takes the current time, and `replica.Output`
+lists the data to write and then the messages to send.
 
-* `replica`: the state machine. `Replica._grounds` lists every reason to suspect a coordinator.
-* `messages`: what voters say to each other, and what makes a certificate valid.
-* `signing`: the only place that signs statements, and what it remembers.
-* `pacemaker`: how long to be patient, and when enough voters complain. `blame`: who contradicted itself.
-* `pool`: commands that wait. `sources`: whom to ask for missing blocks. `limits`: bounds, each with its reason.
-* `rhythm`: how long voters and coordinator collect what goes into one block.
-* `freshness`: the periodic FRESH signatures by which a quorum says that a block is still the newest.
-* `application`: commands, and all that a replica knows of what they do.
+The core:
 
-Not here: voting rules (`replication.ledger`), and the loop that drives a replica (`replication.node`).
+* `replica`: the state machine, which proposes, prepares, locks, commits and changes views.
+* `safety_rules`: the signing of binding statements, and the hard state that prevents equivocation.
+* `messages`: the message types, their limits, and the verification of certificates.
+* `validation`: the checks of a proposed block.
+* `application`: the interface to the replicated state machine, and the `Command` type.
+
+The supporting components:
+
+* `block_builder`, `mempool` and `batching`: pending commands, censorship detection and block assembly.
+* `pacemaker`: adaptive timeouts, and every reason to suspect a coordinator.
+* `recovery`: the checks after a restart from a lost or outdated disk.
+* `equivocation`: the detection of conflicting statements.
+* `freshness`: head attestations, by which a quorum confirms that a block is still the newest.
+* `heartbeats` and `block_sync`: progress reports, and the choice of a peer to fetch missing blocks from.
+* `limits`: size and count limits.
+
+`replication.ledger` executes the commands, and `replication.node` drives a replica.
 """

@@ -1,63 +1,67 @@
-"""The rhythm of a round (PROTOCOL.md §8): one batch and one ballot of each voter in a block.
+"""Batching timers, which aim for one batch and one ballot from each voter in every block (PROTOCOL.md §8).
 
-A block costs about as much as twenty of the decisions in it, so it pays to fill it. Four steps collect something, and
-all end by one rule: *when what is expected is there, or the grace is over.*
+A block costs about as much as twenty of the decisions in it, so full blocks are more efficient. A round has four
+collection steps. Each step ends when the expected items have arrived or its grace period is over.
 
-    who           collects     expects                                          then sends
-    voter        proposals    as many as it had under way at the last commit   its batch
-    coordinator   batches      as many as it had under way at the last commit   the agenda
-    voter        votes        its policy's answer to each question             its ballot
-    coordinator   ballots      those that settle the agenda, or all             the block
+    actor         collects    expects                                     then sends
+    voter         proposals   as many as were pending at the last commit  its batch
+    coordinator   batches     as many as were pending at the last commit  the agenda
+    voter         votes       its policy's result for each proposal       its ballot
+    coordinator   ballots     enough to settle the agenda, or all         the block
 
-The grace follows from what the last block took, and the coordinator's is twice the voters', so that what they send at
-the last moment still comes in time. For proposals and batches it runs from the last commit, and anew while they keep
-coming: a single client, or a request to an idle cluster, never waits. None of this matters for safety.
+The grace period is derived from the latency of the last block. The coordinator's grace period is twice as long as the
+voters', so that a message sent at the last moment still arrives in time. For proposals and batches it starts at the
+last commit and restarts while more keep arriving. A single client, or a request to an idle cluster, therefore never
+waits. These timers do not affect safety.
 
-What one voter can withhold alone (its batch, or the ballot that would settle a split vote) the coordinator awaits for
-about a block's time: otherwise one proposal a round would slow a quick cluster down to the floor of the grace.
+The coordinator waits only about one block latency for an item that a single voter can withhold: its batch, or the
+ballot that would settle a split vote. Otherwise one proposal per round would slow a fast cluster down to the minimum
+grace period.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-MOST_GRACES: Final = 4
-"""However things keep coming, a step ends after so many times its grace."""
+MAX_GRACE_PERIODS: Final = 4
+"""The maximum length of a collection step in grace periods, even if items keep arriving."""
 
 PROPOSAL_MS: Final = 3
-"""How much longer batches are awaited for each proposal under way: its client is answered, and asks again."""
+"""The extra wait for batches per pending proposal: the time for its client to get the result and propose again."""
 
 
 class BatchTimer:
-    """A step that begins at `now_ms` and waits for `expected` things. The default waits for nothing."""
+    """The timer of a collection step that starts at `now_ms` and waits for `expected` items, by default for none."""
 
     def __init__(self, expected: int = 0, now_ms: int = 0, grace_ms: int = 0) -> None:
         self.until_ms = now_ms + grace_ms
-        """When the grace is over."""
+        """The time at which the grace period ends."""
         self._expected = expected
         self._grace_ms = grace_ms
-        self._latest_ms = now_ms + MOST_GRACES * grace_ms
+        self._latest_ms = now_ms + MAX_GRACE_PERIODS * grace_ms
         self._count = 0
 
     def extend(self, count: int, now_ms: int) -> None:
-        """Restart the grace, if `count` things are more than were there before."""
+        """Restart the grace period if the number of collected items has grown to `count`."""
         if count > self._count:
-            self._count, self.until_ms = count, min(now_ms + self._grace_ms, self._latest_ms)
+            self._count = count
+            self.until_ms = min(now_ms + self._grace_ms, self._latest_ms)
 
     def end_by(self, time_ms: int) -> None:
-        """Cut the grace short."""
+        """End the grace period no later than `time_ms`."""
         self.until_ms = min(self.until_ms, time_ms)
 
-    def waits(self, count: int, now_ms: int) -> bool:
-        """Whether it goes on, with `count` things there."""
+    def is_waiting(self, count: int, now_ms: int) -> bool:
+        """Return whether the step should keep waiting, given that `count` items have arrived."""
         return count < self._expected and now_ms < self.until_ms
 
 
 def grace_ms(block_ms: int, heartbeat_ms: int) -> int:
-    """How long a voter's step may wait, if the last block took `block_ms` from its proposal to its commit.
+    """Return a voter's grace period, given that the last block took `block_ms` from proposal to commit.
 
-    Half of that, between an eighth and a half of a heartbeat: the floor leaves a policy and a disk their time, and the
-    cap bounds what an absent voter can cost. On slow lines the cap gives way: a block is two round trips and three
-    syncs, and the coordinator's grace has to hold one of each.
+    The result is half of `block_ms`, limited to between an eighth and a half of the heartbeat interval. The minimum
+    leaves time for a policy and a disk write, and the maximum limits the cost of an absent voter. On a slow network the
+    maximum is raised: a block takes two round trips and three syncs, and the coordinator's grace period has to cover
+    one of each.
     """
     return max(heartbeat_ms // 8, min(block_ms, heartbeat_ms) // 2, block_ms // 3)

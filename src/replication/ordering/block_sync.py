@@ -1,14 +1,14 @@
-"""Whom to ask for committed blocks, and how long to wait for them: what catching up has to decide.
+"""The choice of a peer to fetch committed blocks from, and the timeout for each request (PROTOCOL.md §11).
 
-Fetched blocks prove themselves, so whom one asks matters for time only. What a peer says, it says of itself:
-that it is ahead makes it a source, and nobody else; that there was nothing to it lets that peer rest, and
-nobody else. So nothing of what is said here has to be proven.
+Fetched blocks come with commit certificates, so the choice of peer affects only speed. A peer's claims affect only that
+peer: claiming a greater height makes it a candidate, and failing to deliver puts it into backoff. The claims therefore
+need no proof.
 
-Those who say that they are ahead take turns, by the time that was spent on them and not by pages (start-time
-fair queueing, Goyal, Vin and Cheng, SIGCOMM 1996): a fast peer gives many pages while a slow one gives one.
-Whatever a faulty peer does, it cannot cost more time than was spent on any other that always had more, and one
-patience: a second, or twice what a page of the others takes. So with one faulty peer, and two that are up to
-date, catching up takes at most half as long again, and one patience.
+Candidates take turns by the time spent on them, not by the number of pages (start-time fair queueing: Goyal, Vin and
+Cheng, SIGCOMM 1996). A fast peer serves many pages while a slow peer serves one. A faulty peer cannot cost more time
+than was spent on any other peer that always had more blocks, plus one timeout. The timeout is one second, or twice the
+time of a page from the other peers. With one faulty peer and two up-to-date peers, catching up therefore takes at most
+1.5 times as long, plus one timeout.
 """
 
 from __future__ import annotations
@@ -17,80 +17,86 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-MIN_PATIENCE_MS: Final = 1_000
-MAX_PATIENCE_MS: Final = 20_000
-"""What a page may take at first, and at most. It doubles when one does not come in that time: the line may be slow."""
+MIN_TIMEOUT_MS: Final = 1_000
+"""The initial timeout for a page of blocks. It doubles whenever it expires, because the network may be slow."""
+MAX_TIMEOUT_MS: Final = 20_000
+"""The maximum timeout for a page of blocks."""
 
-ALONE_PATIENCE_MS: Final = 5_000
-"""What it may take at least while nobody else offers help."""
+ONLY_SOURCE_TIMEOUT_MS: Final = 5_000
+"""The minimum timeout for a page of blocks while no other peer claims to have the blocks."""
 
-MIN_REST_MS: Final = 250
-MAX_REST_MS: Final = 30_000
-"""How long a peer that was of no use is not asked again: doubled each time, forgotten when it helps."""
+MIN_BACKOFF_MS: Final = 250
+"""The initial time for which a peer that delivered no blocks is skipped. It doubles with each further failure."""
+MAX_BACKOFF_MS: Final = 30_000
+"""The maximum time for which a peer is skipped. A successful request resets the backoff."""
 
 
 @dataclass(slots=True)
 class _Source:
-    """`height`: up to where it says that it has blocks. `spent_ms`: its place in the turns."""
+    """The sync state of one peer."""
 
     height: int = 0
+    """The height up to which the peer claims to have blocks."""
     spent_ms: int = 0
-    rest_ms: int = 0
-    rests_until_ms: int = 0
+    """The peer's virtual time in the fair queue. The peer with the lowest value is next."""
+    backoff_ms: int = 0
+    backoff_until_ms: int = 0
 
 
 class BlockSync:
-    """The peers that may have blocks. The caller asks one at a time, and says what came of it.
+    """A scheduler for block requests. The caller sends one request at a time and reports its result.
 
-    `now_ms` is the time of any steady clock, `peers` those who can be asked now, and `height` that of the last
-    block here.
+    In all methods, `now_ms` comes from any monotonic clock, `peers` are the peers that are currently reachable, and
+    `height` is the height of the last local block.
     """
 
     def __init__(self) -> None:
-        self._patience_ms = MIN_PATIENCE_MS
+        self._timeout_ms = MIN_TIMEOUT_MS
         self._sources: dict[str, _Source] = {}
-        self._turn_ms = 0
+        self._virtual_time_ms = 0
 
-    def ahead(self, peer: str, height: int) -> None:
-        """`peer` says that it has blocks up to `height`."""
+    def record_height(self, peer: str, height: int) -> None:
+        """Record that `peer` claims to have blocks up to `height`."""
         source = self._sources.setdefault(peer, _Source())
         source.height = max(source.height, height)
 
-    def choose(self, height: int, peers: Iterable[str], now_ms: int, *, looking: bool = False) -> str | None:
-        """Whom to ask for what follows; None for nobody. `looking`: also those who do not say that they are
-        ahead.
+    def choose(self, height: int, peers: Iterable[str], now_ms: int, *, probe: bool = False) -> str | None:
+        """Return the peer to request the next blocks from, or None if there is no candidate.
+
+        With `probe`, peers that do not claim a greater height are candidates too.
         """
-        willing = []
+        candidates = []
         for peer in peers:
             source = self._sources.setdefault(peer, _Source())
-            if source.rests_until_ms <= now_ms and (looking or source.height > height):
-                willing.append((source.spent_ms, peer))
-        return min(willing)[1] if willing else None
+            if source.backoff_until_ms <= now_ms and (probe or source.height > height):
+                candidates.append((source.spent_ms, peer))
+        return min(candidates)[1] if candidates else None
 
-    def patience_ms(self, asked: str, height: int, peers: Iterable[str]) -> int:
-        """What the page of `asked` may take: little if somebody else offers help. Changes with who does."""
-        others = [self._sources.get(peer, _Source()) for peer in peers if peer != asked]
-        has_help = any(source.height > height for source in others)
-        return self._patience_ms if has_help else max(self._patience_ms, ALONE_PATIENCE_MS)
+    def timeout_ms(self, current_peer: str, height: int, peers: Iterable[str]) -> int:
+        """Return the timeout for the request to `current_peer`, which is shorter while another peer has the blocks."""
+        others = [self._sources.get(peer, _Source()) for peer in peers if peer != current_peer]
+        has_alternative = any(source.height > height for source in others)
+        return self._timeout_ms if has_alternative else max(self._timeout_ms, ONLY_SOURCE_TIMEOUT_MS)
 
-    def answered(self, peer: str, height: int, took_ms: int, now_ms: int, *, helped: bool) -> int:
-        """Says what came of a question, after how long. Returns for how long `peer` is not asked again: 0 if it
-        helped, or had never said that it is ahead.
+    def record_response(self, peer: str, height: int, took_ms: int, now_ms: int, *, helped: bool) -> int:
+        """Record the result and duration of a request, and return the peer's backoff in milliseconds.
+
+        The backoff is 0 if the peer delivered blocks (`helped`), or had not claimed a greater height.
         """
         source = self._sources[peer]
-        # A peer that is new or has rested starts level with the others, and cannot save up turns.
-        self._turn_ms = max(self._turn_ms, source.spent_ms)
-        source.spent_ms = self._turn_ms + max(1, took_ms)
+        # A peer that is new or was in backoff starts at the current virtual time, so it cannot save up turns.
+        self._virtual_time_ms = max(self._virtual_time_ms, source.spent_ms)
+        source.spent_ms = self._virtual_time_ms + max(1, took_ms)
         if helped:
-            source.rest_ms = 0
-            self._patience_ms = max(MIN_PATIENCE_MS, min(self._patience_ms, 2 * took_ms))
+            source.backoff_ms = 0
+            self._timeout_ms = max(MIN_TIMEOUT_MS, min(self._timeout_ms, 2 * took_ms))
             return 0
-        was_alone = took_ms >= ALONE_PATIENCE_MS > self._patience_ms
-        if took_ms >= self._patience_ms and not was_alone:  # given up for another, who may be as slow
-            self._patience_ms = min(2 * self._patience_ms, MAX_PATIENCE_MS)
+        was_only_source = took_ms >= ONLY_SOURCE_TIMEOUT_MS > self._timeout_ms
+        if took_ms >= self._timeout_ms and not was_only_source:  # The next peer may be just as slow.
+            self._timeout_ms = min(2 * self._timeout_ms, MAX_TIMEOUT_MS)
         if source.height <= height:
             return 0
-        source.height = 0  # it has to say so again
-        source.rest_ms = min(max(MIN_REST_MS, 2 * source.rest_ms), MAX_REST_MS)
-        source.rests_until_ms = now_ms + source.rest_ms
-        return source.rest_ms
+        source.height = 0  # The peer has to repeat its claim.
+        source.backoff_ms = min(max(MIN_BACKOFF_MS, 2 * source.backoff_ms), MAX_BACKOFF_MS)
+        source.backoff_until_ms = now_ms + source.backoff_ms
+        return source.backoff_ms

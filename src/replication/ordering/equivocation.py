@@ -1,8 +1,8 @@
-"""Blame: the first statement of every voter at every position, and what contradicts it.
+"""The detection of equivocation: two conflicting statements signed by one voter (PROTOCOL.md §12).
 
-A star hides equivocation, since no follower sees what the coordinator told another. So each voter keeps the *first*
-statement it verified for each position, wherever it came from (a message, a certificate, a timeout), and never replaces
-it: the first of two contradicting statements is half of the evidence.
+The star topology hides equivocation, because no follower sees what the coordinator sent to another follower. Each
+replica therefore keeps the *first* statement that it verified for each signer and position, whether it came in a
+message, a certificate or a TIMEOUT. It never replaces that statement, which may become one half of a proof.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from typing import Any, Final
 
-from replication._util.codec import name_of
+from replication._util.codec import type_tag
 from replication.schema.records import (
     Commit,
     Equivocation,
@@ -24,39 +24,44 @@ from replication.schema.records import (
 )
 
 _KEPT_PER_VOTER: Final = 192
-"""Positions remembered of a voter: three kinds at the last heights, with room for some views."""
+"""The number of statements kept per voter: three kinds at the most recent heights, with room for several views."""
 
 _VOTES_PER_VOTER: Final = 1024
-"""Votes remembered of a voter: four full ballots."""
+"""The number of votes kept per voter, which equals four full ballots."""
 
 
-def contradict(first: Signed | InclusionProof[Vote], second: Signed | InclusionProof[Vote]) -> bool:
-    """Whether one voter signed, in one epoch, two things that no correct voter signs both.
+def statements_conflict(first: Signed | InclusionProof[Vote], second: Signed | InclusionProof[Vote]) -> bool:
+    """Return whether two statements from one voter and epoch prove that the voter has equivocated.
 
-    Two blocks at one position of one kind; two different timeouts of one view; a hidden lock: a COMMIT, and a timeout
-    of the same or a later view whose report is lower than what the COMMIT promised to carry; or two different votes on
-    one proposal in one `Vote.slot`.
+    A correct voter never signs any of these pairs:
+
+    * Two statements of the same kind for different blocks at one position.
+    * Two different TIMEOUTs for one view.
+    * A COMMIT, and a TIMEOUT for the same or a later view that reports less than the lock of that COMMIT.
+    * Two different votes with the same `Vote.slot`.
     """
     if isinstance(first, InclusionProof) or isinstance(second, InclusionProof):
-        return isinstance(first, InclusionProof) and isinstance(second, InclusionProof) and _vote_twice(first, second)
-    one = first.record
-    other = second.record
-    if (first.signer, one.epoch) != (second.signer, other.epoch):
+        return (
+            isinstance(first, InclusionProof) and isinstance(second, InclusionProof) and _is_double_vote(first, second)
+        )
+    left = first.record
+    right = second.record
+    if (first.signer, left.epoch) != (second.signer, right.epoch):
         return False
-    if isinstance(one, Timeout) and isinstance(other, Timeout):
-        return one.view == other.view and one != other
-    if isinstance(one, Propose | Prepare | Commit) and isinstance(other, Propose | Prepare | Commit):
-        return type(one) is type(other) and _slot(one) == _slot(other) and one.block != other.block
-    if isinstance(one, Timeout):
-        one, other = other, one
-    return isinstance(one, Commit) and isinstance(other, Timeout) and _hides_lock(one, other)
+    if isinstance(left, Timeout) and isinstance(right, Timeout):
+        return left.view == right.view and left != right
+    if isinstance(left, Propose | Prepare | Commit) and isinstance(right, Propose | Prepare | Commit):
+        return type(left) is type(right) and _slot(left) == _slot(right) and left.block != right.block
+    if isinstance(left, Timeout):
+        left, right = right, left
+    return isinstance(left, Commit) and isinstance(right, Timeout) and _hides_lock(left, right)
 
 
-def _vote_twice(first: InclusionProof[Vote], second: InclusionProof[Vote]) -> bool:
-    one = first.item
-    other = second.item
+def _is_double_vote(first: InclusionProof[Vote], second: InclusionProof[Vote]) -> bool:
+    first_vote = first.item
+    second_vote = second.item
     same_signer = (first.signed.signer, first.signed.record.epoch) == (second.signed.signer, second.signed.record.epoch)
-    return same_signer and one.slot == other.slot and one != other
+    return same_signer and first_vote.slot == second_vote.slot and first_vote != second_vote
 
 
 def _hides_lock(commit: Commit, timeout: Timeout) -> bool:
@@ -65,39 +70,42 @@ def _hides_lock(commit: Commit, timeout: Timeout) -> bool:
 
 
 class EquivocationDetector:
-    """The first verified statement of each voter at each position, in bounded memory."""
+    """A bounded store of the first verified statement of each voter at each position."""
 
     def __init__(self) -> None:
         self._kept: dict[str, dict[tuple[str, int, int], Signed]] = {}
-        self._blamed: set[str] = set()
-        self._gave_up: set[str] = set()
+        self._accused: set[str] = set()
+        self._timed_out: set[str] = set()
 
     def record(self, item: Signed, view: int, height: int) -> Equivocation | None:
-        """Remember a *verified* statement; return evidence the first time that its signer contradicts itself.
-        `view` and `height` are those of this voter now.
+        """Store a *verified* statement, and return a proof the first time that its signer equivocates.
+
+        `view` and `height` are the current position of the local replica.
         """
         signer = item.signer
         kept = self._kept.setdefault(item.signer, {})
         first = kept.setdefault(_slot(item.record), item)
         if len(kept) > _KEPT_PER_VOTER:
-            self._forget_far(signer, view, height)
-        if signer in self._blamed:
+            self._evict_distant(signer, view, height)
+        if signer in self._accused:
             return None
-        suspects = [first] if first is not item else []
+        candidates = [first] if first is not item else []
         if isinstance(item.record, Timeout):
-            self._gave_up.add(signer)
-            suspects += [other for other in kept.values() if isinstance(other.record, Commit)]
-        elif isinstance(item.record, Commit) and signer in self._gave_up:
-            suspects += [other for slot, other in kept.items() if slot[0] == "timeout"]
-        for other in suspects:
-            if contradict(other, item):
-                self._blamed.add(signer)
+            self._timed_out.add(signer)
+            candidates += [other for other in kept.values() if isinstance(other.record, Commit)]
+        elif isinstance(item.record, Commit) and signer in self._timed_out:
+            candidates += [other for slot, other in kept.items() if slot[0] == "timeout"]
+        for other in candidates:
+            if statements_conflict(other, item):
+                self._accused.add(signer)
                 return Equivocation(signer, other, item)
         return None
 
-    def _forget_far(self, signer: str, view: int, height: int) -> None:
-        """Forget the third of a voter's statements that is farthest from the present, but never its newest. If the
-        oldest went, it could push one out with others about far views, and then contradict it.
+    def _evict_distant(self, signer: str, view: int, height: int) -> None:
+        """Evict the third of a voter's statements that is farthest from the current position, except for its newest.
+
+        If the oldest statements were evicted, a voter could push a statement out with statements about distant views,
+        and then contradict it undetected.
         """
         kept = self._kept[signer]
         newest = {_slot(item.record) for item in self.newest(signer)}
@@ -106,7 +114,7 @@ class EquivocationDetector:
             del kept[slot]
 
     def newest(self, signer: str) -> tuple[Signed[Any], ...]:
-        """The newest PREPARE, COMMIT and TIMEOUT that are known of a voter."""
+        """Return the newest known PREPARE, COMMIT and TIMEOUT of a voter."""
         newest: dict[str, tuple[tuple[int, int], Signed[Any]]] = {}
         for (kind, view, height), item in self._kept.get(signer, {}).items():
             if kind != "propose" and (kind not in newest or (view, height) > newest[kind][0]):
@@ -114,10 +122,11 @@ class EquivocationDetector:
         return tuple(item for _, item in newest.values())
 
 
-class FirstVotes:
-    """The first vote of each voter in each slot, among its newest ballots of one epoch.
+class DoubleVoteDetector:
+    """A bounded store of each voter's first vote in each slot, from its newest ballots of one epoch.
 
-    Execution finds two votes only if both are ordered while their proposal is open, which their voter can avoid.
+    Execution detects a double vote only if both votes are ordered while their proposal is open, which the voter can
+    avoid.
     """
 
     def __init__(self) -> None:
@@ -126,7 +135,7 @@ class FirstVotes:
         self._counts: Counter[str] = Counter()
 
     def record(self, ballot: SignedBallot) -> Equivocation | None:
-        """Remember a *verified* ballot; return evidence if one of its votes contradicts an earlier one."""
+        """Store a *verified* ballot, and return a proof if one of its votes conflicts with an earlier vote."""
         voter = ballot.signer
         kept = self._kept[voter]
         ballots = self._ballots[voter]
@@ -136,8 +145,8 @@ class FirstVotes:
             if first is None:
                 new[vote.slot] = ballot, index
             elif first[0].votes[first[1]] != vote:
-                return Equivocation(voter, first[0].excerpt(first[1]), ballot.excerpt(index))
-        if new:  # else anybody could push votes out by replaying one ballot
+                return Equivocation(voter, first[0].inclusion_proof(first[1]), ballot.inclusion_proof(index))
+        if new:  # Otherwise any peer could evict votes by replaying one ballot.
             kept |= new
             ballots.append(ballot)
             self._counts[voter] += len(ballot.votes)
@@ -153,5 +162,5 @@ def _slot(record: object) -> tuple[str, int, int]:
     if isinstance(record, Timeout):
         return "timeout", record.view, 0
     if isinstance(record, Propose | Prepare | Commit):
-        return name_of(type(record)), record.view, record.height
-    raise TypeError(f"a {type(record).__name__} binds to nothing")
+        return type_tag(type(record)), record.view, record.height
+    raise TypeError(f"{type(record).__name__} is not a statement that can conflict with another statement")

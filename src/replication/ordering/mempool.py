@@ -1,9 +1,9 @@
-"""Commands that wait to be ordered, bounded for each author.
+"""The mempool, which stores uncommitted commands under a quota for each author (PROTOCOL.md §8).
 
-Those that could be ordered now are *ready*. The others are filed under what they wait for (a vote under its proposal),
-and nobody looks at them before that has come: what can be sent for nothing must cost nothing. Both have a share for
-each author. Of those that are ready only the oldest of each author are looked at, so a look costs the same however
-many wait.
+A command that could be ordered now is *ready*. Any other command is *deferred* under the proposal that it depends on,
+and is not examined again until that proposal arrives or changes. Commands that are free to send must also be free to
+keep. Each author has one quota for ready commands and one for deferred commands. Only the oldest ready commands of each
+author are candidates for a block, so the cost of selection does not depend on the backlog.
 """
 
 from __future__ import annotations
@@ -18,47 +18,58 @@ from replication.errors import CallerError
 from replication.ordering.application import Command
 from replication.ordering.limits import (
     MAX_BLOCK_BYTES,
-    MAX_FILED_PER_VOTER,
+    MAX_DEFERRED_PER_VOTER,
     MAX_PENDING_BYTES_PER_VOTER,
     MAX_PENDING_PER_VOTER,
 )
 
 _FRONT_COMMANDS: Final = 64
+"""The maximum number of candidate commands per author, in addition to one batch."""
 _FRONT_ITEMS: Final = 1024
-"""How much of one author is looked at, beside one batch: more than a correct voter sends for one block."""
+"""The maximum number of items in one author's candidates. A correct voter sends fewer for one block."""
 
 _ANY_BLOCK: Final = ""
-"""What a command waits for that is about nothing: whatever is committed next."""
+"""The dependency of a deferred command that refers to no proposal. Any committed block satisfies it."""
 
 
-class PoolFullError(CallerError, reason="TOO_MANY_PENDING"):
-    """An author has too many uncommitted commands."""
+class MempoolFullError(CallerError, reason="TOO_MANY_PENDING"):
+    """The node has too many uncommitted proposals or votes from one author.
+
+    Retry later. If the error persists, reduce the request rate, and run `acp status` to check that the cluster is
+    committing blocks.
+    """
 
 
 @dataclass(slots=True)
 class _Pending:
-    """A waiting command.
+    """A command in the mempool, with its delivery and timer state.
 
-    `own`: it is this voter's, who keeps it until it is committed. `is_filed`: it could not be ordered when that was
-    last looked at. `sent_ms`: when it was last sent to the coordinator. `shown_ms`: when it was shown to all because it
-    is overdue; None in a new view. `held_by`, `is_urged`: see `CommandPool.hold`. `first_held_ms`: when
-    the coordinator's timer for it first started.
+    Attributes:
+        command: The pending command.
+        own: Whether the command is local. A local command is kept until it is committed or withdrawn.
+        added_ms: The time at which the command was added.
+        sent_ms: The time at which the command was last sent to the coordinator.
+        broadcast_ms: The time at which the command was last broadcast as overdue in this view, or None.
+        is_deferred: Whether the command could not be ordered when it was last examined.
+        reported_by: On the coordinator, the follower that reported the command as overdue.
+        from_author: Whether the command's own author reported it as overdue.
+        first_timer_ms: The time at which the command's censorship timer first started.
     """
 
     command: Command
     own: bool
     added_ms: int
     sent_ms: int
-    shown_ms: int | None = None
-    is_filed: bool = False
-    held_by: str = ""
-    is_urged: bool = False
-    first_held_ms: int = 0
+    broadcast_ms: int | None = None
+    is_deferred: bool = False
+    reported_by: str = ""
+    from_author: bool = False
+    first_timer_ms: int = 0
 
 
 @dataclass(slots=True)
 class _AuthorQueue:
-    """Commands of one author, the oldest first, with the number of their items and bytes."""
+    """The commands of one author, oldest first, with their total number of items and bytes."""
 
     batches: dict[str, Command] = field(default_factory=dict)
     others: dict[str, Command] = field(default_factory=dict)
@@ -76,7 +87,7 @@ class _AuthorQueue:
         self.size -= command.size
 
     def front(self) -> Iterator[Command]:
-        """The oldest batch, and the oldest other commands."""
+        """Yield the author's oldest batch and the author's oldest other commands."""
         yield from islice(self.batches.values(), 1)
         items = 0
         for command in islice(self.others.values(), _FRONT_COMMANDS):
@@ -85,212 +96,238 @@ class _AuthorQueue:
                 yield command
 
 
-class CommandPool:
-    """Waiting commands by digest, in order of arrival.
+class Mempool:
+    """The uncommitted commands of a replica, indexed by digest, in order of arrival.
 
-    The coordinator is *held to* some of them: one's own, and those that another voter showed as overdue.
-    For each the pool knows since when, so that a coordinator always has its full time.
+    Local commands, and commands that a peer has reported as overdue, have a *censorship timer*. The replica suspects
+    the coordinator when such a timer exceeds the busy timeout.
     """
 
     def __init__(self) -> None:
         self._pending: dict[str, _Pending] = {}
-        self._ready: dict[str, int] = {}  # digest -> its place in the order in which they became ready
-        self._places = count()
-        self._shares: defaultdict[tuple[str, bool], _AuthorQueue] = defaultdict(_AuthorQueue)
-        """By author, of what is ready (False) and what is filed (True)."""
-        self._filed: defaultdict[str, dict[str, None]] = defaultdict(dict)
-        self._held: dict[str, int] = {}  # digest -> since when, the longest first
+        self._ready: dict[str, int] = {}  # digest -> sequence number of becoming ready
+        self._sequence = count()
+        self._queues: defaultdict[tuple[str, bool], _AuthorQueue] = defaultdict(_AuthorQueue)
+        """The queues by author and by whether the commands are deferred."""
+        self._deferred: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        self._timers: dict[str, int] = {}  # digest -> start of the censorship timer, oldest first
 
     def __len__(self) -> int:
         return len(self._pending)
 
     def add(self, command: Command, now_ms: int, *, own: bool = False) -> bool:
-        """Take in a checked command as ready; False when it is already here. Raises PoolFullError.
+        """Add a verified command as ready, and return whether it is new.
 
-        One that was filed is ready again: time alone may have lifted its refusal, and that wakes nothing.
+        A deferred command that is added again becomes ready. The passage of time may have made it valid, and no other
+        event would wake it.
+
+        Raises:
+            MempoolFullError: The author's quota is full.
         """
         known = self._pending.get(command.digest)
         if known is None and not self.has_room(command):
-            share = self._shares[command.author, False]
-            raise PoolFullError(
-                f"{command.author} has {share.count} items ({share.size} bytes) waiting to be ordered; "
-                f"the limits are {MAX_PENDING_PER_VOTER} and {MAX_PENDING_BYTES_PER_VOTER}. Try later."
+            queue = self._queues[command.author, False]
+            raise MempoolFullError(
+                f"{command.author} already has {queue.count} items ({queue.size} bytes) waiting to be "
+                f"ordered; the limits are {MAX_PENDING_PER_VOTER} items and {MAX_PENDING_BYTES_PER_VOTER} "
+                "bytes. Retry later."
             )
         entry = known or _Pending(command, own, now_ms, now_ms)
         entry.own = entry.own or own
         if known is None:
             self._pending[command.digest] = entry
-            self._put(entry, is_filed=False)
-        elif entry.is_filed:
-            self._take_out(entry)
-            self._put(entry, is_filed=False)
+            self._enqueue(entry, is_deferred=False)
+        elif entry.is_deferred:
+            self._dequeue(entry)
+            self._enqueue(entry, is_deferred=False)
         if own:
-            self.hold(command.digest, now_ms)
+            self.start_timer(command.digest, now_ms)
         return known is None
 
     def has_room(self, command: Command) -> bool:
-        """Whether it fits into its author's share."""
-        share = self._shares[command.author, False]
-        has_room = share.count + command.count <= MAX_PENDING_PER_VOTER
-        return has_room and share.size + command.size <= MAX_PENDING_BYTES_PER_VOTER
+        """Return whether `command` fits into its author's quota."""
+        queue = self._queues[command.author, False]
+        has_room = queue.count + command.count <= MAX_PENDING_PER_VOTER
+        return has_room and queue.size + command.size <= MAX_PENDING_BYTES_PER_VOTER
 
     def make_room(self, command: Command) -> None:
-        """Let a command in whose author's share is full: others hold the coordinator to it, and it can be ordered now.
-        The newest of the author go, who sends them again if it means them.
+        """Evict the author's newest commands until an overdue command fits into the author's quota.
+
+        Local commands and commands with a timer are not evicted. A correct author resends the evicted commands.
         """
-        share = self._shares[command.author, False]
-        for digest in reversed([*share.others, *share.batches]):
+        queue = self._queues[command.author, False]
+        for digest in reversed([*queue.others, *queue.batches]):
             if self.has_room(command):
                 break
-            if not self._pending[digest].own and digest not in self._held:
+            if not self._pending[digest].own and digest not in self._timers:
                 self.discard([digest])
 
-    # What is ready, and what waits for something.
+    # Ready and deferred commands.
 
     def commands(self) -> list[Command]:
-        """The candidates for the next block. Votes that were filed under their proposals become ready with them."""
+        """Return the candidates for the next block, including deferred votes on the proposals among the candidates."""
         self._wake(subject for command in self._front() for subject in command.announces)
         return self._front()
 
     def _front(self) -> list[Command]:
-        """The front of each author's backlog, oldest first, after what the coordinator is held to: otherwise a voter
-        could queue much, show the last of it as overdue, and have a correct coordinator suspected.
-        """
-        held = [self._pending[digest].command for digest in self._held if digest in self._ready]
-        shares = (share for (_, is_filed), share in self._shares.items() if not is_filed)
-        rest = (command for share in shares for command in share.front() if command.digest not in self._held)
-        return held + sorted(rest, key=lambda command: self._ready[command.digest])
+        """Return the ready commands that have a timer, followed by the front of each author's queue, oldest first.
 
-    def file(self, commands: Iterable[Command]) -> None:
-        """These cannot be ordered now: look at them when what they are about has come.
-        Those of others that are about nothing go: their authors send them again.
+        Timed commands go first. Otherwise a voter could queue many commands, report the last one as overdue, and cast
+        suspicion on a correct coordinator.
+        """
+        timed = [self._pending[digest].command for digest in self._timers if digest in self._ready]
+        queues = (queue for (_, is_deferred), queue in self._queues.items() if not is_deferred)
+        rest = (command for queue in queues for command in queue.front() if command.digest not in self._timers)
+        return timed + sorted(rest, key=lambda command: self._ready[command.digest])
+
+    def defer(self, commands: Iterable[Command]) -> None:
+        """Set aside commands that cannot be ordered now, until a proposal that they refer to arrives or changes.
+
+        Another node's command that refers to no proposal is dropped, because its author will resend it.
         """
         for command in commands:
             entry = self._pending.get(command.digest)
-            if entry is None or entry.is_filed:
+            if entry is None or entry.is_deferred:
                 continue
             if not entry.own and not command.about:
                 self.discard([command.digest])
                 continue
-            if not entry.own:  # it would keep the place of one that can be ordered: see `hold`
-                self._held.pop(command.digest, None)
-            self._take_out(entry)
-            self._put(entry, is_filed=True)
-            share = self._shares[command.author, True]
-            while share.count > MAX_FILED_PER_VOTER:
-                oldest = next((digest for digest in share.others if not self._pending[digest].own), None)
+            if not entry.own:  # Free the author's timer for a command that can be ordered (see `start_timer`).
+                self._timers.pop(command.digest, None)
+            self._dequeue(entry)
+            self._enqueue(entry, is_deferred=True)
+            queue = self._queues[command.author, True]
+            while queue.count > MAX_DEFERRED_PER_VOTER:
+                oldest = next((digest for digest in queue.others if not self._pending[digest].own), None)
                 if oldest is None:
                     break
                 self.discard([oldest])
 
     def wake(self, subjects: Iterable[str] = ()) -> None:
-        """These proposals have come, or something happened to them: what is about them may be ready now."""
+        """Make the deferred commands ready that depend on one of the proposals in `subjects`, or on any new block."""
         self._wake((_ANY_BLOCK, *subjects))
 
     def _wake(self, subjects: Iterable[str]) -> None:
         for subject in subjects:
-            for digest in list(self._filed.get(subject, ())):
+            for digest in list(self._deferred.get(subject, ())):
                 entry = self._pending[digest]
-                self._take_out(entry)
-                self._put(entry, is_filed=False)
+                self._dequeue(entry)
+                self._enqueue(entry, is_deferred=False)
 
-    def _put(self, entry: _Pending, *, is_filed: bool) -> None:
+    def _enqueue(self, entry: _Pending, *, is_deferred: bool) -> None:
         command = entry.command
-        entry.is_filed = is_filed
-        self._shares[command.author, is_filed].add(command)
-        if is_filed:
+        entry.is_deferred = is_deferred
+        self._queues[command.author, is_deferred].add(command)
+        if is_deferred:
             for subject in command.about or (_ANY_BLOCK,):
-                self._filed[subject][command.digest] = None
+                self._deferred[subject][command.digest] = None
         else:
-            self._ready[command.digest] = next(self._places)
+            self._ready[command.digest] = next(self._sequence)
 
-    def _take_out(self, entry: _Pending) -> None:
+    def _dequeue(self, entry: _Pending) -> None:
         command = entry.command
-        self._shares[command.author, entry.is_filed].remove(command)
-        if not self._shares[command.author, entry.is_filed].count:
-            del self._shares[command.author, entry.is_filed]
-        if not entry.is_filed:
+        self._queues[command.author, entry.is_deferred].remove(command)
+        if not self._queues[command.author, entry.is_deferred].count:
+            del self._queues[command.author, entry.is_deferred]
+        if not entry.is_deferred:
             del self._ready[command.digest]
             return
         for subject in command.about or (_ANY_BLOCK,):
-            del self._filed[subject][command.digest]
-            if not self._filed[subject]:
-                del self._filed[subject]
+            del self._deferred[subject][command.digest]
+            if not self._deferred[subject]:
+                del self._deferred[subject]
 
     def discard(self, digests: Iterable[str]) -> None:
-        """Forget commands that were committed or became void."""
+        """Remove commands that were committed or have become void."""
         for digest in digests:
             entry = self._pending.pop(digest, None)
             if entry is not None:
-                self._held.pop(digest, None)
-                self._take_out(entry)
+                self._timers.pop(digest, None)
+                self._dequeue(entry)
 
     def begin_epoch(self, is_admitted: Callable[[Command], bool]) -> None:
-        """Forget what was for the last epoch. Evidence stays, unless its accused has gone or has another key: then all
-        would refuse a block with it.
+        """Remove the commands of the previous epoch, except for equivocation proofs that are still valid.
+
+        A proof becomes invalid when the accused voter leaves or changes its key. Followers would reject a block that
+        contains such a proof.
         """
         commands = [entry.command for entry in self._pending.values()]
-        self.discard([one.digest for one in commands if not (one.outlives_epochs and is_admitted(one))])
+        self.discard([command.digest for command in commands if not (command.outlives_epochs and is_admitted(command))])
         self.wake()
 
     def new_view(self, now_ms: int) -> list[Command]:
-        """One's own commands, to be sent to a new coordinator, who starts with a clean slate."""
+        """Reset the delivery state for a new coordinator, and return the local commands to send to it."""
         own = []
         for entry in self._pending.values():
-            entry.shown_ms = None
+            entry.broadcast_ms = None
             if entry.own:
                 entry.sent_ms = now_ms
                 own.append(entry.command)
         return own
 
     def expire(self, now_ms: int, lifetime_ms: int) -> None:
-        """Drop commands of others that have waited for so long; one's own are kept until they are committed."""
-        late = []
+        """Drop other nodes' commands that are older than `lifetime_ms`. Local commands never expire."""
+        expired = []
         for digest, entry in self._pending.items():
             if now_ms - entry.added_ms < lifetime_ms:
                 break
             if not entry.own:
-                late.append(digest)
-        self.discard(late)
+                expired.append(digest)
+        self.discard(expired)
 
-    def hold(self, digest: str, now_ms: int, by: str = "", *, is_urged: bool = False) -> bool:
-        """Hold the coordinator to a waiting command from now on; False if it is held to it already, or to another one
-        of the same voter: of what others send, one at a time shows whether it works, and always finds room there.
-        The coordinator itself takes one `by` each voter, since each may hold it to another.
+    def start_timer(self, digest: str, now_ms: int, reported_by: str = "", *, from_author: bool = False) -> bool:
+        """Start the censorship timer of a pending command, and return whether a new timer was started.
 
-        What `is_urged` was shown by its author, and displaces what was not: otherwise a coordinator could keep that
-        place filled with other commands of its victim.
+        A follower times one command per remote author. That is enough to detect censorship, and the coordinator always
+        has room for one command. The coordinator times one command per author and follower, because each follower may
+        be timing a different command.
+
+        Args:
+            digest: The digest of the command.
+            now_ms: The current time.
+            reported_by: On the coordinator, the follower that reported the command as overdue.
+            from_author: Whether the author itself reported the command. Such a report displaces a report by another
+                node. Otherwise a coordinator could keep the timer occupied with other commands of its victim.
         """
         entry = self._pending.get(digest)
-        if entry is None or (entry.is_filed and not entry.own):
+        if entry is None or (entry.is_deferred and not entry.own):
             return False
-        if digest in self._held:
-            entry.is_urged = entry.is_urged or is_urged
+        if digest in self._timers:
+            entry.from_author = entry.from_author or from_author
             return False
-        held = () if entry.own else (self._pending[other] for other in self._held)
-        rival = next((one for one in held if (one.command.author, one.held_by) == (entry.command.author, by)), None)
+        timed = () if entry.own else (self._pending[other] for other in self._timers)
+        rival = next(
+            (
+                candidate
+                for candidate in timed
+                if (candidate.command.author, candidate.reported_by) == (entry.command.author, reported_by)
+            ),
+            None,
+        )
         if rival is not None:
-            if rival.own or rival.is_urged or not is_urged:
+            if rival.own or rival.from_author or not from_author:
                 return False
-            del self._held[rival.command.digest]
-        self._held[digest] = now_ms
-        entry.held_by = by
-        entry.is_urged = is_urged
-        entry.first_held_ms = now_ms
+            del self._timers[rival.command.digest]
+        self._timers[digest] = now_ms
+        entry.reported_by = reported_by
+        entry.from_author = from_author
+        entry.first_timer_ms = now_ms
         return True
 
-    def excuse(self, now_ms: int, late_ms: int, could_order: Callable[[Command], bool]) -> None:
-        """Begin the coordinator's time anew for what it cannot have ordered: what is filed (a vote on a proposal that
-        nobody has), and what `could_order` denies, which is asked only about what has been held for `late_ms`.
-        """
-        for digest, since_ms in list(self._held.items()):
-            entry = self._pending[digest]
-            if entry.is_filed or (now_ms - since_ms >= late_ms and not could_order(entry.command)):
-                del self._held[digest]
-                self._held[digest] = now_ms
-                entry.shown_ms = None
+    def restart_blocked_timers(self, now_ms: int, late_ms: int, could_order: Callable[[Command], bool]) -> None:
+        """Restart the timers of commands that a correct coordinator may be unable to order.
 
-    def excuse_crowded_out(
+        These are deferred commands, such as a vote on an unknown proposal, and commands for which `could_order` returns
+        False. `could_order` is called only for timers that have run for at least `late_ms`.
+        """
+        for digest, since_ms in list(self._timers.items()):
+            entry = self._pending[digest]
+            if entry.is_deferred or (now_ms - since_ms >= late_ms and not could_order(entry.command)):
+                del self._timers[digest]
+                self._timers[digest] = now_ms
+                entry.broadcast_ms = None
+
+    def restart_crowded_out_timers(
         self, ordered: Sequence[Command], voters: int, now_ms: int, entered_ms: int, busy_timeout_ms: int
     ) -> None:
         """Restart the timers of other authors' commands that their author's own commands kept out of a block (§8).
@@ -311,28 +348,28 @@ class CommandPool:
         for command in ordered:
             taken[command.author] += command.size + len(b",")
         room = MAX_BLOCK_BYTES - len(b"[]") - taken.total()
-        for digest in list(self._held):
+        for digest in list(self._timers):
             entry = self._pending[digest]
             command = entry.command
-            if entry.own or now_ms >= max(entry.first_held_ms, entered_ms) + voters * busy_timeout_ms:
+            if entry.own or now_ms >= max(entry.first_timer_ms, entered_ms) + voters * busy_timeout_ms:
                 continue
             has_batch = bool(command.announces) and command.author in proposers
             has_bytes = command.size >= room and taken[command.author] >= MAX_BLOCK_BYTES // voters
             if has_batch or has_bytes:
-                del self._held[digest]  # keeps the oldest timer first
-                self._held[digest] = now_ms
+                del self._timers[digest]  # keeps the oldest timer first
+                self._timers[digest] = now_ms
 
-    def held_since(self) -> int | None:
-        """Since when the coordinator is held to the command for which that is the longest."""
-        return next(iter(self._held.values()), None)
+    def oldest_timer_ms(self) -> int | None:
+        """Return the start time of the oldest censorship timer, or None if no timer is running."""
+        return next(iter(self._timers.values()), None)
 
     def own(self, digests: Iterable[str]) -> list[tuple[Command, int]]:
-        """Those of one's own among these, each with the time since when the coordinator is held to it."""
+        """Return the local commands among `digests`, each with the start time of its censorship timer."""
         entries = ((digest, self._pending.get(digest)) for digest in digests)
-        return [(entry.command, self._held[digest]) for digest, entry in entries if entry is not None and entry.own]
+        return [(entry.command, self._timers[digest]) for digest, entry in entries if entry is not None and entry.own]
 
     def take_due(self, now_ms: int, repeat_ms: int) -> list[Command]:
-        """One's own commands that were last sent at least `repeat_ms` ago; they count as sent now."""
+        """Return the local commands that were last sent at least `repeat_ms` ago, and mark them as sent."""
         due = []
         for entry in self._pending.values():
             if entry.own and now_ms - entry.sent_ms >= repeat_ms:
@@ -341,17 +378,21 @@ class CommandPool:
         return due
 
     def take_overdue(self, now_ms: int, late_ms: int) -> list[Command]:
-        """What to show to all voters: of each author the ready command to which the coordinator has been held longest,
-        if that is `late_ms`. It is shown again after twice that time: messages get lost.
+        """Return the commands to broadcast as overdue: each author's oldest ready command timed for at least `late_ms`.
 
-        The others hold the coordinator to one at a time. If newer ones were shown too, it could see to it that the
-        oldest always finds its place taken.
+        A command is returned again after twice `late_ms`, in case the broadcast was lost. Other replicas time only one
+        command per author. If newer commands were broadcast too, the coordinator could ensure that the oldest command
+        never gets a timer.
         """
         oldest: dict[str, _Pending] = {}
-        for digest, since_ms in self._held.items():
+        for digest, since_ms in self._timers.items():
             if digest in self._ready and now_ms - since_ms >= late_ms:
                 oldest.setdefault(self._pending[digest].command.author, self._pending[digest])
-        due = [entry for entry in oldest.values() if entry.shown_ms is None or now_ms - entry.shown_ms >= 2 * late_ms]
+        due = [
+            entry
+            for entry in oldest.values()
+            if entry.broadcast_ms is None or now_ms - entry.broadcast_ms >= 2 * late_ms
+        ]
         for entry in due:
-            entry.shown_ms = now_ms
+            entry.broadcast_ms = now_ms
         return [entry.command for entry in due]

@@ -1,8 +1,9 @@
-"""The only place that signs statements, and what it remembers.
+"""The signing of consensus statements, and the hard state that keeps a replica from equivocating (PROTOCOL.md §3).
 
-A correct voter never signs two conflicting statements (PBFT's one vote a view and sequence number). Whatever
-constrains what it may sign later is in `SafetyState`, which is on disk before the statement leaves. After a restart the
-same state is loaded again: a repeated request gets the stored statement, a conflicting one raises.
+A correct replica never signs two conflicting statements, as in PBFT's rule of one vote per view and sequence number.
+`SafetyState` contains everything that constrains later signatures, and is written to disk before a statement is sent.
+After a restart the replica reloads this state. A repeated request then returns the stored statement, and a conflicting
+request raises an error.
 """
 
 from __future__ import annotations
@@ -11,26 +12,31 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from replication._util.codec import Form, cached, name_of
+from replication._util.codec import TaggedStruct, cached, type_tag
 from replication.crypto.keys import Signer
 from replication.errors import InvariantError
 from replication.ordering.messages import TimeoutCertificate, TimeoutMessage
 from replication.schema.records import Commit, NewView, Prepare, Propose, QuorumCertificate, Signed, Suspect, Timeout
 
 Statement = Propose | Prepare | Commit
-"""What a voter signs once at a (view, height), in ever higher positions."""
+"""A statement that a replica signs at most once per position (view, height), and only at increasing positions."""
 
 S = TypeVar("S", bound=Statement)
 U = TypeVar("U", Suspect, NewView)
 
 
-class SafetyState(Form, frozen=True, tag="signstate"):
-    """What a voter has promised in one epoch, under one incarnation of its disk.
+class SafetyState(TaggedStruct, frozen=True, tag="signstate"):
+    """The hard state of a replica: its binding statements in one epoch, under one incarnation of its disk.
 
-    `propose`, `prepare` and `commit` are the last statements of each kind; `lock` the prepare certificate it is locked
-    on (void once its height is committed); `timeout` the TIMEOUT of the highest view it gave up, as it was sent;
-    `justification` the timeout certificate by which it entered its view. `incarnation` names the incarnation: empty for
-    the disk that was there when the cluster was made.
+    Attributes:
+        epoch: The epoch of the statements.
+        incarnation: The ID of the disk. It is empty for the disk with which the voter was created.
+        propose: The last PROPOSE.
+        prepare: The last PREPARE.
+        commit: The last COMMIT.
+        lock: The prepare certificate that the replica is locked on. It is obsolete once its height is committed.
+        timeout: The TIMEOUT for the highest view that the replica has timed out of, exactly as it was sent.
+        justification: The timeout certificate by which the replica entered its view.
     """
 
     epoch: int = 0
@@ -44,19 +50,17 @@ class SafetyState(Form, frozen=True, tag="signstate"):
 
     @property
     def statements(self) -> tuple[Signed[Statement], ...]:
-        """The last statements, the strongest first."""
+        """The last COMMIT, PREPARE and PROPOSE, in that order, as far as they exist."""
         return tuple(item for item in (self.commit, self.prepare, self.propose) if item is not None)
 
     @property
-    def given_up(self) -> int:
-        """The highest view given up; -1 for none."""
+    def timed_out_view(self) -> int:
+        """The highest view that the replica has timed out of, or -1."""
         return -1 if self.timeout is None else self.timeout.view
 
     @cached
-    def rests_on(self) -> int:
-        """Height up to which this voter had committed when it signed this: a record that ends below was rolled
-        back.
-        """
+    def min_committed_height(self) -> int:
+        """The height that the replica had committed when it signed this state. A shorter log has been rolled back."""
         heights = [item.record.height - 1 for item in (*self.statements, self.lock) if item is not None]
         if self.timeout is not None:
             heights.append(self.timeout.timeout.record.height)
@@ -64,14 +68,15 @@ class SafetyState(Form, frozen=True, tag="signstate"):
 
 
 def position_of(record: Statement) -> tuple[int, int]:
-    """(view, height)."""
+    """Return the position of a statement as (view, height)."""
     return record.view, record.height
 
 
 class SafetyRules:
-    """Signs each position once. `state` must be durable before what it returned is sent.
+    """A signer that signs at most one statement of each kind per position.
 
-    A silent signer signs nothing: this voter follows the log, but may not speak.
+    The caller must make `state` durable before it sends a returned statement. While signing is disabled, the replica
+    still follows the log.
     """
 
     def __init__(self, voter: str, cluster: str, key: Signer, state: SafetyState) -> None:
@@ -81,84 +86,92 @@ class SafetyRules:
         self.state = state
         self.signing_disabled_reason = ""
 
-    def silence(self, reason: str) -> None:
-        """Sign nothing from now on, until `begin_epoch` says otherwise. The first reason is kept."""
+    def disable_signing(self, reason: str) -> None:
+        """Disable signing until the next call of `begin_epoch`. Only the first reason is kept."""
         self.signing_disabled_reason = self.signing_disabled_reason or reason
 
     def last(self, kind: type[S]) -> Signed[S] | None:
-        """The last statement of a kind."""
-        last: Signed[S] | None = getattr(self.state, name_of(kind))
+        """Return the last signed statement of type `kind`, or None."""
+        last: Signed[S] | None = getattr(self.state, type_tag(kind))
         return last
 
     def may_sign(self, record: Statement) -> bool:
-        """Whether `sign` would succeed: the position is new, or this very statement was the last one."""
+        """Return whether `sign` would succeed, because the position is new or the statement repeats the last one."""
         if self.signing_disabled_reason or record.epoch != self.state.epoch:
             return False
         last = self.last(type(record))
         if last is not None and last.record == record:
             return True
-        # §2: a TIMEOUT reports the lock once and for all, so nothing new is signed in its view afterwards.
-        if record.view <= self.state.given_up:
+        # §2: a TIMEOUT is the final report of the lock for its view, so no new statement may follow in that view.
+        if record.view <= self.state.timed_out_view:
             return False
-        # §3: positions only rise, so remembering the last statement is enough to never sign twice for one.
+        # §3: positions only increase, so storing the last statement is enough to never sign a position twice.
         return last is None or position_of(record) > position_of(last.record)
 
     def sign(self, record: S) -> Signed[S]:
-        """The statement: the stored one for a repeat, a new one for a higher position.
+        """Sign a statement at a new position, or return the stored signature if the statement is a repeat.
 
-        Raises InvariantError when the position was used for something else, lies below the last one, or belongs to a
-        view that was given up.
+        Raises:
+            InvariantError: Signing is disabled, the position is not above the last signed position, or the replica has
+                timed out of the view.
         """
         last = self.last(type(record))
         if not self.may_sign(record):
             raise InvariantError(
-                f"refusing to sign {record!r:.300}: {self.signing_disabled_reason or last}, view {self.state.given_up} was given up"
+                f"signing {record!r:.300} would violate the safety rules: "
+                f"{self.signing_disabled_reason or last} (last timed-out view: {self.state.timed_out_view})"
             )
         if last is not None and last.record == record:
             return last
         signed = Signed.by(self._voter, self._key, record)
-        self._change(**{name_of(type(record)): signed})
+        self._change(**{type_tag(type(record)): signed})
         return signed
 
     def lock(self, certificate: QuorumCertificate[Prepare]) -> None:
-        """Remember the prepare certificate that a COMMIT promises to carry into later views.
+        """Lock on a prepare certificate, which every later TIMEOUT has to report.
 
-        A lock only ever rises: one of an earlier view, of a height below, or of another epoch changes nothing.
+        The lock only moves forward. A certificate from an earlier view, a lower height or another epoch is ignored.
         """
         new = certificate.record
-        held = self.state.lock
+        current = self.state.lock
         if new.epoch != self.state.epoch:
             return
-        if held is None or (new.height, new.view) > (held.record.height, held.record.view):
+        if current is None or (new.height, new.view) > (current.record.height, current.record.view):
             self._change(lock=certificate)
 
     def time_out(self, record: Timeout, **proofs: Any) -> TimeoutMessage:
-        """Sign a TIMEOUT, once a view; the stored one for a view that was given up already. Raises InvariantError."""
+        """Sign the TIMEOUT for a view, or return the stored TIMEOUT if that view already has one.
+
+        Raises:
+            InvariantError: Signing is disabled, the epoch differs, or the replica has timed out of a later view.
+        """
         last = self.state.timeout
         if last is not None and (last.timeout.record.epoch, last.view) == (record.epoch, record.view):
             return last
-        if self.signing_disabled_reason or record.epoch != self.state.epoch or record.view < self.state.given_up:
-            raise InvariantError(
-                f"refusing to time out of view {record.view}: {self.signing_disabled_reason or self.state.given_up}"
-            )
+        timed_out_view = self.state.timed_out_view
+        if self.signing_disabled_reason or record.epoch != self.state.epoch or record.view < timed_out_view:
+            reason = self.signing_disabled_reason or f"the last TIMEOUT was for view {timed_out_view}"
+            raise InvariantError(f"cannot sign a TIMEOUT for view {record.view} of epoch {record.epoch}: {reason}")
         report = TimeoutMessage(Signed.by(self._voter, self._key, record), **proofs)
         self._change(timeout=report)
         return report
 
-    def say(self, record: U) -> Signed[U]:
-        """Sign what binds to nothing, so that nothing has to be remembered: a complaint; or the opening of a view,
-        which another certificate may open as well.
+    def sign_nonbinding(self, record: U) -> Signed[U]:
+        """Sign a SUSPECT or a NEWVIEW, which cannot conflict with another statement and so is not stored.
+
+        A coordinator may open the same view with different timeout certificates.
         """
         return Signed.by(self._voter, self._key, record)
 
     def enter(self, justification: TimeoutCertificate | None) -> None:
-        """Remember the certificate by which the view was entered."""
+        """Store the timeout certificate by which the replica entered its view."""
         if justification is None or justification.epoch == self.state.epoch:
             self._change(justification=justification)
 
     def begin_epoch(self, epoch: int) -> None:
-        """A new epoch voids every statement of the old one. What was signed in this very epoch, or a later one, still
-        holds: then it is the record that was behind.
+        """Discard the statements of earlier epochs, and enable signing again.
+
+        Statements from `epoch` or a later epoch are kept. They exist if the log was behind the hard state.
         """
         if epoch > self.state.epoch:
             self.state = SafetyState(epoch, self.state.incarnation)
