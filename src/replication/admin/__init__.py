@@ -1,7 +1,11 @@
-"""Setting up and maintaining hosts. No running node imports this package.
+"""Tools that set up and maintain the hosts of a cluster. A running node never imports this package.
 
-* `enrollment`: hosts make their own keys and join. `authorities`: the certificate authority and its rotation.
-* `provision`: a whole cluster in one directory, with `addresses` for its ports and `rules_file` for its rules.
-* `processes`: starting and stopping local nodes. `contact`: calling a node with its own certificate.
-* `backups`: saving and restoring a node directory.
+* `enrollment`, `enrollment_files`: enrolling hosts that generate their own keys, and the files that they exchange.
+* `ca`: the certificate authority (CA) and its rotation.
+* `provision`: creating a whole cluster in one directory. `addresses` assigns its ports, and `rules_file` reads its
+  voting rules.
+* `local_cluster`: starting and stopping node processes on this host.
+* `health`: calling a local node with the node's own TLS certificate.
+* `backups`: backing up and restoring a node directory.
+* `doctor`: the health checks of `acp doctor`.
 """

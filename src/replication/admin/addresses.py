@@ -1,4 +1,4 @@
-"""Where the nodes of a new cluster listen."""
+"""Assignment of listen addresses to the nodes of a new cluster."""
 
 from __future__ import annotations
 
@@ -17,36 +17,48 @@ DEFAULT_METRICS_PORT: Final = 9101
 LOOPBACK: Final = "127.0.0.1"
 
 PORT_RANGE: Final = range(20_000, 32_000)
-"""Below Linux's ephemeral ports, so that no outgoing connection takes a chosen port before its node starts."""
+"""The range from which free ports are picked.
+
+The range is below Linux's ephemeral ports, so an outgoing connection cannot take a port before its node starts.
+"""
 
 
 class ClusterPlanError(CallerError, reason="CLUSTER_PLAN"):
-    """A cluster with these numbers, hosts, ports or policies is not possible; nothing was made."""
+    """The requested node count, hosts, ports or policies are invalid, so no cluster was created.
+
+    Correct the option that the message names and run the command again.
+    """
 
 
 def plan_addresses(nodes: int, hosts: Sequence[str], base_port: int | None) -> list[str]:
-    """The address of each node. Nodes on one host count their ports up. Raises `ClusterPlanError`."""
+    """Return a HOST:PORT address for each node. Nodes that share a host get consecutive ports.
+
+    Raises:
+        ClusterPlanError: The number of hosts does not match the number of nodes, or an address is invalid.
+    """
     if hosts and len(hosts) not in (1, nodes):
-        raise ClusterPlanError(f"{len(hosts)} hosts are given for {nodes} nodes. Give one for each, or one for all.")
+        raise ClusterPlanError(
+            f"Got {len(hosts)} hosts for {nodes} nodes. Specify one host per node, or a single host for all nodes."
+        )
     if not hosts and base_port is None:
         return [f"{LOOPBACK}:{port}" for port in pick_free_ports(nodes)]
     given = list(hosts or [LOOPBACK])
     first = DEFAULT_BASE_PORT if base_port is None else base_port
     taken: set[str] = set()
     planned = [
-        host if is_address(host) and len(hosts) == nodes else _next(host, first, taken)
+        host if is_address(host) and len(hosts) == nodes else _next_unused_address(host, first, taken)
         for host in (given if len(given) == nodes else given * nodes)
     ]
     for address in planned:
         try:
             split_address(address)
         except ValueError as error:
-            raise ClusterPlanError(f"{address!r:.200} cannot be a node's address: it {error}.") from error
+            raise ClusterPlanError(f"Invalid node address {address!r:.200}: it {error}.") from error
     return planned
 
 
 def plan_metrics(addresses: Sequence[str]) -> list[str]:
-    """Where each node serves metrics, given the address of each. Raises `ClusterPlanError`."""
+    """Return a metrics listen address for each of the given node addresses."""
     free = iter(pick_free_ports(len(addresses), {split_address(address)[1] for address in addresses}))
     taken = set(addresses)
     planned = []
@@ -55,50 +67,59 @@ def plan_metrics(addresses: Sequence[str]) -> list[str]:
             planned.append(f"{LOOPBACK}:{next(free)}")
         else:
             host = address.rpartition(":")[0]
-            planned.append(f"{wildcard(host)}:{split_address(_next(host, DEFAULT_METRICS_PORT, taken))[1]}")
+            planned.append(
+                f"{wildcard(host)}:{split_address(_next_unused_address(host, DEFAULT_METRICS_PORT, taken))[1]}"
+            )
     return planned
 
 
-def _next(host: str, first: int, taken: set[str]) -> str:
-    """Reserve in `taken`, and return, the first unused address of `host` from port `first` on."""
+def _next_unused_address(host: str, first: int, taken: set[str]) -> str:
+    """Return the first address on `host`, from port `first` upward, that is not in `taken`, and add it to `taken`."""
     address = next(address for port in count(first) if (address := f"{host}:{port}") not in taken)
     taken.add(address)
     return address
 
 
-def pick_free_ports(number: int, besides: Collection[int] = ()) -> list[int]:
-    """`number` ports of this machine that nobody listens on now, none of them in `besides`.
+def pick_free_ports(number: int, exclude: Collection[int] = ()) -> list[int]:
+    """Return `number` unused TCP ports on this host, skipping the ports in `exclude`.
 
-    Each is reserved for its server: for a minute (on Linux) no call of this function, in any process, picks it again.
-    Raises `OperatorError` if too few are free.
+    Each port is reserved for about a minute on Linux. During that time no process gets the same port from this
+    function.
+
+    Raises:
+        OperatorError: Too few ports are free.
     """
-    order = [port for port in PORT_RANGE if port not in besides]
+    order = [port for port in PORT_RANGE if port not in exclude]
     secrets.SystemRandom().shuffle(order)
-    found = list(islice(filter(_reserve, order), number))
-    if len(found) < number:
-        raise OperatorError(f"Fewer than {number} ports are free on this machine. Choose them with --base-port.")
-    return found
+    ports = list(islice(filter(_reserve, order), number))
+    if len(ports) < number:
+        raise OperatorError(f"Could not find {number} free ports on this host. Specify the ports with --base-port.")
+    return ports
 
 
 def wildcard(host: str) -> str:
-    """The wildcard address of the family of `host`. Behind NAT or in a container, `host` itself may not be bindable."""
+    """Return the wildcard listen address for the IP family of `host`.
+
+    Behind NAT or in a container, a server may be unable to bind to `host` itself.
+    """
     return "[::]" if ":" in host else "0.0.0.0"  # noqa: S104
 
 
 def _reserve(port: int) -> bool:
-    """Whether `port` was free. If so, a connection to it is left in the state TIME_WAIT.
+    """Reserve a port by leaving a connection to it in TIME_WAIT, and return whether the port was free.
 
-    That state refuses a plain `bind`, as the one here, and lets a server in, since servers set SO_REUSEADDR.
+    TIME_WAIT makes a plain `bind`, such as the probe in this function, fail. Servers can still bind, because they set
+    SO_REUSEADDR.
     """
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         try:
             probe.bind((LOOPBACK, port))
         except OSError:
             return False
-        with suppress(OSError):  # where a firewall forbids the connection, the port is free all the same
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux wants it of the old socket too
+        with suppress(OSError):  # The port is still free if a firewall blocks the connection.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Linux requires it on both sockets.
             probe.settimeout(1)
             probe.listen()
             with socket.create_connection((LOOPBACK, port), timeout=1):
-                probe.accept()[0].close()  # TIME_WAIT falls to the end that closes first
+                probe.accept()[0].close()  # The side that closes first enters TIME_WAIT.
         return True

@@ -1,22 +1,23 @@
-"""Backups of a node's record, taken while it runs, and node_dirs made from them.
+"""Backup and restore of a node directory.
 
-A backup is one file:
+A backup is a single file with three parts:
 
-* a line of JSON: the genesis file, the height of the record, and when it was made;
-* a line with the files of the node directory (keys, configuration, policy, authorities that it trusts, whom to notify), sealed
-  with a passphrase; empty in a backup of the record alone;
-* every committed block with its commit certificate, each pair as two lines; none in a backup without the record, which
-  the other nodes have.
+* A JSON header line with the genesis file, the block height and the creation time.
+* A line with the files of the node directory (keys, configuration, policy, trusted CAs and notification settings),
+  encrypted with a passphrase. The line is empty in a backup without keys.
+* Every committed block and its commit certificate, one line each. This part is optional, because the other nodes have
+  the same blocks.
 
-A running node is asked for its blocks by its own certificate, so that its file is only ever open in the node
-itself.
+If the node is running, the blocks are fetched over gRPC with the node's own TLS certificate, so that only the node ever
+opens its database.
 
-**A backup never holds the signing state.** A stale one would let the voter contradict what it signed after the backup.
-A restored node is therefore treated as one that lost its disk: it follows under a new incarnation, and signs again only
-after its rejoin is committed.
+**A backup never contains the signing state.** A stale signing state would let the voter contradict statements that it
+signed after the backup. A restored node therefore behaves like a node that lost its disk: it replicates under a new
+incarnation, and signs again only after its rejoin is committed.
 
-Backup storage is not trusted. Every block must carry a commit certificate and is executed again. All other files, the
-genesis file included, are accepted only if the passphrase authenticates them or the node directory already has them.
+Backup storage is not trusted. Every block must have a commit certificate and is executed again. All other files,
+including the genesis file, are accepted only if the passphrase authenticates them or the node directory already has
+them.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ from typing import BinaryIO, Final
 
 import grpc
 
-from replication._util.codec import Form, MalformedError, Number, decode, encode
-from replication._util.files import new_file, seal, unseal, write_private
+from replication._util.codec import MalformedError, Number, TaggedStruct, decode, encode
+from replication._util.files import atomic_write, seal, unseal, write_private
 from replication._util.limits import MAX_INTEGER
-from replication.admin.health import own_channel
+from replication.admin.health import local_channel
 from replication.crypto.keys import SigningKey
 from replication.errors import OperatorError, PeerError
 from replication.ledger.application import VotingApplication
@@ -55,115 +56,147 @@ from replication.node.peers import FETCH_BYTES, fetching
 from replication.ordering.replica import Replica
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Epoch
-from replication.schema.genesis import Genesis, load_genesis, parse_genesis
+from replication.schema.genesis import Genesis, parse_genesis
 from replication.schema.records import Block, QuorumCertificate
 from replication.storage.database import Store, Write
 from replication.v1 import peer_pb2
+from replication.verify.genesis_file import load_genesis
 
 MAX_LINE_BYTES: Final = 16 * 1024 * 1024
-"""A block of the largest size; the genesis file and the sealed files of a node directory are smaller."""
+"""The maximum length of a line in a backup. It fits the largest block, and the other lines are shorter."""
 
-CALL_SECONDS: Final = 30.0
+RPC_TIMEOUT_SECONDS: Final = 30.0
 
-Pairs = Iterator[tuple[bytes, bytes]]
+_CertifiedBlocks = Iterator[tuple[bytes, bytes]]
 
 
 class BackupError(OperatorError, reason="BACKUP_REFUSED"):
-    """A backup cannot be made, is incomplete, or fails verification; nothing was changed."""
+    """A backup could not be created or restored, and nothing was changed.
+
+    Common causes are a target file that already exists, a full disk, a truncated or modified backup, and a node
+    directory that still has a database. Fix the cause that the message names, or use another backup.
+    """
 
 
-class _Head(Form, frozen=True, tag="backup"):
-    """The first line."""
+class _BackupHeader(TaggedStruct, frozen=True, tag="backup"):
+    """The first line of a backup file."""
 
     genesis: str
     height: Number
-    made_ms: Number
+    created_ms: Number
 
 
 @dataclass(frozen=True, slots=True)
 class RestoredNodeDirectory:
-    """The result of a restore. `is_whole` says that keys and settings came from the backup too.
+    """The result of restoring a node directory from a backup.
 
-    The other nodes look for this one at `address`. `lacking` says what is to be put right before it can start.
+    Attributes:
+        genesis: The genesis file of the cluster.
+        voter_id: The ID of the restored voter.
+        height: The height of the last restored block.
+        created: The time at which the backup was created.
+        includes_keys: Whether keys and configuration were also restored from the backup.
+        address: The address at which the other nodes expect this node.
+        problems: The problems that must be fixed before the node can start.
     """
 
     genesis: Genesis
     voter_id: str
     height: int
-    made: dt.datetime
-    is_whole: bool
+    created: dt.datetime
+    includes_keys: bool
     address: str
-    lacking: tuple[str, ...]
+    problems: tuple[str, ...]
 
 
-def back_up(path: Path, file: Path, passphrase: str | None, *, with_record: bool = True) -> int:
-    """Write a backup of the node directory at `path`, whether its node runs or not; the height that is in it.
+def back_up(path: Path, file: Path, passphrase: str | None, *, with_audit_log: bool = True) -> int:
+    """Write a backup of a node directory. The node may be running or stopped.
 
-    Without a passphrase it is the record alone, and cannot replace a host that is lost. Without the record it can, as
-    long as a quorum of the others lives.
+    Args:
+        path: The node directory.
+        file: The backup file to create.
+        passphrase: The passphrase that encrypts keys and configuration. If None, the backup contains only the audit log
+            and cannot replace a lost host.
+        with_audit_log: Whether to include the committed blocks. A backup without blocks can still replace a lost host
+            while a quorum of the other nodes is available.
+
+    Returns:
+        The height of the last block in the backup.
 
     Raises:
-        KeyFileError: the passphrase is too short.
-        BackupError: the file exists or cannot be written, or the node does not answer.
-        OperatorError, StorageError: the node directory or its record is not what it must be.
+        KeyFileError: The passphrase is too short.
+        BackupError: The file exists or cannot be written, or the running node does not respond.
+        OperatorError: The node directory is invalid.
+        StorageError: The node's database is damaged.
     """
     if file.exists():
-        raise BackupError(f"{file} exists. Choose another name; a backup is never overwritten.")
+        raise BackupError(
+            f"Backup file {file} already exists. Choose another name, because backups are never overwritten."
+        )
     checked = check_node_dir(path)
-    if not with_record:
-        return _write(checked, file, 0, iter(()), passphrase)
+    if not with_audit_log:
+        return _write_backup(checked, file, 0, iter(()), passphrase)
     try:
         with open_node_dir(path), contextlib.closing(Store.open(checked.node_dir.ledger, checked.genesis)) as store:
-            return _write(checked, file, store.state.height, _stored(store), passphrase)
+            return _write_backup(checked, file, store.state.height, _stored_blocks(store), passphrase)
     except NodeDirectoryInUseError:
-        with own_channel(checked) as channel:
-            height = _fetch(channel, MAX_INTEGER).height
-            return _write(checked, file, height, _fetched(channel, height), passphrase)
+        with local_channel(checked) as channel:
+            height = _fetch_page(channel, MAX_INTEGER).height
+            return _write_backup(checked, file, height, _fetched_blocks(channel, height), passphrase)
 
 
 def restore(file: Path, path: Path, passphrase: Callable[[], str]) -> RestoredNodeDirectory:
-    """Make the node directory at `path` from a backup, or put the record back into a node directory that has lost it.
+    """Restore a whole node directory from a backup, or only the database if the other files still exist.
 
-    The `passphrase` is asked for only where files of the node directory are missing.
+    Args:
+        file: The backup file.
+        path: The node directory to create or complete.
+        passphrase: A function that returns the passphrase. It is called only if the node directory is missing files.
 
     Raises:
-        KeyFileError: the passphrase is wrong, or the sealed files were changed.
-        BackupError: the backup is not whole or not genuine, or the node directory has a record or another genesis file.
+        KeyFileError: The passphrase is wrong, or the encrypted files were modified.
+        BackupError: The backup is truncated or fails verification, or the node directory has a database or a different
+            genesis file.
     """
     node_dir = NodeDirectory(path)
     if node_dir.ledger.exists():
         raise BackupError(
-            f"{path} has a record already, which may be newer than the backup. If it is damaged, move "
-            f"{node_dir.data} away first."
+            f"{path} already has a database, which may be newer than the backup. If the database is damaged, "
+            f"move {node_dir.data} elsewhere and try again."
         )
     try:
         with file.open("rb") as stream:
-            line, sealed = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
+            line, encrypted = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
             try:
-                head = decode(line, _Head)
-                genesis = parse_genesis(head.genesis.encode())
+                header = decode(line, _BackupHeader)
+                genesis = parse_genesis(header.genesis.encode())
             except (MalformedError, OperatorError) as error:
-                raise BackupError(f"{file} is not a backup by acp: {error}") from error
+                raise BackupError(f"{file} is not a valid acp backup: {error}") from error
             missing = [str(item.relative_to(path)) for item in node_dir.required if not item.exists()]
-            files = _unsealed(file, line, sealed, passphrase, missing) if missing else {}
-            address = _restore(file, stream, genesis, head.height, node_dir, files)
+            files = _decrypt_files(file, line, encrypted, passphrase, missing) if missing else {}
+            address = _restore(file, stream, genesis, header.height, node_dir, files)
     except OSError as error:
         raise BackupError(
-            f"{error.filename or file} cannot be read or written: {error.strerror}. Check the path and the free space."
+            f"Cannot read or write {error.filename or file}: {error.strerror}. Check the path and the free disk space."
         ) from error
     config = read_config(node_dir.config)
-    made = dt.datetime.fromtimestamp(head.made_ms / 1000, dt.UTC)
-    lacking = (*elsewhere(config), *_refusals(node_dir))
-    return RestoredNodeDirectory(genesis, config.id, head.height, made, bool(files), address or config.listen, lacking)
+    created = dt.datetime.fromtimestamp(header.created_ms / 1000, dt.UTC)
+    problems = (*external_policy_warnings(config), *_startup_errors(node_dir))
+    return RestoredNodeDirectory(
+        genesis, config.id, header.height, created, bool(files), address or config.listen, problems
+    )
 
 
-def elsewhere(config: NodeConfig) -> list[str]:
-    """Warnings about files that the node needs but backups lack, because they are outside the node directory."""
+def external_policy_warnings(config: NodeConfig) -> list[str]:
+    """Return a warning if the node's policy is outside the node directory and therefore missing from backups."""
     policy = config.policy
-    if not policy.is_program or (policy.file is not None and _is_inside(policy.file)):
+    if not policy.runs_in_worker or (policy.file is not None and _is_inside(policy.file)):
         return []
     return [
-        f"The policy {policy.file or policy.entry} is outside of the node directory, so no backup has it. The host needs it."
+        (
+            f"The policy {policy.file or policy.entry} is outside the node directory and is not included in "
+            "backups. Install it on the host separately."
+        )
     ]
 
 
@@ -171,8 +204,8 @@ def _is_inside(file: str) -> bool:
     return not Path(file).is_absolute() and ".." not in Path(file).parts
 
 
-def _refusals(node_dir: NodeDirectory) -> list[str]:
-    """Why the node would not start on its files, such as a certificate that has run out since."""
+def _startup_errors(node_dir: NodeDirectory) -> list[str]:
+    """Return the errors that would prevent the node from starting, such as an expired TLS certificate."""
     try:
         check_node_dir(node_dir.path)
     except OperatorError as error:
@@ -180,43 +213,47 @@ def _refusals(node_dir: NodeDirectory) -> list[str]:
     return []
 
 
-def _unsealed(
-    file: Path, line: bytes, sealed: bytes, passphrase: Callable[[], str], missing: Iterable[str]
+def _decrypt_files(
+    file: Path, line: bytes, encrypted: bytes, passphrase: Callable[[], str], missing: Iterable[str]
 ) -> dict[str, str]:
-    """The files of the node directory, by their path in it."""
-    if not sealed:
+    """Decrypt the files in a backup and return their contents by relative path."""
+    if not encrypted:
         raise BackupError(
-            f"{file} has the record alone, and the node directory lacks {', '.join(missing)}. Put these back first, or restore a "
-            "whole backup; without either, replace the node by one with a new key. Nothing was changed."
+            f"{file} contains only the audit log, and the node directory is missing {', '.join(missing)}. "
+            "Restore these files first, or use a backup that includes keys. If you have neither, replace the "
+            "voter with a new key. Nothing was changed."
         )
-    files: dict[str, str] = json.loads(unseal(base64.b64decode(sealed), passphrase(), line))
+    files: dict[str, str] = json.loads(unseal(base64.b64decode(encrypted), passphrase(), line))
     return files
 
 
 def _restore(
     file: Path, stream: BinaryIO, genesis: Genesis, height: int, node_dir: NodeDirectory, files: dict[str, str]
-) -> str:
-    """Write the record and the missing files; return the voter's address on record, or ""."""
+) -> str | None:
+    """Write the database and the missing files, and return the voter's address, or None if it is not a voter."""
     if node_dir.genesis.exists() and load_genesis(node_dir.genesis).raw != genesis.raw:
-        raise BackupError(f"{node_dir.path} is of another cluster than {file}. Nothing was changed.")
-    place = next(filter(Path.exists, (node_dir.data, node_dir.path)), node_dir.path.parent)
-    with TemporaryDirectory(prefix=".restore.", dir=place) as directory:
+        raise BackupError(f"{node_dir.path} and the backup {file} belong to different clusters. Nothing was changed.")
+    parent = next(filter(Path.exists, (node_dir.data, node_dir.path)), node_dir.path.parent)
+    with TemporaryDirectory(prefix=".restore.", dir=parent) as directory:
         draft = Path(directory) / "ledger.db"
         epoch = _replay(file, stream, genesis, height, draft)
-        for made in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
-            made.mkdir(mode=0o700, exist_ok=True)
+        for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
+            subdirectory.mkdir(mode=0o700, exist_ok=True)
         for name, text in files.items():
             path = node_dir.path / name
-            if not path.exists():  # never overwrite
+            if not path.exists():  # Existing files may be newer than the backup.
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_private(path, text.encode("utf-8"))
         voter = epoch.get(read_config(node_dir.config).id)
         draft.replace(node_dir.ledger)
-    return "" if voter is None else voter.address
+    return None if voter is None else voter.address
 
 
 def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target: Path) -> Epoch:
-    """Verify and execute every block with a non-voter replica, into a new store at `target`; return the last epoch."""
+    """Verify and execute every block of a backup into a new database at `target`, and return the last epoch.
+
+    The replica that does this has a throwaway key and is not a voter.
+    """
     Store.create(target, genesis, SafetyState(0, secrets.token_hex(32)))
     with contextlib.closing(Store.open(target, genesis)) as store:
         application = VotingApplication(store.state)
@@ -224,65 +261,69 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, height: int, target:
         for number in range(1, height + 1):
             block, certificate = (stream.readline(MAX_LINE_BYTES) for _ in range(2))
             if not certificate.endswith(b"\n"):
-                raise BackupError(f"{file} breaks off at block {number} of {height}.")
+                raise BackupError(f"Backup {file} is truncated at block {number} of {height}.")
             try:
                 replica.receive_committed(
                     "the backup", decode(block[:-1], Block), decode(certificate[:-1], QuorumCertificate), 0
                 )
             except PeerError as error:
-                raise BackupError(f"{file}: block {number} of {height} is not genuine: {error}") from error
-            store.write(Write(replica.take().committed))
+                raise BackupError(
+                    f"Block {number} of {height} in backup {file} failed verification: {error}"
+                ) from error
+            store.write(Write(replica.take_output().committed))
         epoch = store.state.epoch
     if stream.read(1):
-        raise BackupError(f"{file} goes on behind its last block, {height}: it is not what was written.")
+        raise BackupError(f"Backup {file} has unexpected data after its last block ({height}). The file was modified.")
     with target.open("rb+") as written:
         os.fsync(written.fileno())
     return epoch
 
 
-def _files(checked: CheckedNodeDirectory) -> dict[str, str]:
-    """The files of a node directory that are to be sealed."""
+def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
+    """Return the contents of the node directory's keys and configuration files, by relative path."""
     node_dir = checked.node_dir
     policy = checked.config.policy.file
-    paths = {*node_dir.required, *node_dir.tls_authority.parent.glob("[!.]*")}
+    paths = {*node_dir.required, *node_dir.ca_certificate_file.parent.glob("[!.]*")}
     paths.update(path for name in (node_dir.notify.name, "*.join.json") for path in node_dir.path.glob(name))
     if policy is not None and _is_inside(policy):
         paths.add(node_dir.path / policy)
     return {str(path.relative_to(node_dir.path)): path.read_text(encoding="utf-8") for path in sorted(paths)}
 
 
-def _write(checked: CheckedNodeDirectory, file: Path, height: int, pairs: Pairs, passphrase: str | None) -> int:
-    line = encode(_Head(checked.genesis.raw.decode(), height, time.time_ns() // 10**6))
-    sealed = b"" if passphrase is None else seal(json.dumps(_files(checked)).encode(), passphrase, line)
-    with new_file(file, BackupError, private=True) as stream:
-        stream.write(line + b"\n" + base64.b64encode(sealed) + b"\n")
-        for block, certificate in pairs:
+def _write_backup(
+    checked: CheckedNodeDirectory, file: Path, height: int, blocks: _CertifiedBlocks, passphrase: str | None
+) -> int:
+    line = encode(_BackupHeader(checked.genesis.raw.decode(), height, time.time_ns() // 10**6))
+    encrypted = b"" if passphrase is None else seal(json.dumps(_files_to_encrypt(checked)).encode(), passphrase, line)
+    with atomic_write(file, BackupError, private=True) as stream:
+        stream.write(line + b"\n" + base64.b64encode(encrypted) + b"\n")
+        for block, certificate in blocks:
             stream.write(block + b"\n" + certificate + b"\n")
     return height
 
 
-def _stored(store: Store) -> Pairs:
+def _stored_blocks(store: Store) -> _CertifiedBlocks:
     height = 1
     while page := store.blocks(height, FETCH_BYTES):
         yield from page
         height += len(page)
 
 
-def _fetched(channel: grpc.Channel, height: int) -> Pairs:
+def _fetched_blocks(channel: grpc.Channel, height: int) -> _CertifiedBlocks:
     number = 1
     while number <= height:
-        page = _fetch(channel, number).blocks
+        page = _fetch_page(channel, number).blocks
         if not page:
-            raise BackupError(f"the node gives no block {number} of {height}.")
+            raise BackupError(f"The running node did not return block {number} of {height}.")
         yield from ((item.block, item.certificate) for item in page[: height + 1 - number])
         number += len(page)
 
 
-def _fetch(channel: grpc.Channel, height: int) -> peer_pb2.BlockPage:
-    """A page of blocks of the running node."""
+def _fetch_page(channel: grpc.Channel, height: int) -> peer_pb2.BlockPage:
+    """Fetch a page of committed blocks from the running node, starting at `height`."""
     request = peer_pb2.FetchBlocksRequest(from_height=height)
     try:
-        page: peer_pb2.BlockPage = fetching(channel)(request, timeout=CALL_SECONDS, wait_for_ready=True)
+        page: peer_pb2.BlockPage = fetching(channel)(request, timeout=RPC_TIMEOUT_SECONDS, wait_for_ready=True)
     except grpc.RpcError as error:
-        raise BackupError(f"the node gives no blocks: {error}"[:300]) from error
+        raise BackupError(f"Cannot fetch blocks from the running node: {error}"[:300]) from error
     return page

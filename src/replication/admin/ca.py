@@ -1,15 +1,17 @@
-"""The certificate authority: its directory, the node directories that trust it, and its rotation after compromise or expiry.
+"""The certificate authority (CA) of a cluster: issuing TLS certificates and rotating the CA.
 
-Each host has its own file of trusted authorities: ``tls/ca.crt`` for a node, ``ca.crt`` for an executor, ``ca/ca.crt``
-for other clients and the authority. So no single machine decides whom the others trust. To rotate without downtime:
+Each host has its own bundle of trusted CA certificates, so no single machine controls which CAs the others trust. The
+bundle is ``tls/ca.crt`` for a node, ``ca.crt`` for an executor, and ``ca/ca.crt`` for other clients and the CA itself.
 
-1. `rotate` makes a new authority, which issues from then on and is trusted beside the old one.
-2. `trust` installs the file with both on every host.
-3. Every certificate is reissued (`enrollment.renew`, `renew_clients`).
-4. `rotate` with `finish` drops the old authority, and `trust` installs that file on every host.
+To rotate a compromised or expiring CA without downtime:
 
-A host refuses a file that would invalidate its own certificate; it cannot check those of others. The genesis file keeps
-the first authority, which then only contributes to the cluster's id.
+1. `rotate` creates a new CA. The new CA issues all further certificates and is trusted alongside the old CA.
+2. `trust` installs the bundle with both CAs on every host.
+3. Every TLS certificate is reissued (`enrollment.renew`, `renew_clients`).
+4. `rotate` with `finish=True` removes the old CA, and `trust` installs the resulting bundle on every host.
+
+A host rejects a CA bundle that would invalidate its own certificate, but it cannot check the certificates of other
+hosts. The genesis file keeps the first CA certificate, which after a rotation only contributes to the cluster ID.
 """
 
 from __future__ import annotations
@@ -22,85 +24,94 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
-from replication._util.escape import quoted
+from replication._util.escape import shell_quote
 from replication._util.files import read_file, read_private, write_file, write_private
 from replication.admin.enrollment_files import EnrollmentError
 from replication.consensus.model import EVERY_TARGET
 from replication.crypto.pki import (
     LEAF_DAYS,
-    authority_of,
-    authority_with_key,
+    ca_for_key,
     certificate_to_pem,
-    check_authorities,
-    create_authority,
-    create_request,
+    check_ca_bundle,
+    create_ca,
+    create_csr,
     expiry,
     fingerprint,
-    issue_requested,
-    load_authorities,
+    issuing_ca,
+    load_ca_bundle,
+    sign_csr,
 )
 from replication.crypto.roles import CertificateForeignError, Identity, Role
-from replication.errors import naming
+from replication.errors import prefix_errors
 from replication.node.directory import NodeDirectory
-from replication.schema.genesis import Genesis, load_genesis
+from replication.schema.genesis import Genesis
+from replication.verify.genesis_file import load_genesis
 
 T = TypeVar("T")
 
 MAX_FILE_BYTES: Final = 4 * 1024 * 1024
-"""A bundle holds a genesis file; everything else is smaller."""
+"""The maximum size of an enrollment file. The largest is a bundle, which contains a genesis file."""
 
-MAX_LIST_BYTES: Final = 64 * 1024 * 1024
-"""Some 300,000 certificates."""
+MAX_ISSUED_LOG_BYTES: Final = 64 * 1024 * 1024
+"""The maximum size of ca/issued.txt, enough for about 300,000 certificates."""
 
-_DATE: Final = "%Y-%m-%dT%H:%M:%SZ"
-_FIELDS: Final = 6
+_DATE_FORMAT: Final = "%Y-%m-%dT%H:%M:%SZ"
+_ISSUED_LOG_FIELDS: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
-class NodeDirFiles:
-    """Where a node directory has its Ed25519 key (nodes and executors), its private transport key, and the certificates of the
-    authorities that it trusts.
+class CredentialPaths:
+    """The paths of the keys and certificates in a node, executor or client directory.
+
+    Attributes:
+        signing_key: The Ed25519 signing key. Only nodes and executors have this file.
+        tls_key: The TLS private key.
+        ca_bundle: The certificates of the trusted CAs.
     """
 
     signing_key: Path
     tls_key: Path
-    authorities: Path
+    ca_bundle: Path
 
     @property
     def certificate(self) -> Path:
-        """Path of the transport certificate."""
+        """The path of the TLS certificate."""
         return self.tls_key.with_suffix(".crt")
 
     @property
     def next_key(self) -> Path:
-        """Path of a new transport key that has no certificate yet."""
+        """The path of a new TLS private key whose certificate has not been installed yet."""
         return self.tls_key.with_name(f"{self.tls_key.name}.next")
 
 
-def files_of(node_dir: Path, role: Role) -> NodeDirFiles:
-    """The layout of a node directory; the module `enrollment` shows all of them."""
+def credential_paths(node_dir: Path, role: Role) -> CredentialPaths:
+    """Return the paths of the keys and certificates for a role. The `enrollment` module documents the layouts."""
     if role is Role.NODE:
         node = NodeDirectory(node_dir)
-        return NodeDirFiles(node.signing_key, node.tls_key, node.tls_authority)
+        return CredentialPaths(node.signing_key, node.tls_key, node.ca_certificate_file)
     if role is Role.EXECUTOR:
-        return NodeDirFiles(node_dir / "signing.pem", node_dir / "executor.key", node_dir / "ca.crt")
-    return NodeDirFiles(
+        return CredentialPaths(node_dir / "signing.pem", node_dir / "executor.key", node_dir / "ca.crt")
+    return CredentialPaths(
         node_dir / "signing.pem", node_dir / "clients" / f"{role.value}.key", node_dir / "ca" / "ca.crt"
     )
 
 
-def is_authority(directory: Path) -> bool:
-    """Whether an authority's private key is in the directory: one by `acp enroll invite`, or by `acp init`."""
+def is_ca_dir(directory: Path) -> bool:
+    """Return whether a directory contains a CA private key, as created by `acp init` or `acp admin enroll invite`."""
     return (directory / "ca" / "ca.key").exists()
 
 
 @dataclass(frozen=True, slots=True)
-class Authority:
-    """The authority of a directory: the certificates of those that it trusts, PEM, and the key of the one that issues.
+class CertificateAuthority:
+    """A certificate authority that issues TLS certificates and logs them in ca/issued.txt.
 
-    Whatever it issues is listed in ca/issued.txt first, or nobody could say later what to refuse. A line has
-    the certificate's fingerprint, role and name, when it was issued, when it ends, and the public key with
-    which a node or executor signs ("-" for others).
+    Each certificate is logged before it is returned, so that an operator can always revoke it. A log line has the
+    fingerprint, role, name, issue time, expiry time, and the holder's public signing key ("-" for clients).
+
+    Attributes:
+        directory: The CA directory.
+        certificates: The certificates of all trusted CAs, in PEM format.
+        key: The private key of the issuing CA, in PEM format.
     """
 
     directory: Path
@@ -108,44 +119,57 @@ class Authority:
     key: bytes = field(repr=False)
 
     @property
-    def _issued(self) -> Path:
+    def _issued_log(self) -> Path:
         return self.directory / "ca" / "issued.txt"
 
-    def holder(self, name: str) -> bytes | None:
-        """The Ed25519 public key listed with the latest certificate for `name`, in any role: empty if that has none,
-        None if the name is unused. Raises `EnrollmentError`.
+    def signing_key_of(self, name: str) -> bytes | None:
+        """Return the Ed25519 public key that was logged with the latest certificate for `name`, in any role.
+
+        Returns:
+            The key, empty bytes if the holder has no signing key, or None if no certificate has this name.
+
+        Raises:
+            EnrollmentError: The log of issued certificates cannot be read.
         """
-        issued = read_file(self._issued, MAX_LIST_BYTES, EnrollmentError).decode("ascii", "replace")
+        issued = read_file(self._issued_log, MAX_ISSUED_LOG_BYTES, EnrollmentError).decode("ascii", "replace")
         for line in reversed(issued.splitlines()):
             fields = line.split()
-            if len(fields) == _FIELDS and fields[2] == name:
+            if len(fields) == _ISSUED_LOG_FIELDS and fields[2] == name:
                 return bytes.fromhex(fields[-1].strip("-"))
         return None
 
     def certify(
         self, tls_request: bytes, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b""
     ) -> bytes:
-        """The certificate of the key in a request, PEM. Raises `CertificateError`, `EnrollmentError`."""
-        certificate = issue_requested(self.certificates, self.key, tls_request, identity, days=days)
+        """Sign a certificate signing request, log the certificate, and return it in PEM format.
+
+        Raises:
+            CertificateError: The request or the identity is invalid.
+            EnrollmentError: The log of issued certificates cannot be written.
+        """
+        certificate = sign_csr(self.certificates, self.key, tls_request, identity, days=days)
         now = dt.datetime.now(dt.UTC)
-        last = expiry(certificate)
-        who = f"{identity.role.value} {identity.name}"
-        line = f"{fingerprint(certificate).hex()} {who} {now:{_DATE}} {last:{_DATE}} {signing_key.hex() or '-'}"
-        with writing(self._issued), self._issued.open("ab+") as stream:
+        expires = expiry(certificate)
+        subject = f"{identity.role.value} {identity.name}"
+        line = f"{fingerprint(certificate).hex()} {subject} {now:{_DATE_FORMAT}} {expires:{_DATE_FORMAT}} {signing_key.hex() or '-'}"
+        with wrap_write_errors(self._issued_log), self._issued_log.open("ab+") as stream:
             stream.seek(max(stream.tell() - 1, 0))
-            is_cut = stream.read() not in (b"", b"\n")  # an editor has taken the end of the last line, or a crash
-            stream.write(b"\n" * is_cut + f"{line}\n".encode("ascii"))
+            lacks_newline = stream.read() not in (
+                b"",
+                b"\n",
+            )  # An editor or a crash may have removed the final newline.
+            stream.write(b"\n" * lacks_newline + f"{line}\n".encode("ascii"))
             stream.flush()
             os.fsync(stream.fileno())
         return certificate
 
     def issue(self, identity: Identity, days: float = LEAF_DAYS, signing_key: bytes = b"") -> tuple[bytes, bytes]:
-        """Generate a key and certify it: (certificate, private key), both PEM. Raises as `certify`."""
-        request, key = create_request(f"{identity.role.value} {identity.name}")
+        """Generate a TLS key and a certificate for it, and return (certificate, private key) in PEM format."""
+        request, key = create_csr(f"{identity.role.value} {identity.name}")
         return self.certify(request, identity, days, signing_key), key
 
     def issue_clients(self, genesis: Genesis, roles: Sequence[Role], days: float = LEAF_DAYS) -> None:
-        """Make client keys and certificates for `roles` in clients/ of the directory. Raises as `certify`."""
+        """Write a new TLS key and certificate for each role to the clients/ subdirectory of the CA directory."""
         clients = self.directory / "clients"
         clients.mkdir(mode=0o700, exist_ok=True)
         for role in roles:
@@ -155,127 +179,152 @@ class Authority:
             write_private(clients / f"{role.value}.key", key)
 
 
-def load_authority(directory: Path) -> Authority:
-    """The authority of a directory. Raises `EnrollmentError`, `KeyFileError`."""
-    if not is_authority(directory):
+def load_ca(directory: Path) -> CertificateAuthority:
+    """Load the certificate authority from a CA directory.
+
+    Raises:
+        EnrollmentError: The directory has no CA.
+        KeyFileError: The CA key is unreadable or has unsafe permissions.
+    """
+    if not is_ca_dir(directory):
         raise EnrollmentError(
-            f"{directory} is not an authority's directory: it has no ca/ca.key. Make one with: acp enroll invite "
-            f"{quoted(directory)}"
+            f"{directory} is not a CA directory: it has no ca/ca.key. To create a CA, run: acp admin enroll "
+            f"invite {shell_quote(directory)}"
         )
-    return Authority(directory, read(directory / "ca" / "ca.crt"), read_private(directory / "ca" / "ca.key"))
+    return CertificateAuthority(
+        directory, read_enrollment_file(directory / "ca" / "ca.crt"), read_private(directory / "ca" / "ca.key")
+    )
 
 
-def read(file: Path) -> bytes:
-    """The contents of an enrollment file. Raises `EnrollmentError`."""
+def read_enrollment_file(file: Path) -> bytes:
+    """Return the contents of an enrollment file, or raise `EnrollmentError` if it is unreadable or too large."""
     return read_file(file, MAX_FILE_BYTES, EnrollmentError)
 
 
-def parsed(file: Path, parse: Callable[[bytes], T]) -> T:
-    """Read a file and apply `parse`. Raises `EnrollmentError` with the file's path."""
-    raw = read(file)
-    with naming(file, EnrollmentError):
+def parse_file(file: Path, parse: Callable[[bytes], T]) -> T:
+    """Read an enrollment file and parse it with `parse`. Errors are raised as `EnrollmentError` with the file's path."""
+    raw = read_enrollment_file(file)
+    with prefix_errors(file, EnrollmentError):
         return parse(raw)
 
 
 @contextlib.contextmanager
-def writing(directory: Path) -> Iterator[None]:
-    """Turn an OSError into an EnrollmentError with advice."""
+def wrap_write_errors(directory: Path) -> Iterator[None]:
+    """Convert an `OSError` in the `with` block to an `EnrollmentError` that names the file."""
     try:
         yield
     except OSError as error:
         raise EnrollmentError(
-            f"{error.filename or directory} cannot be written: {error.strerror}. Check the directory and its free space."
+            f"Cannot write {error.filename or directory}: {error.strerror}. Check the directory's permissions "
+            "and the free disk space."
         ) from error
 
 
 def rotate(directory: Path, *, finish: bool = False) -> Path:
-    """Start a rotation of the authority, or `finish` it; return the file to install on every host.
+    """Start or finish a CA rotation, and return the path of the CA bundle to install on every host.
 
-    Safe to repeat after a crash. Raises OperatorError if there is no cluster, too many authorities are trusted, or
-    finishing would invalidate the directory's own client certificates.
+    The operation is safe to repeat after a crash.
+
+    Raises:
+        OperatorError: The directory has no cluster, too many CAs would be trusted, or finishing would invalidate the
+            client certificates in the directory.
     """
-    before = load_authority(directory)
+    current_ca = load_ca(directory)
     genesis = load_genesis(directory / "genesis.json")
     file = directory / "ca" / "ca.crt"
     if finish:
-        left = authority_with_key(before.key, before.certificates)
-        _require_issued(_certificates(directory, Role.ADMIN), left, file)
-        write_file(file, left)
+        remaining = ca_for_key(current_ca.key, current_ca.certificates)
+        _require_issued(_certificates(directory, Role.ADMIN), remaining, file)
+        write_file(file, remaining)
         return file
-    certificate, key = create_authority(f"{genesis.name} authority")
-    with naming(file, EnrollmentError):
-        trusted = check_authorities(certificate + before.certificates)
-    with writing(directory):
-        (directory / "invitation.json").unlink(missing_ok=True)  # it names the old authority
+    certificate, key = create_ca(f"{genesis.name} CA")
+    with prefix_errors(file, EnrollmentError):
+        trusted = check_ca_bundle(certificate + current_ca.certificates)
+    with wrap_write_errors(directory):
+        (directory / "invitation.json").unlink(missing_ok=True)  # It contains the old CA certificate.
         write_file(file, trusted)
         write_private(directory / "ca" / "ca.key", key)
     return file
 
 
 def trust(node_dir: Path, file: Path) -> list[str]:
-    """Make `node_dir` trust exactly the authorities in `file`. Returns their fingerprints, which approvers must compare: an
-    attacker who changed the file in transit could issue any certificate.
+    """Replace the trusted CAs of a node, executor or client directory with the CAs in `file`.
 
-    A running node takes them up within seconds. Raises OperatorError: `file` holds no authorities, or `node_dir` has a
-    certificate that none of them issued.
+    A running node loads the new bundle within seconds.
+
+    Returns:
+        The fingerprints of the CAs. The operator must compare them with those on the CA host, because an attacker who
+        modified the file in transit could issue any certificate.
+
+    Raises:
+        OperatorError: `file` contains no valid CA certificates, or the directory has a TLS certificate that none of the
+            CAs issued.
     """
-    if is_authority(node_dir):
-        raise EnrollmentError(f"{node_dir} is the authority's own directory. Use: acp certs rotate {quoted(node_dir)}")
-    role = _role(node_dir)
-    trusted = parsed(file, check_authorities)
+    if is_ca_dir(node_dir):
+        raise EnrollmentError(
+            f"{node_dir} is the CA directory. To change its CAs, run: acp admin certs rotate {shell_quote(node_dir)}"
+        )
+    role = _directory_role(node_dir)
+    trusted = parse_file(file, check_ca_bundle)
     _require_issued(_certificates(node_dir, role), trusted, file)
-    write_file(files_of(node_dir, role).authorities, trusted)
+    write_file(credential_paths(node_dir, role).ca_bundle, trusted)
     return fingerprints(trusted)
 
 
-def fingerprints(authorities: bytes) -> list[str]:
-    """The SHA-256 of each of several authorities, in hex. Raises `CertificateMalformedError`."""
-    return [fingerprint(certificate_to_pem(authority)).hex() for authority in load_authorities(authorities)]
+def fingerprints(ca_bundle: bytes) -> list[str]:
+    """Return the hex SHA-256 fingerprint of each certificate in a CA bundle."""
+    return [fingerprint(certificate_to_pem(ca)).hex() for ca in load_ca_bundle(ca_bundle)]
 
 
 def renew_clients(directory: Path, days: float) -> list[str]:
-    """Reissue, with new keys, the client certificates in the authority's directory; return their names. Raises
-    OperatorError if there is no cluster or the directory is not writable.
+    """Reissue the client certificates in the CA directory with new keys, and return their names.
+
+    Raises:
+        OperatorError: The directory has no cluster or is not writable.
     """
-    authority = load_authority(directory)
+    ca = load_ca(directory)
     genesis = load_genesis(directory / "genesis.json")
-    own = {role.value for role in Role}
-    names = [file.stem for file in _certificates(directory, Role.ADMIN) if file.stem in own]
-    with writing(directory):
-        authority.issue_clients(genesis, [Role(name) for name in names], days)
+    role_names = {role.value for role in Role}
+    names = [file.stem for file in _certificates(directory, Role.ADMIN) if file.stem in role_names]
+    with wrap_write_errors(directory):
+        ca.issue_clients(genesis, [Role(name) for name in names], days)
     return names
 
 
 def first_expiry(node_dir: Path) -> dt.datetime:
-    """The earliest expiry of a node directory's certificates, or `datetime.max`. Raises `EnrollmentError`,
-    `CertificateMalformedError`.
+    """Return the earliest expiry of the TLS certificates in a directory, or `datetime.max` if there are none.
+
+    Raises:
+        EnrollmentError: The directory is not enrolled, or a certificate is unreadable.
+        CertificateMalformedError: A certificate cannot be parsed.
     """
-    ends = (expiry(read(file)) for file in _certificates(node_dir, _role(node_dir)))
-    return min(ends, default=dt.datetime.max.replace(tzinfo=dt.UTC))
+    expiries = (expiry(read_enrollment_file(file)) for file in _certificates(node_dir, _directory_role(node_dir)))
+    return min(expiries, default=dt.datetime.max.replace(tzinfo=dt.UTC))
 
 
-def _role(node_dir: Path) -> Role:
-    """The kind of node directory, by its layout. ADMIN stands for any other client."""
+def _directory_role(node_dir: Path) -> Role:
+    """Infer the role of a directory from its layout. `Role.ADMIN` stands for every client role."""
     for role in (Role.NODE, Role.EXECUTOR, Role.ADMIN):
-        if files_of(node_dir, role).authorities.exists():
+        if credential_paths(node_dir, role).ca_bundle.exists():
             return role
     raise EnrollmentError(
-        f"{node_dir} is no node directory: it has no ca.crt. Make one with: acp enroll key {quoted(node_dir)} …"
+        f"{node_dir} is not a node or client directory: it has no ca.crt. To create one, run: acp admin "
+        f"enroll key {shell_quote(node_dir)} …"
     )
 
 
 def _certificates(node_dir: Path, role: Role) -> list[Path]:
-    """The node_dir's own certificates; none before its first one has come."""
-    file = files_of(node_dir, role).certificate
+    """Return the paths of a directory's own TLS certificates. The list is empty until a bundle is installed."""
+    file = credential_paths(node_dir, role).certificate
     return sorted(file.parent.glob("*.crt" if role is Role.ADMIN else file.name))
 
 
-def _require_issued(certificates: list[Path], trusted: bytes, by: Path) -> None:
+def _require_issued(certificates: list[Path], trusted: bytes, bundle_file: Path) -> None:
     for file in certificates:
         try:
-            authority_of(read(file), trusted)
+            issuing_ca(read_enrollment_file(file), trusted)
         except CertificateForeignError:
             raise EnrollmentError(
-                f"{file} was issued by none of the authorities that would be left in {by}. Have it issued "
-                "again first (acp certs renew); nothing was changed."
+                f"{file} was not issued by any CA that would remain in {bundle_file}. Renew the certificate "
+                "first with acp admin certs renew. Nothing was changed."
             ) from None

@@ -1,6 +1,7 @@
-"""The findings of `acp doctor`, each with advice.
+"""The health checks behind `acp doctor`.
 
-Pure: the caller surveys the nodes and passes in `Observations`. No single node is trusted; disagreement is a finding.
+This module does no I/O: the caller queries the nodes and passes the results to `diagnose`. No single node is trusted,
+so disagreement between nodes is itself a finding.
 """
 
 from __future__ import annotations
@@ -8,112 +9,155 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import partial
 from itertools import combinations
 from typing import Final
 
 from replication._util.addresses import is_loopback
+from replication._util.plural import pluralize
 from replication.api.messages import ApproverInfo, ClusterStatus, Membership, Summary, VoterState
 from replication.client.status import ClusterOverview, merge
 from replication.consensus.approval import APPROVER
-from replication.schema.status_list import count_places
-from replication.schema.voting_rules import Rules
-from replication.ui.text.status import ONE_PLACE, count_of
+from replication.schema.status_list import count_trust_domains
+from replication.schema.voting_rules import ClusterRules
 
-CLOCK_BOUND_MS: Final = 1_000
-"""Clock skew that draws a warning. NTP keeps hosts within milliseconds."""
+MAX_CLOCK_SKEW_MS: Final = 1_000
+"""The clock skew above which the doctor reports a warning. NTP keeps hosts within a few milliseconds."""
 
 EXPIRY_WARNING_MS: Final = 14 * 24 * 3600 * 1000
+"""How long before a TLS certificate expires the doctor starts to warn about it."""
 
-MANY_CHANGES: Final = 10
-"""View changes within an hour that draw a warning."""
+VIEW_CHANGE_WARNING_COUNT: Final = 10
+"""The number of view changes within one hour at which the doctor reports a warning."""
 
-EXECUTOR_SILENCE_MS: Final = 60_000
-"""An executor that runs asks each voter at least four times as often."""
+EXECUTOR_IDLE_LIMIT_MS: Final = 60_000
+"""How long an executor may go without polling a node. A running executor polls at least four times as often."""
 
 STALLED_VOTE_MS: Final = 10_000
-"""How long a vote may take to reach the audit log, or evidence to reach a voter. Both normally take milliseconds, and a
-change of the coordinator adds about a second. `deploy/monitoring/alerts.yaml` uses the same limit.
+"""How long a vote may take to reach the audit log, or evidence to reach a voter.
+
+Both normally take milliseconds, and a view change adds about a second. `deploy/monitoring/alerts.yaml` uses the same
+limit.
 """
 
 HOUR_MS: Final = 3600 * 1000
 
 
+class Severity(StrEnum):
+    """The urgency of a finding."""
+
+    CRITICAL = "critical"
+    """The problem needs immediate attention."""
+    WARNING = "warning"
+    """The cluster still works, but the problem could become critical."""
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that is wrong or soon will be. `severity` is "critical" or "warning"; `subject` a node, or
-    "cluster".
+    """A problem that `acp doctor` detected, with advice on how to fix it.
+
+    Attributes:
+        severity: The urgency of the problem.
+        subject: The affected node, executor or file, or "cluster".
+        message: A description of the problem, without a final period.
+        advice: The recommended fix, in complete sentences.
     """
 
-    severity: str
+    severity: Severity
     subject: str
-    what: str
+    message: str
     advice: str
 
 
-_critical = partial(Finding, "critical")
-_warning = partial(Finding, "warning")
+_critical = partial(Finding, Severity.CRITICAL)
+_warning = partial(Finding, Severity.WARNING)
 
 
 @dataclass(frozen=True, slots=True)
 class Observations:
-    """The input of `diagnose`. Times are milliseconds since the Unix epoch.
+    """The data that `acp doctor` collected from a cluster.
 
-    * `answers`, `failures`: each node's status, or why there is none, as of `requested_ms` on this host.
-    * `changes_ms`: block times of recent view changes.
-    * `hashes`: by length and node, the head of that prefix of the node's record (see `shorter_lengths`); empty if the
-      node did not return it.
+    Times are in milliseconds since the Unix epoch. An optional attribute is None if the data was not available.
+
+    Attributes:
+        statuses: The status of each node that responded.
+        requested_ms: The local time at which the statuses were requested.
+        failures: The connection error for each node that did not respond.
+        membership: The current voters and executors.
+        summary: The proposal counts of the cluster.
+        cluster_id: The cluster ID according to the local genesis file.
+        client_expires_ms: The expiry of the client's own TLS certificate.
+        view_changes_ms: The block times of recent view changes.
+        hashes: The head hash of each audit log prefix, by prefix size and then by node (see `prefixes_to_compare`). A
+            hash is empty if the node did not return it.
+        approvers: The enrolled approvers.
+        rules: The current voting rules.
     """
 
-    answers: Mapping[str, ClusterStatus]
+    statuses: Mapping[str, ClusterStatus]
     requested_ms: int
     failures: Mapping[str, str]
     membership: Membership | None = None
     summary: Summary | None = None
     cluster_id: str | None = None
     client_expires_ms: int | None = None
-    changes_ms: Sequence[int] = ()
+    view_changes_ms: Sequence[int] = ()
     hashes: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
     approvers: Sequence[ApproverInfo] | None = None
-    rules: Rules | None = None
+    rules: ClusterRules | None = None
 
 
-def shorter_lengths(answers: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
-    """For each node, the shorter record lengths that others report: the prefixes to compare. Using only the shortest
-    would let a liar that claims a single entry hide a divergence.
+def prefixes_to_compare(statuses: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
+    """Return the sizes of the audit log prefixes whose head hash must be fetched from each node.
+
+    A node is queried at every shorter log size that another node reports. If only the shortest size were used, a
+    Byzantine node could hide a divergence by claiming to have a single entry.
     """
-    sizes = {node: own.audit_size for node, own in _own_states(answers).items()}
+    sizes = {node: state.audit_size for node, state in _own_states(statuses).items()}
     return {node: sorted({other for other in sizes.values() if 0 < other < size}) for node, size in sizes.items()}
 
 
-def diagnose(found: Observations) -> list[Finding]:
-    """All findings, the worst first."""
-    findings = [*_unreachable(found), *_certificates(found)]
-    if found.answers:
-        picture = merge(found.answers)
-        findings += [*_quorum(picture), *_nodes(found, picture), *_voters(found), *_records(found), *_work(found)]
-        findings += [*_few_hands(found, picture.status), *_followers(found, picture.status), *_required(found)]
-        findings += _progress(found)
-    return sorted(findings, key=lambda finding: (finding.severity != "critical", finding.subject))
+def diagnose(observed: Observations) -> list[Finding]:
+    """Run all health checks and return the findings, critical findings first."""
+    findings = [*_check_reachability(observed), *_check_tls_expiry(observed)]
+    if observed.statuses:
+        overview = merge(observed.statuses)
+        findings += [
+            *_check_quorum(overview),
+            *_check_nodes(observed, overview),
+            *_check_membership(observed),
+            *_check_audit_logs(observed),
+            *_check_activity(observed),
+        ]
+        findings += [
+            *_check_vote_concentration(observed, overview.status),
+            *_check_approver_groups(observed, overview.status),
+            *_check_required_approvers(observed),
+        ]
+        findings += _check_progress(observed)
+    return sorted(findings, key=lambda finding: (finding.severity is not Severity.CRITICAL, finding.subject))
 
 
-def _unreachable(found: Observations) -> Iterator[Finding]:
-    for node, problem in found.failures.items():
+def _check_reachability(observed: Observations) -> Iterator[Finding]:
+    for node, problem in observed.failures.items():
         yield Finding(
-            "warning" if found.answers else "critical",
+            Severity.WARNING if observed.statuses else Severity.CRITICAL,
             node,
-            f"it does not answer: {problem}",
-            "Look whether its process runs (node.log in its node directory after acp up, else its service), then at the "
-            "network and firewall between here and its address.",
+            f"the node is unreachable: {problem}",
+            (
+                "Check that the node is running (see its service log, or node.log in the node directory if you "
+                "used acp up). Then check the network and firewall between this host and the node."
+            ),
         )
 
 
-def _progress(found: Observations) -> Iterator[Finding]:
-    """Findings for nodes whose votes do not reach the audit log, or whose status list is too old.
+def _check_progress(observed: Observations) -> Iterator[Finding]:
+    """Report nodes that have stalled votes, missing evidence or a stale status list.
 
-    A faulty coordinator could cause both while all nodes are connected, and while blocks are being committed.
+    A faulty coordinator can cause these problems even while all nodes are connected and blocks are being committed.
     """
-    for node, status in found.answers.items():
+    for node, status in observed.statuses.items():
         advice = (
             f"Restore the quorum if nodes are down. Otherwise check the network between {node} and its peers, and stop "
             f"the coordinator ({status.coordinator}) so that another node takes over."
@@ -121,122 +165,167 @@ def _progress(found: Observations) -> Iterator[Finding]:
         votes = status.unrecorded_votes
         evidence = status.missing_evidence
         if votes.oldest_ms > STALLED_VOTE_MS:
-            waiting = f"{count_of(votes.count, 'vote')} waiting for up to {votes.oldest_ms // 1000} s"
-            yield _critical(node, f"its votes do not reach the audit log: {waiting}", advice)
+            waiting = f"{pluralize(votes.count, 'vote')} waiting for up to {votes.oldest_ms // 1000} s"
+            yield _critical(node, f"the node's votes are not reaching the audit log: {waiting}", advice)
         if evidence.oldest_ms > STALLED_VOTE_MS:
-            waiting = f"{count_of(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
-            yield _critical(node, f"it cannot vote, because it lacks evidence: {waiting}", advice)
+            waiting = f"{pluralize(evidence.count, 'proposal')} waiting for up to {evidence.oldest_ms // 1000} s"
+            yield _critical(node, f"the node cannot vote because evidence is missing: {waiting}", advice)
         if status.status_list_age_ms > status.max_status_list_age_ms:
-            ages = f"{status.status_list_age_ms // 1000} s old, and the limit is {status.max_status_list_age_ms / 1000:g} s"
-            yield _critical(node, f"its status list is {ages}: gates that depend on it are closed", advice)
+            ages = f"{status.status_list_age_ms // 1000} s old (limit: {status.max_status_list_age_ms / 1000:g} s)"
+            yield _critical(
+                node, f"the node's status list is {ages}, so gates that depend on it deny all agents", advice
+            )
 
 
-def _few_hands(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Whether f or fewer certificates can cast the votes of a quorum. The policy `approvers` always takes f + 1 approvers.
+def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+    """Warn if f or fewer client certificates can cast the votes of a quorum.
 
-    Greedy set cover: what it reports is so, and with f above 1 it may miss a combination.
+    The `approvers` policy is not checked, because it always requires f + 1 approvers. The search is a greedy set cover:
+    it has no false positives, but it may miss a combination if f is greater than 1.
     """
     if all(is_loopback(voter.address.rpartition(":")[0].strip("[]")) for voter in cluster.voters):
-        return  # on one machine, whoever has that has every vote anyway
+        return  # Access to the single host already controls every vote.
     nodes: defaultdict[str, set[str]] = defaultdict(set)
-    for node, status in found.answers.items():
-        for name in status.may_vote:
+    for node, status in observed.statuses.items():
+        for name in status.vote_allowlist:
             nodes[name].add(node)
-    moved = nodes.pop("*", set())
+    controlled = nodes.pop("*", set())
     names = list[str]()
-    while nodes and len(names) < cluster.f and len(moved) < cluster.tally_quorum:
-        names.append(max(sorted(nodes), key=lambda name: len(nodes[name] - moved)))
-        moved.update(nodes.pop(names[-1]))
-    if cluster.f and len(moved) >= cluster.tally_quorum:
+    while nodes and len(names) < cluster.f and len(controlled) < cluster.tally_quorum:
+        names.append(max(sorted(nodes), key=lambda name: len(nodes[name] - controlled)))
+        controlled.update(nodes.pop(names[-1]))
+    if cluster.f and len(controlled) >= cluster.tally_quorum:
         yield _warning(
             "cluster",
-            f"{' with '.join(names) or 'any operator'} can cast the votes of a quorum: {', '.join(sorted(moved))}",
-            f"It should take {cluster.f + 1} approvers. Shorten may_vote in config.toml, or use the policy approvers.",
+            f"{' with '.join(names) or 'any operator'} can cast the votes of a quorum: {', '.join(sorted(controlled))}",
+            (
+                f"A quorum should require at least {cluster.f + 1} different operators. Shorten vote_allowlist in "
+                "each config.toml, or use the approvers policy."
+            ),
         )
 
 
-def _followers(found: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Nodes whose policy waits for more approvers, or more places, than there are."""
-    for node, status in found.answers.items():
-        if status.follows is None or found.approvers is None:
+def _check_approver_groups(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
+    """Report nodes whose policy requires more approvers or trust domains than are enrolled."""
+    for node, status in observed.statuses.items():
+        if status.approver_policy is None or observed.approvers is None:
             continue
-        group = status.follows.group
-        needed = max(status.follows.approve, status.follows.reject, cluster.f + 1)
-        there = [approver for approver in found.approvers if group in approver.groups]
-        how = f"at {cluster.f + 1} consoles on different hosts, or with key files: {ONE_PLACE}."
-        if len(there) < needed:
-            what = f"its policy waits for {needed} approvers of the group {group}, and {len(there)} are enrolled"
-            yield _warning(node, what, f"Name them in the rules as @NAME, and enroll them (acp approvers enroll) {how}")
-        elif count_places(min((one.places for one in who.devices), key=len, default=()) for who in there) <= cluster.f:
-            what = f"its policy waits for keys of {cluster.f + 1} places, and the group {group} has fewer"
-            yield _warning(node, what, f"Enroll its approvers {how}")
+        group = status.approver_policy.group
+        needed = max(status.approver_policy.approve, status.approver_policy.reject, cluster.f + 1)
+        group_approvers = [approver for approver in observed.approvers if group in approver.groups]
+        enrollment_hint = (
+            f"Use {cluster.f + 1} consoles on different hosts, or key files: all devices of one console are one "
+            "trust domain."
+        )
+        if len(group_approvers) < needed:
+            message = (
+                f"the node's policy requires {needed} approvers from group {group}, but the group has "
+                f"{len(group_approvers)} enrolled"
+            )
+            yield _warning(
+                node,
+                message,
+                (
+                    "Add approvers to the group as @NAME in the voting rules, then run acp admin approvers "
+                    f"enroll. {enrollment_hint}"
+                ),
+            )
+        elif (
+            count_trust_domains(
+                min((device.trust_domains for device in approver.devices), key=len, default=())
+                for approver in group_approvers
+            )
+            <= cluster.f
+        ):
+            message = f"the node's policy requires {cluster.f + 1} trust domains, but group {group} spans fewer"
+            yield _warning(node, message, f"Enroll approvers of this group in more trust domains. {enrollment_hint}")
 
 
-def _required(found: Observations) -> Iterator[Finding]:
-    """Actions that cannot be approved, because too few of the approvers whom they need are enrolled."""
-    if found.rules is None or found.approvers is None:
+def _check_required_approvers(observed: Observations) -> Iterator[Finding]:
+    """Report actions that cannot be approved because required approvers are not enrolled."""
+    if observed.rules is None or observed.approvers is None:
         return
-    enrolled = {APPROVER + approver.name for approver in found.approvers}
-    for action in sorted(found.rules.actions):
-        for rule in found.rules.approval.group_rules(action):
+    enrolled = {APPROVER + approver.name for approver in observed.approvers}
+    for action in sorted(observed.rules.actions):
+        for rule in observed.rules.approval.group_rules(action):
             absent = rule.approvers - enrolled
             if len(rule.voters - absent) < rule.approvals:
-                what = f"{action} needs {rule.approvals} of {rule.group}; not enrolled: {', '.join(sorted(absent))}"
-                yield _warning("cluster", what, "Enroll them (acp approvers enroll), or change the rules.")
+                message = (
+                    f"{action} requires {pluralize(rule.approvals, 'approval')} from group {rule.group}, but "
+                    f"these approvers are not enrolled: {', '.join(sorted(absent))}"
+                )
+                yield _warning(
+                    "cluster",
+                    message,
+                    "Enroll the approvers with acp admin approvers enroll, or change the voting rules.",
+                )
 
 
-def _quorum(picture: ClusterOverview) -> Iterator[Finding]:
-    status = picture.status
-    if not picture.can_decide:
+def _check_quorum(overview: ClusterOverview) -> Iterator[Finding]:
+    status = overview.status
+    if not overview.can_decide:
         yield _critical(
             "cluster",
-            f"it cannot decide: {picture.signing} of {status.n} voters are reachable and sign, "
-            f"{status.commit_quorum} are needed",
-            "Bring back the voters that are missing; the cluster then goes on by itself. Nothing that "
-            "was acknowledged is lost.",
+            (
+                f"the cluster has no quorum: {overview.signing} of {status.n} voters are online and signing "
+                f"(quorum: {status.commit_quorum})"
+            ),
+            ("Restore the missing nodes. The cluster then resumes automatically, and no acknowledged write is lost."),
         )
-    elif picture.signing == status.commit_quorum and status.n > status.commit_quorum:
+    elif overview.signing == status.commit_quorum and status.n > status.commit_quorum:
         yield _warning(
             "cluster",
-            f"one more voter lost, and it cannot decide: {picture.signing} sign, {status.commit_quorum} are needed",
-            "Bring back the voters that are missing.",
+            (
+                f"one more failure would break the quorum: {overview.signing} of {status.n} voters are online and "
+                f"signing (quorum: {status.commit_quorum})"
+            ),
+            "Restore the missing nodes.",
         )
 
 
-def _nodes(found: Observations, picture: ClusterOverview) -> Iterator[Finding]:
-    """What is wrong with single nodes, by what they say of themselves."""
-    newest = max((voter.height for voter in picture.voters), default=0)
+def _check_nodes(observed: Observations, overview: ClusterOverview) -> Iterator[Finding]:
+    """Check the cluster ID, block height, signing state, clock and version that each node reports."""
+    newest = max((voter.height for voter in overview.voters), default=0)
     versions: dict[str, list[str]] = defaultdict(list)
-    for node, status in found.answers.items():
+    for node, status in observed.statuses.items():
         versions[status.version].append(node)
-        own = status.voter(node)
+        state = status.voter(node)
         skew = status.clock_skew_ms
-        if found.cluster_id not in (None, status.cluster_id):
+        if observed.cluster_id not in (None, status.cluster_id):
             yield _critical(
                 node,
-                f"it is of another cluster: {status.cluster_id[:16]}, and the genesis file here is "
-                f"of {str(found.cluster_id)[:16]}",
-                "Compare the genesis files; the one on its host, or the one here, is the wrong one.",
+                (
+                    f"the node belongs to a different cluster: it reports {status.cluster_id[:16]}, but the local "
+                    f"genesis file has {str(observed.cluster_id)[:16]}"
+                ),
+                "Compare the local genesis file with the node's genesis file, and replace the incorrect file.",
             )
-        if own is not None and own.height < newest and not status.can_progress:
+        if state is not None and state.height < newest and not status.can_progress:
             yield _warning(
                 node,
-                f"it is behind ({own.height} of {newest} blocks) and hears no quorum",
-                "Look at the network between it and the other voters.",
+                f"the node is behind (block {state.height} of {newest}) and cannot reach a quorum",
+                "Check the network between this node and its peers.",
             )
-        if node in picture.signing_disabled_reason:
+        if node in overview.signing_disabled_reason:
             yield _warning(
                 node,
-                f"it follows, but signs nothing: {status.signing_disabled_reason}",
-                "A node that lost its disk is let back in by itself, at most once a minute; a proven liar needs a new "
-                "key.",
+                f"the node replicates blocks but does not sign: {status.signing_disabled_reason}",
+                (
+                    "A node that lost its disk rejoins automatically, at most once a minute. A voter that "
+                    "equivocated needs a new key."
+                ),
             )
-        if abs(skew) > CLOCK_BOUND_MS:
+        if abs(skew) > MAX_CLOCK_SKEW_MS:
             yield _warning(
                 node,
-                f"its clock is {abs(skew) / 1000:.1f} s {'ahead of' if skew > 0 else 'behind'} this host's",
-                "Run a time service (chrony, systemd-timesyncd) on both. Blocks from a clock too far ahead are "
-                "refused.",
+                (
+                    f"the node's clock is {abs(skew) / 1000:.1f} s {'ahead of' if skew > 0 else 'behind'} the "
+                    "local clock"
+                ),
+                (
+                    "Run a time service such as chrony or systemd-timesyncd on both hosts. Nodes reject blocks "
+                    "whose timestamp is too far in the future."
+                ),
             )
     if len(versions) > 1:
         listed = "; ".join(f"{version}: {', '.join(nodes)}" for version, nodes in sorted(versions.items()))
@@ -247,112 +336,139 @@ def _nodes(found: Observations, picture: ClusterOverview) -> Iterator[Finding]:
         )
 
 
-def _own_states(answers: Mapping[str, ClusterStatus]) -> dict[str, VoterState]:
-    """What each node that is a voter says of itself."""
-    states = {node: status.voter(node) for node, status in answers.items()}
-    return {node: own for node, own in states.items() if own is not None}
+def _own_states(statuses: Mapping[str, ClusterStatus]) -> dict[str, VoterState]:
+    """Return the state that each voting node reports about itself."""
+    states = {node: status.voter(node) for node, status in statuses.items()}
+    return {node: state for node, state in states.items() if state is not None}
 
 
-def _records(found: Observations) -> Iterator[Finding]:
-    """Findings for records that diverge on a common prefix, once per pair of nodes."""
-    ends: dict[int, dict[str, str]] = defaultdict(dict)
-    for node, own in _own_states(found.answers).items():
-        ends[own.audit_size][node] = own.audit_head
-    for size, hashes in found.hashes.items():
-        ends[size].update(hashes)
-    told: set[tuple[str, str]] = set()
+def _check_audit_logs(observed: Observations) -> Iterator[Finding]:
+    """Report audit logs that diverge within a common prefix, once for each pair of nodes."""
+    hashes_by_size: dict[int, dict[str, str]] = defaultdict(dict)
+    for node, state in _own_states(observed.statuses).items():
+        hashes_by_size[state.audit_size][node] = state.audit_head
+    for size, hashes in observed.hashes.items():
+        hashes_by_size[size].update(hashes)
+    reported: set[tuple[str, str]] = set()
     withheld: dict[str, int] = {}
-    for size, hashes in sorted(ends.items()):
-        shown = {node: head for node, head in sorted(hashes.items()) if head}
-        differ = {pair for pair in combinations(shown, 2) if shown[pair[0]] != shown[pair[1]]}
-        if differ - told:
-            yield _divergence(size, shown)
-        told |= differ
-        for node in hashes.keys() - shown.keys():
+    for size, hashes in sorted(hashes_by_size.items()):
+        heads_by_node = {node: head for node, head in sorted(hashes.items()) if head}
+        diverging = {
+            pair for pair in combinations(heads_by_node, 2) if heads_by_node[pair[0]] != heads_by_node[pair[1]]
+        }
+        if diverging - reported:
+            yield _divergence(size, heads_by_node)
+        reported |= diverging
+        for node in hashes.keys() - heads_by_node.keys():
             withheld.setdefault(node, size)
     for node, size in withheld.items():
         yield _warning(
             node,
-            f"it did not show entry {size - 1} of its record, so that its record could not be compared",
-            f"Try again. If it stays so, export its record (acp audit export --node {node}) and verify it.",
+            f"the node did not return audit entry {size - 1}, so its audit log could not be compared",
+            (
+                "Run acp doctor again. If the problem persists, export the log with acp audit export --node "
+                f"{node} and check it with acp verify."
+            ),
         )
 
 
-def _divergence(size: int, shown: Mapping[str, str]) -> Finding:
+def _divergence(size: int, heads_by_node: Mapping[str, str]) -> Finding:
     heads: dict[str, list[str]] = defaultdict(list)
-    for node, head in shown.items():
+    for node, head in heads_by_node.items():
         heads[head].append(node)
     groups = "; ".join(f"{', '.join(nodes)}: {head[:16]}" for head, nodes in heads.items())
     return _critical(
         "cluster",
-        f"records diverge: those cut to one length ({size} entries) end differently: {groups}",
-        "Stop acting on decisions. Export each record (acp audit export --node ID) and verify it: more "
-        "voters lied than the cluster can bear, or one shows a head that it does not have.",
+        f"audit logs diverge: the first {size} entries have different head hashes: {groups}",
+        (
+            "Stop acting on decisions. Export each node's log with acp audit export --node ID and check it with "
+            "acp verify. Either more voters are Byzantine than the cluster tolerates, or a node reports a false "
+            "head hash."
+        ),
     )
 
 
-def _certificates(found: Observations) -> Iterator[Finding]:
-    ends = {node: status.certificate_expires_ms for node, status in found.answers.items()}
-    if found.client_expires_ms is not None:
-        ends["this client"] = found.client_expires_ms
-    for owner, end_ms in ends.items():
-        if end_ms and end_ms - found.requested_ms < EXPIRY_WARNING_MS:
-            days = (end_ms - found.requested_ms) / 86_400_000
-            when = f"ends in {days:.1f} days" if days > 0 else f"ended {-days:.1f} days ago"
+def _check_tls_expiry(observed: Observations) -> Iterator[Finding]:
+    expiries = {node: status.certificate_expires_ms for node, status in observed.statuses.items()}
+    if observed.client_expires_ms is not None:
+        expiries["this client"] = observed.client_expires_ms
+    for owner, end_ms in expiries.items():
+        if end_ms and end_ms - observed.requested_ms < EXPIRY_WARNING_MS:
+            days = (end_ms - observed.requested_ms) / 86_400_000
+            when = f"expires in {days:.1f} days" if days > 0 else f"expired {-days:.1f} days ago"
             yield Finding(
-                "critical" if days < 1 else "warning",
+                Severity.CRITICAL if days < 1 else Severity.WARNING,
                 owner,
-                f"its transport certificate {when}",
-                "Renew it: acp certs renew there, acp enroll sign at the authority, acp enroll install "
-                "there. No restart is needed.",
+                f"the TLS certificate {when}",
+                (
+                    "Run acp admin certs renew on this host, acp admin enroll sign on the CA host, and then acp "
+                    "admin enroll install on this host. No restart is needed."
+                ),
             )
 
 
-def _voters(found: Observations) -> Iterator[Finding]:
-    """Findings for newcomers that have not joined and voters proven faulty."""
-    if found.membership is None:
+def _check_membership(observed: Observations) -> Iterator[Finding]:
+    """Report approved voters that have not joined, and voters that equivocated."""
+    if observed.membership is None:
         return
-    for newcomer in found.membership.newcomers:
+    for pending in observed.membership.pending_voters:
         yield _warning(
-            newcomer.id,
-            "it was approved as a voter, and has not joined yet",
-            "It joins by itself when its node runs and has caught up. If it is not to come any more: "
-            f"acp voters remove {newcomer.id}",
+            pending.id,
+            "the voter was approved but has not joined yet",
+            (
+                "The voter joins automatically once its node is running and has caught up. To cancel the "
+                f"addition, run: acp admin voters remove {pending.id}"
+            ),
         )
-    for voter in found.membership.voters:
+    for voter in observed.membership.voters:
         if voter.faulty:
             yield _critical(
                 voter.id,
-                f"it is proven to have contradicted itself (entry {voter.proven_by})",
-                "Read it with acp audit evidence, then replace the node with a new key (acp voters replace). "
-                "Take its host for taken over until you know better.",
+                (
+                    f"the voter signed conflicting statements (equivocation proof in audit entry {voter.equivocation_entry})"
+                ),
+                (
+                    "Treat the voter's host as compromised. Inspect the proof with acp audit equivocations, then "
+                    "give the voter a new key with acp admin voters replace."
+                ),
             )
 
 
-def _work(found: Observations) -> Iterator[Finding]:
-    recent = sum(found.requested_ms - at < HOUR_MS for at in found.changes_ms)
-    if recent >= MANY_CHANGES:
+def _check_activity(observed: Observations) -> Iterator[Finding]:
+    recent = sum(observed.requested_ms - at < HOUR_MS for at in observed.view_changes_ms)
+    if recent >= VIEW_CHANGE_WARNING_COUNT:
         yield _warning(
             "cluster",
-            f"the coordinator was replaced {recent} times within an hour",
-            "acp audit log --type coordinator shows when. Look for a node that flaps, a slow disk, or "
-            "clocks that differ.",
+            f"the coordinator changed {recent} times in the last hour",
+            (
+                "List the changes with acp audit log --type coordinator. Check for a flapping node, a slow disk "
+                "or clock skew."
+            ),
         )
-    summary = found.summary
-    membership = found.membership
+    summary = observed.summary
+    membership = observed.membership
     for executor in () if membership is None else membership.executors:
-        if found.requested_ms - executor.requested_ms > EXECUTOR_SILENCE_MS:
-            advice = "Look whether acp executor run runs on its host, and at its log. Gates do not depend on it."
-            yield _warning(executor.id, "this executor has not asked for the list within a minute", advice)
+        if observed.requested_ms - executor.requested_ms > EXECUTOR_IDLE_LIMIT_MS:
+            advice = (
+                "Check that acp service execute is running on the executor's host, and read its log. Gates do "
+                "not depend on the executor."
+            )
+            yield _warning(executor.id, "the executor has not polled the status list in the last minute", advice)
     if summary is not None and summary.unconfirmed and membership is not None:
-        nobody = "" if membership.executors else ", and there is no executor that could do it"
+        executor_note = "" if membership.executors else ", and the cluster has no executor"
         advice = (
-            "Look whether the executors run and take these actions (--action), and at what they reported."
+            ("Check that the executors are running and handle these actions (--action), and read their receipts.")
             if membership.executors
-            else "Run one (acp executor), or do it by hand and say so (acp executor record)."
+            else (
+                "Run acp service execute, or execute the actions manually and record each result with acp "
+                "proposal receipt."
+            )
         )
         yield _warning(
             "cluster",
-            f"approved and not carried out, as far as the record says: {summary.unconfirmed}{nobody}",
-            f"acp proposals --unconfirmed lists them. {advice}",
+            (
+                "no successful execution is recorded for "
+                f"{pluralize(summary.unconfirmed, 'approved proposal')}{executor_note}"
+            ),
+            f"List the proposals with acp proposal list --unconfirmed. {advice}",
         )

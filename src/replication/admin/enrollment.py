@@ -1,24 +1,29 @@
-"""Enrollment on disk: each host makes its own keys, and only public files are exchanged (`identity.enrollment`).
+"""Enrollment of hosts in a cluster. Each host generates its own keys, and only public files are exchanged.
 
-    AUTHORITY/ca/ca.crt, ca.key (0600)      the authority for transport certificates (see `authorities`)
-    AUTHORITY/ca/issued.txt                 each certificate that it issued: its SHA-256, and whose it is
-    AUTHORITY/invitation.json               goes to every host
-    AUTHORITY/genesis.json, clients/        once there is a cluster: a cluster directory for `acp --dir`
-    AUTHORITY/bundles/NAME.bundle.json      goes back to the host NAME
+`enrollment_files` defines the exchanged files. The CA directory has this layout:
 
-    NODE_DIR/keys/signing.pem, tls/ca.crt       made or noted when the host makes its request
-    NODE_DIR/NAME.join.json                     the request, goes to the authority; it stays, for renewals
-    NODE_DIR/tls/node.key.next                  the private key that the request is about, until its certificate
-                                            is here; a running node keeps its pair until both are replaced
+    ca/ca.crt, ca/ca.key (0600)     the CA for TLS certificates (see `ca`)
+    ca/issued.txt                   the fingerprint and holder of every issued certificate
+    invitation.json                 sent to every host
+    genesis.json, clients/          created with the cluster; they make the directory usable with `acp --dir`
+    bundles/NAME.bundle.json        sent back to the host NAME
 
-An executor has ``signing.pem``, ``executor.key``, ``executor.crt`` and ``ca.crt`` in its directory. Any other
-client has ``clients/ROLE.key``, ``ROLE.crt`` and ``ca/ca.crt`` in its directory instead, as in a cluster directory,
-so that `acp --dir NODE_DIR` finds them.
+A node directory has these enrollment files:
 
-The signer states the role to grant, and a request for another role is refused. So is a request for a name in use,
-unless it is signed with that name's voter key or the signer allows a new key: permissions are granted by name.
+    keys/signing.pem, tls/ca.crt    written when the host creates its join request
+    NAME.join.json                  the join request, sent to the CA and kept for renewals
+    tls/node.key.next               the new TLS key, until its certificate is installed; meanwhile a running
+                                    node keeps using its current key and certificate
 
-Every step checks all that it is given before it writes anything, and can be done again after a crash.
+An executor directory has ``signing.pem``, ``executor.key``, ``executor.crt`` and ``ca.crt``. The directory of any other
+client has ``clients/ROLE.key``, ``clients/ROLE.crt`` and ``ca/ca.crt``, like a cluster directory, so that it works with
+`acp --dir`.
+
+The CA operator specifies the role to grant, and a request for any other role is rejected. Permissions are granted by
+name, so a request for a name in use is also rejected, unless it is signed with that name's signing key or the operator
+explicitly allows a new key.
+
+Every step validates all of its input before it writes anything, and is safe to repeat after a crash.
 """
 
 from __future__ import annotations
@@ -34,13 +39,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.codec import to_file
-from replication._util.escape import quoted
+from replication._util.codec import encode_pretty
+from replication._util.escape import shell_quote
 from replication._util.files import read_private, write_file, write_private
 from replication.admin.addresses import wildcard
-from replication.admin.ca import Authority, files_of, first_expiry, load_authority, parsed, read, renew_clients, writing
+from replication.admin.ca import (
+    CertificateAuthority,
+    credential_paths,
+    first_expiry,
+    load_ca,
+    parse_file,
+    read_enrollment_file,
+    renew_clients,
+    wrap_write_errors,
+)
 from replication.admin.enrollment_files import (
-    SIGNERS,
+    SIGNING_ROLES,
     Bundle,
     EnrollmentError,
     Invitation,
@@ -53,35 +67,42 @@ from replication.admin.enrollment_files import (
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import (
     LEAF_DAYS,
-    authority_of,
-    check_authorities,
+    check_ca_bundle,
     check_certificate,
-    create_authority,
+    create_ca,
     fingerprint,
     identity_from_certificate,
+    issuing_ca,
     require_key_pair,
 )
 from replication.crypto.roles import CertificateForeignError, Identity, Role
-from replication.errors import naming
+from replication.errors import prefix_errors
 from replication.node.config import MonitoringSettings, NodeConfig, read_config, write_config
 from replication.node.directory import NodeDirectory
 from replication.policy.engine import load_cel_policy
 from replication.policy.settings import PolicySettings
 from replication.schema.epochs import ExecutorIdentity, Voter
-from replication.schema.genesis import Founders, Genesis, build_genesis, load_genesis, parse_genesis
-from replication.schema.voting_rules import Rules
+from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
+from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
+from replication.verify.genesis_file import load_genesis
 
-DEFAULT_RULES: Final = Rules(max_active_proposals=10_000)
-"""The voting library's rules, but with room for many clients at once."""
+DEFAULT_RULES: Final = ClusterRules(max_active_proposals=10_000)
+"""The default voting rules of a cluster: the library defaults, with a higher limit on open proposals."""
 
 
-BY_HAND: Final = PolicySettings()
+MANUAL_POLICY: Final = PolicySettings()
 
 
 @dataclass(frozen=True, slots=True)
-class Enrolled:
-    """The result of `finish`: whether the genesis file lists the voter, and whether this was a renewal."""
+class EnrollmentResult:
+    """The result of installing an enrollment bundle.
+
+    Attributes:
+        identity: The identity in the installed TLS certificate.
+        is_voter: Whether the genesis file lists this node as a voter.
+        renewed: Whether the certificate replaced an earlier certificate.
+    """
 
     identity: Identity
     is_voter: bool
@@ -89,21 +110,25 @@ class Enrolled:
 
 
 def require_empty(directory: Path) -> None:
-    """Raise EnrollmentError unless a directory is missing or empty."""
-    with writing(directory):
+    """Raise `EnrollmentError` unless a directory is missing or empty."""
+    with wrap_write_errors(directory):
         is_empty = not directory.exists() or (directory.is_dir() and not any(directory.iterdir()))
     if not is_empty:
-        raise EnrollmentError(f"{directory} exists and is not an empty directory. Choose another; nothing was changed.")
+        raise EnrollmentError(
+            f"{directory} exists and is not an empty directory. Choose a new or empty directory. Nothing was changed."
+        )
 
 
 def invite(directory: Path, name: str) -> Path:
-    """Create a new cluster's authority in `directory` and return the invitation's path. Raises OperatorError if the
-    directory is not empty or not writable.
+    """Create the CA of a new cluster in `directory`, and return the path of the invitation file.
+
+    Raises:
+        OperatorError: The directory is not empty or not writable.
     """
     require_empty(directory)
-    with writing(directory):
-        certificate, key = create_authority(f"{name} authority")
-        raw = to_file(Invitation(name, secrets.token_hex(32), certificate.decode("ascii")))
+    with wrap_write_errors(directory):
+        certificate, key = create_ca(f"{name} CA")
+        raw = encode_pretty(Invitation(name, secrets.token_hex(32), certificate.decode("ascii")))
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         (directory / "ca").mkdir(mode=0o700)
         write_private(directory / "ca" / "ca.key", key)
@@ -113,106 +138,148 @@ def invite(directory: Path, name: str) -> Path:
 
 
 def request(node_dir: Path, invitation_file: Path, role: Role, name: str, address: str = "") -> Path:
-    """Make the keys of `name` in the new directory `node_dir`; the path of the request to send to the authority.
+    """Generate the keys of a new node, executor or client, and write its join request.
 
-    `invitation_file` may be the genesis file of a cluster that exists; then no other is accepted later. Only a node has
-    an address. Raises OperatorError: the directory exists, the invitation cannot be used, or the name or address is none.
+    Args:
+        node_dir: The directory for the keys, which must be empty or missing.
+        invitation_file: An invitation, or the genesis file of an existing cluster. A genesis file is pinned: a bundle
+            with a different genesis file is rejected later.
+        role: The requested role.
+        name: The requested name.
+        address: The HOST:PORT address of a node. It must be empty for other roles.
+
+    Returns:
+        The path of the join request to send to the CA.
+
+    Raises:
+        OperatorError: The directory is not empty, or the invitation, name or address is invalid.
     """
     require_empty(node_dir)
     if (role is Role.NODE) != bool(address):
-        raise EnrollmentError("A node needs an address (--address HOST:PORT), and nobody else has one.")
-    invitation, genesis = parsed(invitation_file, parse_invitation)
-    key = SigningKey.generate() if role in SIGNERS else None
-    made, tls_key = make_request(invitation, role, name, address, key)
-    files = files_of(node_dir, role)
-    with writing(node_dir):
+        raise EnrollmentError("--address HOST:PORT is required for a node and not allowed for other roles.")
+    invitation, genesis = parse_file(invitation_file, parse_invitation)
+    key = SigningKey.generate() if role in SIGNING_ROLES else None
+    request_bytes, tls_key = make_request(invitation, role, name, address, key)
+    files = credential_paths(node_dir, role)
+    with wrap_write_errors(node_dir):
         node_dir.parent.mkdir(parents=True, exist_ok=True)
-        for directory in (node_dir, files.signing_key.parent, files.tls_key.parent, files.authorities.parent):
+        for directory in (node_dir, files.signing_key.parent, files.tls_key.parent, files.ca_bundle.parent):
             directory.mkdir(mode=0o700, exist_ok=True)
-        node_dir.chmod(0o700)  # it may have been there, and empty
+        node_dir.chmod(0o700)  # The directory may have existed with a wider mode.
         if key is not None:
             key.save(files.signing_key)
-        files.authorities.write_bytes(invitation.authority.encode())
+        files.ca_bundle.write_bytes(invitation.ca_certificate.encode())
         if genesis is not None:
             (node_dir / "genesis.json").write_bytes(genesis.raw)
-        return _ask(node_dir, role, name, made, tls_key)
+        return _save_request(node_dir, role, name, request_bytes, tls_key)
 
 
 def renew(node_dir: Path) -> Path:
-    """Make a new transport key for the finished node or client of `node_dir`; the path of its request.
+    """Generate a new TLS key for an enrolled node or client, and return the path of its renewal request.
 
-    The node goes on with the old key and certificate until `finish` replaces both. Raises OperatorError: `node_dir` is none
-    that is finished.
+    The old key and certificate stay in use until `install` replaces both.
+
+    Raises:
+        OperatorError: The directory has not completed enrollment.
     """
     genesis = load_genesis(node_dir / "genesis.json")
-    asked = _asked(node_dir)
-    key = SigningKey.load(files_of(node_dir, asked.role).signing_key) if asked.role in SIGNERS else None
-    made, tls_key = make_request(Invitation.to(genesis), asked.role, asked.name, asked.address, key)
-    with writing(node_dir):
-        return _ask(node_dir, asked.role, asked.name, made, tls_key)
+    join_request = _last_request(node_dir)
+    key = (
+        SigningKey.load(credential_paths(node_dir, join_request.role).signing_key)
+        if join_request.role in SIGNING_ROLES
+        else None
+    )
+    request_bytes, tls_key = make_request(
+        Invitation.to(genesis), join_request.role, join_request.name, join_request.address, key
+    )
+    with wrap_write_errors(node_dir):
+        return _save_request(node_dir, join_request.role, join_request.name, request_bytes, tls_key)
 
 
-def _ask(node_dir: Path, role: Role, name: str, made: bytes, tls_key: bytes) -> Path:
-    """Keep a transport key until its certificate comes, and write the request."""
-    write_private(files_of(node_dir, role).next_key, tls_key)
+def _save_request(node_dir: Path, role: Role, name: str, request_bytes: bytes, tls_key: bytes) -> Path:
+    """Write a join request and its pending TLS key, and return the path of the request."""
+    write_private(credential_paths(node_dir, role).next_key, tls_key)
     file = node_dir / f"{name}.join.json"
-    write_file(file, made)
+    write_file(file, request_bytes)
     return file
 
 
-def _asked(node_dir: Path) -> JoinRequest:
-    """The request that was last made here."""
+def _last_request(node_dir: Path) -> JoinRequest:
+    """Read the most recent join request in a directory."""
     files = sorted(node_dir.glob("*.join.json"))
     if len(files) > 1:
-        raise EnrollmentError(f"{node_dir} has several requests ({files[0].name}, …). Leave the one that counts.")
+        raise EnrollmentError(
+            f"{node_dir} has several join requests ({files[0].name}, …). Delete all but the current request."
+        )
     if not files:
-        raise EnrollmentError(f"{node_dir} has no request to join. Make one with: acp enroll key {quoted(node_dir)} …")
+        raise EnrollmentError(
+            f"{node_dir} has no join request. To create one, run: acp admin enroll key {shell_quote(node_dir)} …"
+        )
     return read_request(files[0])
 
 
 def read_request(file: Path) -> JoinRequest:
-    """Read and verify a join request. Raises EnrollmentError with the file's path."""
-    return parsed(file, parse_request)
+    """Read and verify a join request file, or raise `EnrollmentError` with the file's path."""
+    return parse_file(file, parse_request)
 
 
-def found(
+def create_genesis(
     directory: Path,
     nodes: Sequence[Path],
     executors: Sequence[Path] = (),
-    rules: Rules = DEFAULT_RULES,
+    rules: ClusterRules = DEFAULT_RULES,
     clients: Sequence[Role] = (Role.ADMIN,),
 ) -> Genesis:
-    """Found the cluster: the genesis file of all nodes and executors, by their requests, and a bundle for each.
+    """Create a cluster's genesis file from join requests, and write a bundle for each node and executor.
 
-    The voters stand in the order of their names (node-2 before node-10). The directory gets certificates of its own for
-    `clients`. Raises OperatorError: there is a cluster already, a request is not good, or two clash.
+    Voters are sorted by name in natural order, so node-2 comes before node-10.
+
+    Args:
+        directory: The CA directory.
+        nodes: The join request files of the nodes.
+        executors: The join request files of the executors.
+        rules: The voting rules.
+        clients: The roles for which client certificates are written to the CA directory.
+
+    Raises:
+        OperatorError: The cluster already exists, a request is invalid, or two requests conflict.
     """
-    authority = load_authority(directory)
+    ca = load_ca(directory)
     if (directory / "genesis.json").exists():
         raise EnrollmentError(
-            f"{directory / 'genesis.json'} exists: the cluster is founded. For a later voter, sign its "
-            "request with `acp enroll sign`, and propose it with `acp voters add`."
+            f"The cluster already exists: {directory / 'genesis.json'} is present. To add a voter, sign its "
+            "join request with `acp admin enroll sign`, then run `acp admin voters add`."
         )
-    invitation, _ = parsed(directory / "invitation.json", parse_invitation)
-    voters, others = (
-        sorted((_granted(file, role, invitation) for file in files), key=lambda item: _natural(item.name))
+    invitation, _ = parse_file(directory / "invitation.json", parse_invitation)
+    voters, executor_requests = (
+        sorted(
+            (_read_expected_request(file, role, invitation) for file in files),
+            key=lambda join_request: _natural_sort_key(join_request.name),
+        )
         for role, files in ((Role.NODE, nodes), (Role.EXECUTOR, executors))
     )
-    founders = Founders(
+    founders = GenesisDocument(
         name=invitation.name,
         created_ms=time.time_ns() // 1_000_000,
         nonce=invitation.nonce,
-        voters=tuple(Voter(item.name, item.public_key, item.possession, address=item.address) for item in voters),
+        voters=tuple(
+            Voter(join_request.name, join_request.public_key, join_request.possession, address=join_request.address)
+            for join_request in voters
+        ),
         rules=rules,
-        ca_certificate=invitation.authority,
-        executors=tuple(ExecutorIdentity(item.name, item.public_key, item.possession) for item in others),
+        ca_certificate=invitation.ca_certificate,
+        executors=tuple(
+            ExecutorIdentity(join_request.name, join_request.public_key, join_request.possession)
+            for join_request in executor_requests
+        ),
     )
     genesis = parse_genesis(build_genesis(founders))
-    with writing(directory):
-        for item in (*voters, *others):
-            _bundle(genesis, authority, item, LEAF_DAYS)
-        authority.issue_clients(genesis, clients)
-        write_file(directory / "genesis.json", genesis.raw)  # last: until it is there, this can be done again
+    with wrap_write_errors(directory):
+        for join_request in (*voters, *executor_requests):
+            _write_bundle(genesis, ca, join_request, LEAF_DAYS)
+        ca.issue_clients(genesis, clients)
+        # The genesis file is written last, so that an interrupted run can be repeated.
+        write_file(directory / "genesis.json", genesis.raw)
     return genesis
 
 
@@ -225,207 +292,238 @@ def sign(
     new_key: bool = False,
     agents: Sequence[str] = (),
 ) -> tuple[JoinRequest, Path]:
-    """Certify a request for the cluster of `directory`, in this role and no other: of a later voter, a client, or a
-    renewal; the request, and the path of its bundle.
+    """Issue a TLS certificate for a join request to an existing cluster: a new voter, a client or a renewal.
 
-    With `new_key`, a name that somebody has may come with another key: its node is being replaced, or a client, whose
-    requests are not signed, renews its certificate. Raises OperatorError: there is no cluster yet, or the request is
-    not good.
+    Args:
+        directory: The CA directory.
+        file: The join request file.
+        role: The role to grant. A request for any other role is rejected.
+        days: The validity period of the certificate.
+        new_key: Whether to accept a name that is in use from a request that is not signed with the holder's key. This
+            is needed to replace a node, and to renew a client, because client requests are unsigned.
+        agents: The agents for which an enforcer may request permits. It must be empty for other roles.
+
+    Returns:
+        The join request and the path of its bundle.
+
+    Raises:
+        OperatorError: The cluster does not exist yet, or the request is invalid.
     """
-    authority = load_authority(directory)
+    ca = load_ca(directory)
     genesis = load_genesis(directory / "genesis.json")
-    item = _granted(file, role, Invitation.to(genesis))
+    join_request = _read_expected_request(file, role, Invitation.to(genesis))
     if (role is Role.ENFORCER) != bool(agents):
         raise EnrollmentError(
-            "An enforcer needs the agents for which it may ask (--agent NAME), and nobody else has any."
+            "--agent NAME is required for the enforcer role and not allowed for other roles. It names the "
+            "agents for which the enforcer may request permits."
         )
-    holder = authority.holder(item.name)
-    if holder is not None and not (new_key or (item.public_key and item.public_key == holder)):
+    registered_key = ca.signing_key_of(join_request.name)
+    if registered_key is not None and not (
+        new_key or (join_request.public_key and join_request.public_key == registered_key)
+    ):
         raise EnrollmentError(
-            f"{file}: somebody has a certificate as {item.name} already, and this request is not signed with "
-            "their key. If it comes from them all the same (compare its digest with that on their host), or "
-            "their node is being replaced, add --new-key; otherwise somebody else wants their name."
+            f"{file}: the name {join_request.name} is already in use, and this request is not signed with the "
+            "holder's key. It may be an impersonation attempt. If you are replacing the node, or the "
+            "request's digest matches the digest on the holder's host, add --new-key."
         )
-    with writing(directory):
-        return item, _bundle(genesis, authority, item, days, agents)
+    with wrap_write_errors(directory):
+        return join_request, _write_bundle(genesis, ca, join_request, days, agents)
 
 
-def _bundle(genesis: Genesis, authority: Authority, item: JoinRequest, days: float, agents: Sequence[str] = ()) -> Path:
-    identity = Identity(genesis.cluster, item.role, item.name, tuple(agents))
-    certificate = authority.certify(item.tls_request.encode(), identity, days, item.public_key)
-    directory = authority.directory / "bundles"
+def _write_bundle(
+    genesis: Genesis, ca: CertificateAuthority, join_request: JoinRequest, days: float, agents: Sequence[str] = ()
+) -> Path:
+    identity = Identity(genesis.cluster, join_request.role, join_request.name, tuple(agents))
+    certificate = ca.certify(join_request.tls_request.encode(), identity, days, join_request.public_key)
+    directory = ca.directory / "bundles"
     directory.mkdir(mode=0o700, exist_ok=True)
-    target = directory / f"{item.name}.bundle.json"
-    target.write_bytes(to_file(Bundle(genesis.raw.decode(), certificate.decode("ascii"))))
+    target = directory / f"{join_request.name}.bundle.json"
+    target.write_bytes(encode_pretty(Bundle(genesis.raw.decode(), certificate.decode("ascii"))))
     return target
 
 
-def _granted(file: Path, role: Role, invitation: Invitation) -> JoinRequest:
-    """Read a request. Raises EnrollmentError unless it answers `invitation` and asks for `role`."""
-    item = read_request(file)
-    if item.nonce != invitation.nonce:
+def _read_expected_request(file: Path, role: Role, invitation: Invitation) -> JoinRequest:
+    """Read a join request, and raise `EnrollmentError` unless it matches `invitation` and `role`."""
+    join_request = read_request(file)
+    if join_request.nonce != invitation.nonce:
         raise EnrollmentError(
-            f"{file} was made with another cluster's invitation. Make it again with that of this one."
+            f"{file} was created from another cluster's invitation. Create a new request from this cluster's "
+            "invitation."
         )
-    if item.authority != fingerprint(invitation.authority.encode()).hex():
+    if join_request.ca_fingerprint != fingerprint(invitation.ca_certificate.encode()).hex():
         raise EnrollmentError(
-            f"{file}: {item.name} was invited by another authority: somebody has changed the invitation on "
-            "its way. Bring the true one to its host, and have it make new keys."
+            f"{file}: {join_request.name} was invited by a different CA, so the invitation was modified in "
+            "transit. Copy the original invitation to the host and generate new keys there."
         )
-    if item.role is not role:
+    if join_request.role is not role:
         raise EnrollmentError(
-            f"{file}: {item.name} asks for the role {item.role.value}, not {role.value}. Nothing was signed. "
-            "Ask whose request it is before you grant that."
+            f"{file}: {join_request.name} requests the role {join_request.role.value}, not {role.value}. "
+            "Nothing was signed. Confirm who sent the request before you grant that role."
         )
-    return item
+    return join_request
 
 
-def renew_by(directory: Path, node_dir: Path, *, days: float = LEAF_DAYS) -> Enrolled:
-    """All three steps of a renewal, where the authority's directory is on the same machine as `node_dir`.
+def renew_locally(directory: Path, node_dir: Path, *, days: float = LEAF_DAYS) -> EnrollmentResult:
+    """Request, sign and install a renewed TLS certificate in one step, using a CA directory on the same host.
 
-    Nobody reads the request here. So the node directory gets what its certificate says already, and no more, if it has the
-    private key to it. Raises OperatorError: as `renew`, `sign` and `finish`; or the authority has not issued such a
-    certificate.
+    No operator reviews the request. The new certificate therefore grants exactly what the current certificate grants,
+    and the directory must have the current private key.
+
+    Raises:
+        OperatorError: This CA did not issue the current certificate, or `renew`, `sign` or `install` failed.
     """
-    asked = _asked(node_dir)
-    files = files_of(node_dir, asked.role)
-    with naming(files.certificate, EnrollmentError):
-        certificate = read(files.certificate)
+    join_request = _last_request(node_dir)
+    files = credential_paths(node_dir, join_request.role)
+    with prefix_errors(files.certificate, EnrollmentError):
+        certificate = read_enrollment_file(files.certificate)
         require_key_pair(certificate, read_private(files.tls_key))
-        authority_of(certificate, load_authority(directory).certificates)
-        known = identity_from_certificate(certificate)
-        if (known.role, known.name) != (asked.role, asked.name):
+        issuing_ca(certificate, load_ca(directory).certificates)
+        current = identity_from_certificate(certificate)
+        if (current.role, current.name) != (join_request.role, join_request.name):
             raise EnrollmentError(
-                f"it is that of {known.role.value} {known.name}, but the node directory asks to be {asked.role.value} "
-                f"{asked.name}. Have its request signed by hand: acp enroll sign"
+                f"the certificate is for {current.role.value} {current.name}, but the join request is for "
+                f"{join_request.role.value} {join_request.name}. Review the request and sign it with acp "
+                "admin enroll sign."
             )
-    return finish(
-        node_dir, sign(directory, renew(node_dir), asked.role, days=days, new_key=True, agents=known.agents)[1]
+    return install(
+        node_dir, sign(directory, renew(node_dir), join_request.role, days=days, new_key=True, agents=current.agents)[1]
     )
 
 
-def renew_ending(directory: Path, node_dirs: Sequence[Path], within_days: float = 30.0) -> list[Path]:
-    """Renew a local cluster's node and client certificates that expire within `within_days`; return the directories
-    changed. Raises as `renew_by`.
-    """
-    last = dt.datetime.now(dt.UTC) + dt.timedelta(days=within_days)
-    due = [node_dir for node_dir in (*node_dirs, directory) if first_expiry(node_dir) < last]
-    for node_dir in due:
+def renew_expiring(directory: Path, node_dirs: Sequence[Path], within_days: float = 30.0) -> list[Path]:
+    """Renew the TLS certificates of a local cluster that expire within `within_days`, and return their directories."""
+    cutoff = dt.datetime.now(dt.UTC) + dt.timedelta(days=within_days)
+    expiring = [node_dir for node_dir in (*node_dirs, directory) if first_expiry(node_dir) < cutoff]
+    for node_dir in expiring:
         if node_dir == directory:
             renew_clients(directory, LEAF_DAYS)
         else:
-            renew_by(directory, node_dir)
-    return due
+            renew_locally(directory, node_dir)
+    return expiring
 
 
-def finish(
+def install(
     node_dir: Path,
     file: Path,
-    policy: PolicySettings = BY_HAND,
+    policy: PolicySettings = MANUAL_POLICY,
     *,
     metrics: str | None = None,
-    may_vote: Sequence[str] | None = None,
-) -> Enrolled:
-    """Put a bundle into the node directory that asked for it. The first time this completes the node directory (and makes the record);
-    later it replaces the transport key and certificate, and a running node takes both up.
+    vote_allowlist: Sequence[str] | None = None,
+) -> EnrollmentResult:
+    """Install an enrollment bundle in the directory that created the join request.
 
-    A new node decides by `policy`, whose file is copied into the node directory. From its next start on a node serves metrics at
-    `metrics`, HOST:PORT, and votes as those say who are on its host or have a client certificate with one of the names
-    in `may_vote`. What is None stays as it is; a new node serves none, and has no names. Raises OperatorError: the
-    bundle is not for this node directory and its request, or not good.
+    The first installation completes the directory and creates a node's database. Later installations replace the TLS
+    key and certificate, which a running node reloads. Changes to `metrics` and `vote_allowlist` apply when the node
+    next starts. If either is None, the setting keeps its value, which is empty for a new node.
+
+    Args:
+        node_dir: The node, executor or client directory.
+        file: The bundle file.
+        policy: The policy of a new node. Its file is copied into the node directory.
+        metrics: The HOST:PORT address at which the node serves metrics.
+        vote_allowlist: The names of the clients that may cast the node's vote, in addition to callers on its host.
+
+    Raises:
+        OperatorError: The bundle is invalid or does not match the directory's join request.
     """
-    asked = _asked(node_dir)
-    files = files_of(node_dir, asked.role)
+    join_request = _last_request(node_dir)
+    files = credential_paths(node_dir, join_request.role)
     genesis_file = node_dir / "genesis.json"
     paths = NodeDirectory(node_dir)
-    genesis, certificate = parsed(file, parse_bundle)
+    genesis, certificate = parse_file(file, parse_bundle)
     key = files.next_key if files.next_key.exists() else files.tls_key
-    with naming(file, EnrollmentError):
-        identity = _require_answer(node_dir, asked, genesis, certificate)
+    with prefix_errors(file, EnrollmentError):
+        identity = _verify_bundle(node_dir, join_request, genesis, certificate)
         require_key_pair(certificate, read_private(key))
     if genesis_file.exists() and load_genesis(genesis_file).raw != genesis.raw:
-        raise EnrollmentError(f"{file} is of another cluster than {node_dir}. Nothing was changed.")
-    # A voter's name with another key is a replacement, and only the record can make that a voter.
-    is_voter = asked.role is Role.NODE and genesis.epoch.key(asked.name) == asked.public_key
+        raise EnrollmentError(f"{file} and {node_dir} belong to different clusters. Nothing was changed.")
+    # A known name with a different key is a replacement node. It becomes a voter only through a membership change.
+    is_voter = join_request.role is Role.NODE and genesis.epoch.key(join_request.name) == join_request.public_key
     settings: dict[str, Any] = {} if metrics is None else {"monitoring": MonitoringSettings(metrics)}
-    if may_vote is not None:
-        settings["may_vote"] = tuple(may_vote)
-    if settings and asked.role is not Role.NODE:
+    if vote_allowlist is not None:
+        settings["vote_allowlist"] = tuple(vote_allowlist)
+    if settings and join_request.role is not Role.NODE:
         raise EnrollmentError(
-            f"{node_dir} is no node directory of a node: only nodes vote and serve metrics. Nothing was changed."
+            f"{node_dir} is not a node directory. The vote allowlist and the metrics address apply only to "
+            "nodes. Nothing was changed."
         )
     is_new = not paths.config.exists()
     renewed = files.certificate.exists()
-    if asked.role is Role.NODE:
-        config = _new_config(paths, asked, policy, joins=not is_voter) if is_new else read_config(paths.config)
+    if join_request.role is Role.NODE:
+        config = _new_config(paths, join_request, policy, joins=not is_voter) if is_new else read_config(paths.config)
         config = replace(config, **settings)
-    with writing(node_dir):
+    with wrap_write_errors(node_dir):
         key.replace(files.tls_key)
         write_file(files.certificate, certificate)
         if not genesis_file.exists():
             write_file(genesis_file, genesis.raw)
-        if asked.role is Role.NODE and is_new:
+        if join_request.role is Role.NODE and is_new:
             if policy.file is not None:
                 shutil.copyfile(policy.file, paths.policy)
             paths.data.mkdir(mode=0o700, exist_ok=True)
-            paths.ledger.unlink(missing_ok=True)  # left by an interrupted attempt; no node ran on it
-            # Created here, not at first start, so that a node without a store knows that its disk was lost.
+            paths.ledger.unlink(missing_ok=True)  # Left by an interrupted attempt, and never used.
+            # The database is created here and not at first start, so that a missing database always means a lost disk.
             Store.create(paths.ledger, genesis)
-    if asked.role is Role.NODE and (is_new or settings):
-        write_config(paths.config, config)  # last: with it, the node directory is complete
-    return Enrolled(identity, is_voter, renewed)
+    if join_request.role is Role.NODE and (is_new or settings):
+        write_config(paths.config, config)  # Written last, because it marks the directory as complete.
+    return EnrollmentResult(identity, is_voter, renewed)
 
 
-def _new_config(node_dir: NodeDirectory, asked: JoinRequest, policy: PolicySettings, *, joins: bool) -> NodeConfig:
-    """The configuration of a new node. CEL rules are validated; a Python policy is first imported by the node."""
+def _new_config(
+    node_dir: NodeDirectory, join_request: JoinRequest, policy: PolicySettings, *, joins: bool
+) -> NodeConfig:
+    """Build the configuration of a new node. A CEL policy is validated now, but a Python policy only at startup."""
     if node_dir.lock.exists():
         raise EnrollmentError(
-            f"{node_dir.path} has been used, and has no config.toml. A new record would forget what this voter has "
-            "signed. Restore config.toml, or enroll with a new key in another directory."
+            f"{node_dir.path} has been used by a node but has no config.toml. A new database would lose the "
+            "voter's signing state. Restore config.toml, or enroll with a new key in another directory."
         )
     if policy.file is not None:
         load_cel_policy(Path(policy.file))
         policy = replace(policy, file=node_dir.policy.name)
-    host, port = split_address(asked.address)
-    listen = asked.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS enforcers the port
-    return NodeConfig(asked.name, listen, policy, joins=joins, may_vote=())
+    host, port = split_address(join_request.address)
+    listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.
+    return NodeConfig(join_request.name, listen, policy, join_existing=joins, vote_allowlist=())
 
 
-def _require_answer(node_dir: Path, asked: JoinRequest, genesis: Genesis, certificate: bytes) -> Identity:
-    """Check that a bundle answers this node directory's request and comes from a trusted authority; return its identity."""
-    if genesis.nonce != asked.nonce:
-        raise EnrollmentError("it is of another cluster than the invitation was. Nothing was changed.")
-    authorities = check_authorities(read(files_of(node_dir, asked.role).authorities))
-    # A host invited by genesis file may trust a newer authority than the one in that file.
-    known = (node_dir / "genesis.json").exists()
-    if not known and genesis.ca_certificate.split() != authorities.split():
-        raise EnrollmentError("its authority is not that of the invitation. Do not use it; ask who made it.")
+def _verify_bundle(node_dir: Path, join_request: JoinRequest, genesis: Genesis, certificate: bytes) -> Identity:
+    """Check that a bundle matches the directory's join request and comes from a trusted CA, and return its identity."""
+    if genesis.nonce != join_request.nonce:
+        raise EnrollmentError("the bundle and the invitation belong to different clusters. Nothing was changed.")
+    ca_bundle = check_ca_bundle(read_enrollment_file(credential_paths(node_dir, join_request.role).ca_bundle))
+    # A host that was invited with a genesis file may trust a newer CA than the CA in that file.
+    has_genesis = (node_dir / "genesis.json").exists()
+    if not has_genesis and genesis.ca_certificate.split() != ca_bundle.split():
+        raise EnrollmentError(
+            "the bundle's CA differs from the CA in the invitation. Do not use the bundle, and find out who created it."
+        )
     try:
         now = dt.datetime.now(dt.UTC)
         identity = check_certificate(
-            certificate, authorities, now, cluster=genesis.cluster, roles=(asked.role,), name=asked.name
+            certificate, ca_bundle, now, cluster=genesis.cluster, roles=(join_request.role,), name=join_request.name
         )
     except CertificateForeignError as error:
         raise EnrollmentError(
-            f"{error} If another authority has followed the one that this host knows, bring its ca.crt, and "
-            f"run: acp certs trust {quoted(node_dir)} ca.crt"
+            f"{error} If the CA was rotated, copy the new ca.crt to this host and run: acp admin certs trust "
+            f"{shell_quote(node_dir)} ca.crt"
         ) from error
-    voter = genesis.epoch.get(asked.name) if asked.role is Role.NODE else None
+    voter = genesis.epoch.get(join_request.name) if join_request.role is Role.NODE else None
     if voter is None or (node_dir / "config.toml").exists():
         return identity
-    if voter.public_key != asked.public_key and not known:
+    if voter.public_key != join_request.public_key and not has_genesis:
         raise EnrollmentError(
-            f"its genesis file has another key for {asked.name} than was made here: somebody has put in "
-            "theirs on the way. Do not start this cluster; compare the digests of the requests at the "
-            "authority."
+            f"the bundle's genesis file has a different key for {join_request.name} than this host generated, "
+            "so the join request was replaced in transit. Do not start this cluster. Compare the request "
+            "digests on the CA host."
         )
-    if voter.public_key == asked.public_key and voter.address != asked.address:
+    if voter.public_key == join_request.public_key and voter.address != join_request.address:
         raise EnrollmentError(
-            f"its genesis file has {asked.name} at {voter.address}, but the request said {asked.address}."
+            f"the bundle's genesis file has the address {voter.address} for {join_request.name}, but the join "
+            f"request has {join_request.address}."
         )
     return identity
 
 
-def _natural(name: str) -> list[Any]:
-    """Sort key that puts node-2 before node-10."""
+def _natural_sort_key(name: str) -> list[Any]:
+    """Return a sort key that orders node-2 before node-10."""
     return [int(word) if word.isdecimal() else word for word in re.split("([0-9]+)", name)]

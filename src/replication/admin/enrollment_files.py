@@ -1,16 +1,15 @@
-"""What travels when hosts enroll in a cluster: invitation, request, bundle. All are JSON files, and public.
+"""The public JSON files that hosts exchange with the certificate authority (CA) during enrollment.
 
-* **Invitation**, from the authority to every host: the cluster's name, its authority's certificate, and the nonce of
-  the genesis file to be. A genesis file serves as one too.
-* **Request** to join, from a host to the authority: who it wants to be, in which role, which authority it was invited
-  by, and a request to certify the transport key that it made. Nodes and executors add their Ed25519 public key with the
-  proof of possession, a node its address, and sign the whole with that key, so that nobody on the way can put in a
-  transport key of their own. The same request renews a certificate, and says of a later voter what `acp voters add`
-  asks for.
-* **Bundle**, back from the authority: the genesis file and the certificate.
+* The **invitation** goes from the CA to every host. It has the cluster name, the CA certificate and the nonce of the
+  future genesis file. The genesis file of an existing cluster also serves as an invitation.
+* The **join request** goes from a host to the CA. It has the requested name and role, the fingerprint of the inviting
+  CA, and a certificate signing request for the host's TLS key. Nodes and executors add their Ed25519 public key with a
+  proof of possession, and nodes add their address. Both sign the whole request, so an attacker cannot substitute a TLS
+  key in transit. A join request also renews a certificate, and describes a new voter to `acp admin voters add`.
+* The **bundle** goes from the CA back to the host. It has the genesis file and the TLS certificate.
 
-The readers are strict, and verify every signature; what they return can be relied on. Whether the sender is the one
-that was meant is for approvers: the file has to come from that host, or its digest has to be compared.
+The parsers are strict and verify the signatures of a join request, but they cannot establish who sent a file. The
+operator must get the file directly from the host, or compare its digest over another channel.
 """
 
 from __future__ import annotations
@@ -21,51 +20,80 @@ from typing import Final, TypeVar
 import msgspec
 
 from replication._util.addresses import is_address
-from replication._util.codec import Digest, Form, MalformedError, digest_of, from_file, signing_input, to_file
+from replication._util.codec import (
+    Digest,
+    MalformedError,
+    TaggedStruct,
+    decode_pretty,
+    digest_of,
+    encode_pretty,
+    signing_input,
+)
 from replication._util.names import is_voter_id
 from replication.crypto.keys import SigningKey, verify
-from replication.crypto.pki import check_authority, create_request, fingerprint, requested_key
+from replication.crypto.pki import check_ca, create_csr, csr_public_key, fingerprint
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
 from replication.schema.epochs import Voter, admit, prove_possession
-from replication.schema.genesis import Founders, Genesis, parse_genesis
+from replication.schema.genesis import Genesis, GenesisDocument, parse_genesis
 
 T = TypeVar("T")
 
-SIGNERS: Final = frozenset({Role.NODE, Role.EXECUTOR})
-"""The roles whose holders sign statements, with a key of their own."""
+SIGNING_ROLES: Final = frozenset({Role.NODE, Role.EXECUTOR})
+"""The roles that have their own Ed25519 key for signing statements."""
 
 
 class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):
-    """An invitation, request or bundle is invalid, or belongs to another cluster or host."""
+    """An enrollment or TLS certificate operation was rejected.
+
+    An invitation, join request or bundle is invalid, was modified in transit, or belongs to another cluster or host, or
+    a directory is not in the expected state. Follow the advice in the message, and copy the file from its source again
+    if it is damaged.
+    """
 
 
-class Invitation(Form, frozen=True, tag="invitation"):
-    """What a host needs to make its join request. `authority` is the CA certificate, PEM.
+class Invitation(TaggedStruct, frozen=True, tag="invitation"):
+    """The data that a host needs to create a join request.
 
-    Invitations are unsigned. A request therefore names the authority that invited it, and the real authority refuses
-    any other: this exposes an invitation that was replaced in transit.
+    Invitations are unsigned. A join request therefore includes the fingerprint of the inviting CA, and the real CA
+    rejects any other fingerprint. This detects an invitation that was replaced in transit.
+
+    Attributes:
+        name: The name of the cluster.
+        nonce: The nonce of the cluster's genesis file.
+        ca_certificate: The CA certificate, in PEM format.
     """
 
     name: str
     nonce: Digest
-    authority: str
+    ca_certificate: str
 
     @classmethod
     def to(cls, genesis: Genesis) -> Invitation:
-        """The invitation to an existing cluster."""
-        return cls(genesis.name, genesis.nonce, genesis.founders.ca_certificate)
+        """Return the invitation to an existing cluster."""
+        return cls(genesis.name, genesis.nonce, genesis.document.ca_certificate)
 
 
-class JoinRequest(Form, frozen=True, tag="joinrequest"):
-    """`authority` is the fingerprint of the one that invited, `tls_request` PEM. Key, possession and signature are
-    empty unless the role is one of `SIGNERS`, the address unless it is node.
+class JoinRequest(TaggedStruct, frozen=True, tag="joinrequest"):
+    """A host's request to the CA for a TLS certificate with a given name and role.
+
+    Attributes:
+        role: The requested role.
+        name: The requested name.
+        nonce: The nonce from the invitation.
+        ca_fingerprint: The SHA-256 fingerprint of the CA certificate in the invitation.
+        tls_request: The certificate signing request, in PEM format.
+        address: The HOST:PORT address of a node. Empty for other roles.
+        public_key: The Ed25519 public key. This and the following fields are empty unless the role is in
+            `SIGNING_ROLES`.
+        possession: The proof of possession of the Ed25519 private key.
+        signature: The Ed25519 signature over all other fields.
     """
 
     role: Role
     name: str
     nonce: Digest
-    authority: Digest
+    ca_fingerprint: Digest
     tls_request: str
     address: str = ""
     public_key: bytes = b""
@@ -74,50 +102,63 @@ class JoinRequest(Form, frozen=True, tag="joinrequest"):
 
     @cached_property
     def digest(self) -> str:
-        """SHA-256 in hex, for approvers to compare over another channel."""
+        """The hex SHA-256 digest of the request, which operators compare over another channel."""
         return digest_of(self)
 
     @property
     def signed(self) -> bytes:
-        """The bytes that `signature` covers: all other fields."""
+        """The bytes that `signature` covers: all other fields of the request."""
         return signing_input("joinrequest", msgspec.structs.replace(self, signature=b""))
 
 
-class Bundle(Form, frozen=True, tag="bundle"):
-    """The answer to a request: the text of the genesis file, and the certificate, PEM."""
+class Bundle(TaggedStruct, frozen=True, tag="bundle"):
+    """The CA's response to a join request: the text of the genesis file and a TLS certificate in PEM format."""
 
     genesis: str
     certificate: str
 
 
 def parse_invitation(raw: bytes) -> tuple[Invitation, Genesis | None]:
-    """The invitation in `raw`, or the genesis file of a cluster that exists, which serves as one. Raises
-    EnrollmentError, CertificateError, GenesisError.
+    """Parse an invitation, or a genesis file that is used as an invitation.
+
+    Returns:
+        The invitation, and the genesis file if `raw` is one.
+
+    Raises:
+        EnrollmentError: The file is malformed.
+        CertificateError: The CA certificate is invalid.
+        GenesisError: The genesis file is invalid.
     """
-    found = _read(raw, Founders | Invitation, "invitation")  # type: ignore[arg-type]  # a union is no type
-    if isinstance(found, Founders):
+    # mypy rejects a union as type[T].
+    parsed = _read(raw, GenesisDocument | Invitation, "invitation")  # type: ignore[arg-type]
+    if isinstance(parsed, GenesisDocument):
         genesis = parse_genesis(raw)
         return Invitation.to(genesis), genesis
-    check_authority(found.authority.encode())
-    return found, None
+    check_ca(parsed.ca_certificate.encode())
+    return parsed, None
 
 
 def make_request(
     invitation: Invitation, role: Role, name: str, address: str = "", key: SigningKey | None = None
 ) -> tuple[bytes, bytes]:
-    """A request, and the new private transport key (PEM) that it is about. A node gives its address and its key, an
-    executor its key, others neither.
+    """Generate a TLS key and a join request for it.
 
-    Raises EnrollmentError when the name or the address is none, or the role does not fit what is given.
+    A node passes `address` and `key`, an executor passes only `key`, and other roles pass neither.
+
+    Returns:
+        The encoded join request, and the TLS private key in PEM format.
+
+    Raises:
+        EnrollmentError: The name or address is invalid, or the arguments do not match the role.
     """
-    tls_request, tls_key = create_request(f"{role.value} {name}")
-    authority = fingerprint(invitation.authority.encode()).hex()
-    made = JoinRequest(role, name, invitation.nonce, authority, tls_request.decode("ascii"), address)
+    tls_request, tls_key = create_csr(f"{role.value} {name}")
+    ca_fingerprint = fingerprint(invitation.ca_certificate.encode()).hex()
+    request = JoinRequest(role, name, invitation.nonce, ca_fingerprint, tls_request.decode("ascii"), address)
     if key is not None:
         possession = prove_possession(key, name, invitation.nonce)
-        made = msgspec.structs.replace(made, public_key=key.public_key, possession=possession)
-        made = msgspec.structs.replace(made, signature=key.sign(made.signed))
-    raw = to_file(made)
+        request = msgspec.structs.replace(request, public_key=key.public_key, possession=possession)
+        request = msgspec.structs.replace(request, signature=key.sign(request.signed))
+    raw = encode_pretty(request)
     parse_request(raw)
     return raw, tls_key
 
@@ -125,38 +166,51 @@ def make_request(
 def parse_request(raw: bytes) -> JoinRequest:
     """Parse a join request and verify its signatures.
 
-    Raises EnrollmentError when it is not of the legal shape, or its signature does not verify; CertificateMalformedError
-    for the transport key's own request; KeyRefusedError, EpochError for the voter's key and its proof of possession.
+    Raises:
+        EnrollmentError: The request is malformed, or its signature is invalid.
+        CertificateMalformedError: The certificate signing request is invalid.
+        KeyRefusedError: The Ed25519 public key is invalid.
+        EpochError: The proof of possession is invalid.
     """
-    found = _read(raw, JoinRequest, "request")
-    if not is_voter_id(found.name):
-        raise EnrollmentError(f"{found.name!r:.100} cannot be a name. Use up to 64 of A-Z a-z 0-9 . _ - only.")
-    if (found.role is Role.NODE) != bool(found.address) or (found.address and not is_address(found.address)):
+    parsed = _read(raw, JoinRequest, "request")
+    if not is_voter_id(parsed.name):
+        raise EnrollmentError(f"Invalid name {parsed.name!r:.100}. Use 1 to 64 characters from A-Z a-z 0-9 . _ -")
+    if (parsed.role is Role.NODE) != bool(parsed.address) or (parsed.address and not is_address(parsed.address)):
         raise EnrollmentError(
-            f"{found.address!r:.200} cannot be the address of {found.name}. A node has one, "
-            "HOST:PORT, IPv6 as [address]:port; nobody else."
+            f"Invalid address {parsed.address!r:.200} for {parsed.name}. A node needs HOST:PORT, or "
+            "[ADDRESS]:PORT for IPv6. Other roles must not have an address."
         )
-    requested_key(found.tls_request.encode())
-    if (found.role in SIGNERS) != bool(found.public_key):
-        raise EnrollmentError(f"{found.name}: nodes and executors bring a key to sign with, and nobody else does")
-    if found.role in SIGNERS:
-        admit(Voter(found.name, found.public_key, found.possession), found.nonce)
-        if not verify(found.public_key, found.signature, found.signed):
+    csr_public_key(parsed.tls_request.encode())
+    if (parsed.role in SIGNING_ROLES) != bool(parsed.public_key):
+        raise EnrollmentError(
+            f"Invalid join request for {parsed.name}: a signing key is required for nodes and executors and not "
+            "allowed for other roles."
+        )
+    if parsed.role in SIGNING_ROLES:
+        admit(Voter(parsed.name, parsed.public_key, parsed.possession), parsed.nonce)
+        if not verify(parsed.public_key, parsed.signature, parsed.signed):
             raise EnrollmentError(
-                f"the request of {found.name} was changed after it was signed: its signature does not verify. "
-                "Have it made and sent again."
+                f"The join request for {parsed.name} has an invalid signature, so it was modified after it "
+                "was signed. Create and send the request again."
             )
-    return found
+    return parsed
 
 
 def parse_bundle(raw: bytes) -> tuple[Genesis, bytes]:
-    """The genesis file and the still unchecked certificate in a bundle. Raises EnrollmentError, GenesisError."""
-    found = _read(raw, Bundle, "bundle")
-    return parse_genesis(found.genesis.encode()), found.certificate.encode()
+    """Parse a bundle and return its genesis file and its TLS certificate, which is not yet verified.
+
+    Raises:
+        EnrollmentError: The bundle is malformed.
+        GenesisError: The genesis file is invalid.
+    """
+    parsed = _read(raw, Bundle, "bundle")
+    return parse_genesis(parsed.genesis.encode()), parsed.certificate.encode()
 
 
-def _read(raw: bytes, kind: type[T], what: str) -> T:
+def _read(raw: bytes, kind: type[T], description: str) -> T:
     try:
-        return from_file(raw, kind)
+        return decode_pretty(raw, kind)
     except MalformedError as error:
-        raise EnrollmentError(f"the {what} is not what acp has written: {error}. Copy the file again.") from error
+        raise EnrollmentError(
+            f"The {description} is malformed: {error}. Copy the file from its source again."
+        ) from error

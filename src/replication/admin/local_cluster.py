@@ -1,7 +1,7 @@
-"""Starts, finds and stops the processes of a cluster on this machine.
+"""Starting, finding and stopping the processes of a cluster on this host.
 
-A pid in a file proves nothing, since pids are used again after a while. Before a process is signalled, its
-command line in /proc has to name the node's node directory.
+The kernel reuses PIDs, so a PID file alone does not identify a node. A process is signaled only if its command line in
+/proc contains the node directory.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from typing import Final
 from replication.errors import OperatorError
 from replication.node.directory import NodeDirectory, read_pid
 
-STOP_SECONDS: Final = 10.0
-"""A node that has not ended by then after SIGTERM is killed; its record survives that."""
+STOP_TIMEOUT_SECONDS: Final = 10.0
+"""How long a node has to exit after SIGTERM before it is killed. The database survives a kill."""
 
 ACP: Final = (sys.executable, "-P", "-m", "replication.cli")
-"""`acp` as another process. -P: Python would look for modules in the working directory first, and run whatever others
-have put there.
+"""The command that runs `acp` in a subprocess.
+
+Without -P, Python would search the working directory first and could import modules that another user put there.
 """
 
 _POLL_SECONDS: Final = 0.05
@@ -33,74 +34,87 @@ _LOG_LINES: Final = 8
 
 
 def running_pid(node_dir: Path) -> int | None:
-    """The pid of the node that runs in `node_dir`, None when none does."""
+    """Return the PID of the node that is running in `node_dir`, or None if no node is running."""
     pid = read_pid(NodeDirectory(node_dir).pid)
     return pid if pid is not None and is_node_of(pid, node_dir) else None
 
 
 def is_node_of(pid: int, node_dir: Path) -> bool:
-    """Whether process `pid` was started as the node of `node_dir`, and has not ended."""
-    return _names(_command_line(pid), pid, node_dir)
+    """Return whether a PID belongs to a live process that was started as the node of `node_dir`."""
+    return _has_node_dir_argument(_command_line(pid), pid, node_dir)
 
 
 def _command_line(pid: int) -> bytes:
-    """The command line of a process; empty when it is about to end, or is gone."""
+    """Return the command line of a process, or empty bytes if the process is exiting or has exited."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return b""
 
 
-def _names(command_line: bytes, pid: int, node_dir: Path) -> bool:
-    """Whether a process with this command line was started as the node of `node_dir`."""
+def _has_node_dir_argument(command_line: bytes, pid: int, node_dir: Path) -> bool:
+    """Return whether any argument of a process's command line resolves to `node_dir`."""
     arguments = [os.fsdecode(word).removeprefix("--node-dir=") for word in command_line.split(b"\0")[1:] if word]
     try:
         base = Path(f"/proc/{pid}/cwd").readlink()
     except OSError:
         base = Path("/")
-    wanted = node_dir.resolve()
-    return any(base.joinpath(item).resolve() == wanted for item in arguments)
+    resolved = node_dir.resolve()
+    return any(base.joinpath(item).resolve() == resolved for item in arguments)
 
 
 def _has_ended(pid: int, node_dir: Path) -> bool:
-    """Whether the node has exited. An exiting process, whose command line is already empty, has not; a zombie has."""
+    """Return whether a node process has exited.
+
+    A zombie counts as exited. A process that is still exiting does not, although its command line is already empty.
+    """
     try:
         state = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[0]
     except (OSError, IndexError):
         return True
     command_line = _command_line(pid)
-    return state in ("Z", "X") or (bool(command_line) and not _names(command_line, pid, node_dir))
+    return state in ("Z", "X") or (bool(command_line) and not _has_node_dir_argument(command_line, pid, node_dir))
 
 
 def stop_pids(
-    running: Mapping[Path, int], *, seconds: float = STOP_SECONDS, report: Callable[[str], None] = lambda text: None
+    running: Mapping[Path, int],
+    *,
+    seconds: float = STOP_TIMEOUT_SECONDS,
+    report: Callable[[str], None] = lambda text: None,
 ) -> None:
-    """End the nodes of `running` (node_dir to pid): SIGTERM, a wait, then SIGKILL for whoever is left. Returns when all are
-    gone.
+    """Stop node processes with SIGTERM, then with SIGKILL after a timeout, and wait until they have exited.
+
+    Args:
+        running: The PID of each node, by node directory.
+        seconds: How long to wait after each signal.
+        report: A function that receives a message for each process that must be killed.
+
+    Raises:
+        OperatorError: A process is still running after SIGKILL.
     """
-    left = dict(running)
-    for number in (signal.SIGTERM, signal.SIGKILL):
-        for node_dir, pid in left.items():
-            if number is signal.SIGKILL:
-                report(f"{node_dir.name} (pid {pid}) did not stop within {seconds:g} s and is killed")
+    remaining = dict(running)
+    for signal_number in (signal.SIGTERM, signal.SIGKILL):
+        for node_dir, pid in remaining.items():
+            if signal_number is signal.SIGKILL:
+                report(f"{node_dir.name} (pid {pid}) did not stop within {seconds:g} s; sending SIGKILL")
             if is_node_of(pid, node_dir):
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, number)
-        give_up = time.monotonic() + seconds
-        while left := {node_dir: pid for node_dir, pid in left.items() if not _has_ended(pid, node_dir)}:
-            if time.monotonic() >= give_up:
+                    os.kill(pid, signal_number)
+        deadline = time.monotonic() + seconds
+        while remaining := {node_dir: pid for node_dir, pid in remaining.items() if not _has_ended(pid, node_dir)}:
+            if time.monotonic() >= deadline:
                 break
             time.sleep(_POLL_SECONDS)
-    if left:
-        names = ", ".join(f"{node_dir.name} (pid {pid})" for node_dir, pid in left.items())
-        raise OperatorError(f"These nodes cannot be stopped: {names}. Look at them with ps; the disk may hang.")
+    if remaining:
+        names = ", ".join(f"{node_dir.name} (pid {pid})" for node_dir, pid in remaining.items())
+        raise OperatorError(f"Cannot stop these nodes: {names}. Inspect them with ps. They may be blocked on disk I/O.")
 
 
 @dataclass(slots=True)
 class LocalCluster:
-    """Nodes started as children of this process, one for each node directory.
+    """A group of nodes that run as child processes, one per node directory.
 
-    Use as a context manager to have them stopped.
+    When used as a context manager, it stops the nodes on exit.
     """
 
     node_dirs: Sequence[Path]
@@ -113,48 +127,48 @@ class LocalCluster:
         self.stop()
 
     def start(self) -> list[Path]:
-        """Start every node that does not run yet; return the node directories of those that were started."""
+        """Start every node that is not already running, and return the directories of the started nodes."""
         started = [node_dir for node_dir in self.node_dirs if running_pid(node_dir) is None]
         for node_dir in started:
             self.children[node_dir] = spawn_publisher(node_dir) if is_gate(node_dir) else spawn_node(node_dir)
         return started
 
     def pids(self) -> dict[Path, int]:
-        """The pids of the children that are alive."""
+        """Return the PIDs of the running child processes, by node directory."""
         return {node_dir: child.pid for node_dir, child in self.children.items() if child.poll() is None}
 
     def ended(self) -> dict[Path, int]:
-        """Exit codes of the children that have ended."""
+        """Return the exit codes of the child processes that have exited, by node directory."""
         codes = {node_dir: child.poll() for node_dir, child in self.children.items()}
         return {node_dir: code for node_dir, code in codes.items() if code is not None}
 
     def stop(self, report: Callable[[str], None] = lambda text: None) -> None:
-        """Stop all children and wait until they are gone."""
+        """Stop all child processes and wait until they have exited."""
         stop_pids(self.pids(), report=report)
         for child in self.children.values():
-            child.wait()  # it has ended, or is about to: its exit code is wanted
+            child.wait()  # Reap the child so that its exit code is available.
 
     def require_alive(self) -> None:
-        """Raise `OperatorError` with the end of its log if a node has ended."""
+        """Raise `OperatorError`, with the last lines of the node's log, if any node has exited."""
         for node_dir, code in self.ended().items():
             raise with_log(
                 OperatorError(
-                    f"{node_dir.name} ended with exit code {code} while the cluster was starting. Its log "
-                    f"({NodeDirectory(node_dir).log}) ends with:"
+                    f"{node_dir.name} exited with code {code} while the cluster was starting. Last lines of "
+                    f"{NodeDirectory(node_dir).log}:"
                 ),
                 log_tail(node_dir),
             )
 
 
 def with_log(error: OperatorError, tail: str) -> OperatorError:
-    """The error with the lines of a log below it."""
+    """Attach log lines to an error as exception notes, and return the error."""
     for line in tail.splitlines():
         error.add_note(line.strip())
     return error
 
 
 def log_tail(node_dir: Path, lines: int = _LOG_LINES) -> str:
-    """The last lines of a node's log."""
+    """Return the last lines of a node's log file, indented for display."""
     try:
         text = (NodeDirectory(node_dir).log).read_text(encoding="utf-8", errors="replace")
     except OSError as error:
@@ -165,17 +179,21 @@ def log_tail(node_dir: Path, lines: int = _LOG_LINES) -> str:
 def spawn_node(
     node_dir: Path, command: Sequence[str] | None = None, environment: Mapping[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
-    """Start the node of `node_dir` as a child of this process; what it prints is added to its node.log.
+    """Start a node as a child process, and append its output to node.log in the node directory.
 
-    `command` runs something else in its place. It has to name the node directory, or it is never taken for the node.
+    Args:
+        node_dir: The node directory.
+        command: A command to run instead of `acp node run`. It must have the node directory as an argument, or the
+            process is not recognized as the node.
+        environment: The environment of the process. By default, it is inherited.
     """
-    own = (*ACP, "node", "run", "--node-dir", str(node_dir.resolve()))
+    default_command = (*ACP, "node", "run", "--node-dir", str(node_dir.resolve()))
     try:
         with (NodeDirectory(node_dir).log).open("ab") as log:
-            # A session of its own: Ctrl-C in the terminal reaches only us, and we stop the nodes in good
+            # In a new session the node does not receive Ctrl-C from the terminal, so this process can shut it down in
             # order.
-            return subprocess.Popen(  # noqa: S603  # our own interpreter and module, no shell
-                command or own,
+            return subprocess.Popen(  # noqa: S603  # Runs this interpreter without a shell.
+                command or default_command,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -183,25 +201,30 @@ def spawn_node(
                 env=environment,
             )
     except OSError as error:
-        raise OperatorError(f"{node_dir.name} cannot be started: {error.strerror}. Check {node_dir}.") from error
+        raise OperatorError(
+            f"Cannot start {node_dir.name}: {error.strerror}. Check that {node_dir} exists and is writable."
+        ) from error
 
 
 def is_executor(node_dir: Path) -> bool:
-    """Whether a node directory is an executor's, and no node's."""
+    """Return whether a directory belongs to an executor rather than a node."""
     return (node_dir / "executor.crt").exists()
 
 
 def is_gate(node_dir: Path) -> bool:
-    """Whether this is the gate directory of a local cluster, which is also the node directory of the process that keeps it."""
+    """Return whether a directory is the gate directory of a local cluster.
+
+    The gate directory also holds the PID file and the log of the status list publisher.
+    """
     return node_dir.name == "gate" and not NodeDirectory(node_dir).config.exists()
 
 
 def spawn_publisher(gate: Path) -> subprocess.Popen[bytes]:
-    """Start the process that keeps the gate directory of a local cluster up to date."""
+    """Start the process that publishes the status list to the gate directory of a local cluster."""
     directory = gate.resolve()
     directory.mkdir(exist_ok=True)
     child = spawn_node(
-        gate, (*ACP, "status-list", "publish", str(directory), "--dir", str(directory.parent), "--role", "viewer")
+        gate, (*ACP, "service", "publish", str(directory), "--dir", str(directory.parent), "--role", "viewer")
     )
     NodeDirectory(gate).pid.write_text(str(child.pid), encoding="ascii")
     return child

@@ -1,13 +1,16 @@
-"""`acp init`: a whole cluster by one command. That is enrollment (`enrollment`) with all hosts in one directory:
+"""Creation of a whole cluster in one directory, as `acp init` does it.
 
-    DIR/genesis.json            what everybody trusts; its SHA-256 is the cluster's id
-    DIR/ca/, clients/           the authority, whose key belongs off the nodes, and a client certificate for each role
-    DIR/executors/NAME/         one node directory an executor
-    DIR/node-K/                 one node directory a node, K from 1
-    DIR/ID/                     the same for a voter that came later (`acp enroll`)
+Provisioning runs every step of `enrollment` for all hosts and produces this layout:
 
-Where all nodes are on this machine, every operator may have each of them vote (`may_vote`): there is one
-approver to trust. A node for another host votes as told there, until its configuration says who else may.
+    DIR/genesis.json            the root of trust; its SHA-256 hash is the cluster ID
+    DIR/ca/                     the CA, whose key must not be copied to the nodes
+    DIR/clients/                a client TLS certificate for each role
+    DIR/executors/NAME/         a directory for each executor
+    DIR/node-K/                 a node directory for each node, numbered from 1
+    DIR/ID/                     a node directory for each voter added later (`acp admin enroll`)
+
+A node with a loopback address accepts votes from every operator, because one user controls the whole host anyway. Any
+other node accepts votes only from its own host until its `vote_allowlist` names other clients.
 """
 
 from __future__ import annotations
@@ -20,39 +23,58 @@ from pathlib import Path
 from typing import Any, Final
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.escape import quoted
+from replication._util.escape import shell_quote
 from replication.admin.addresses import ClusterPlanError, plan_addresses, plan_metrics
-from replication.admin.enrollment import BY_HAND, DEFAULT_RULES, finish, found, invite, request, require_empty
+from replication.admin.enrollment import (
+    DEFAULT_RULES,
+    MANUAL_POLICY,
+    create_genesis,
+    install,
+    invite,
+    request,
+    require_empty,
+)
 from replication.crypto.roles import Role
 from replication.errors import OperatorError
-from replication.node.config import MonitoringSettings, Timing, read_config, write_config
+from replication.node.config import MonitoringSettings, TimingSettings, read_config, write_config
 from replication.node.directory import NodeDirectory
-from replication.policy.settings import PolicySettings
+from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import MAX_VOTERS
-from replication.schema.genesis import Genesis, load_genesis
-from replication.schema.voting_rules import Rules
+from replication.schema.genesis import Genesis
+from replication.schema.voting_rules import ClusterRules
+from replication.verify.genesis_file import load_genesis
 
-__all__ = ["DEFAULT_RULES", "PolicySettings"]  # for whoever makes clusters: what it takes comes from here
+__all__ = ["DEFAULT_RULES", "PolicySettings"]  # Re-exported for callers of `provision_cluster`.
 
 CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR, Role.ENFORCER)
 
 
 def parse_policy(text: str) -> PolicySettings:
-    """A policy as the option --policy writes it. Raises `ClusterPlanError`."""
+    """Parse the value of the --policy option.
+
+    Raises:
+        ClusterPlanError: The value is malformed, or the policy file does not exist.
+    """
     kind, _, value = text.partition(":")
-    if kind == "manual" and not value:
-        return BY_HAND
-    if kind == "cel" and value:
+    if kind == PolicyKind.MANUAL and not value:
+        return MANUAL_POLICY
+    if kind == PolicyKind.CEL and value:
         if not Path(value).is_file():
-            raise ClusterPlanError(f"The policy file {value} does not exist. Give the path of a CEL policy (TOML).")
-        return PolicySettings("cel", value)
-    if kind == "python" and ":" in value:
-        return PolicySettings("python", entry=value)
-    if kind == "approvers" and (found := re.fullmatch(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)", value)):
-        return PolicySettings("approvers", group=found[1], approve=int(found[2]), reject=int(found[3]))
+            raise ClusterPlanError(
+                f"The policy file {value} does not exist. Specify the path of a CEL policy in TOML format."
+            )
+        return PolicySettings(PolicyKind.CEL, value)
+    if kind == PolicyKind.PYTHON and ":" in value:
+        return PolicySettings(PolicyKind.PYTHON, entry=value)
+    if kind == PolicyKind.APPROVERS and (
+        match := re.fullmatch(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)", value)
+    ):
+        return PolicySettings(
+            PolicyKind.APPROVERS, group=match[1], min_approvals=int(match[2]), min_rejections=int(match[3])
+        )
     raise ClusterPlanError(
-        f"{text!r:.200} is not a policy. Write manual, cel:FILE or python:package.module:callable; or "
-        "approvers:GROUP:YES:NO, with how many of the group must say either."
+        f"Invalid policy {text!r:.200}. Use manual, cel:FILE, python:package.module:callable, or "
+        "approvers:GROUP:APPROVALS:REJECTIONS."
     )
 
 
@@ -63,43 +85,56 @@ def provision_cluster(
     name: str = "agent-consensus",
     hosts: Sequence[str] = (),
     base_port: int | None = None,
-    policy: PolicySettings = BY_HAND,
+    policy: PolicySettings = MANUAL_POLICY,
     policies: Mapping[str, PolicySettings] | None = None,
-    rules: Rules = DEFAULT_RULES,
+    rules: ClusterRules = DEFAULT_RULES,
     executors: Sequence[str] = (),
     metrics: bool = False,
 ) -> Genesis:
-    """Make a cluster of `nodes` voters in `directory`, which must be empty or missing, and return its
-    genesis.
+    """Create the CA, the genesis file and all node directories of a new cluster.
 
-    `hosts` is one host, or HOST:PORT, for each node, or one host for all; without, all are on this machine.
-    Ports count up from `base_port`; without it, free ones are chosen (7001 and up with `hosts`). `policies`
-    overrides `policy` by voter id. `executors` are the ids of executors, who get node_dirs of their own. With
-    `metrics` every node serves them: on this machine at a free port of loopback, on another host at 9101, or
-    above where several nodes share one. If anything fails, what was made is removed again.
+    If any step fails, everything that was created is removed.
+
+    Args:
+        directory: The cluster directory, which must be empty or missing.
+        nodes: The number of voters.
+        name: The name of the cluster.
+        hosts: One HOST or HOST:PORT per node, or a single host for all nodes. By default, all nodes use loopback.
+        base_port: The first port on each host. The default is 7001 with `hosts`, and random free ports without.
+        policy: The default policy of the nodes.
+        policies: Policies that override `policy`, by voter ID.
+        rules: The voting rules.
+        executors: The IDs of the executors. Each executor gets its own directory.
+        metrics: Whether nodes serve metrics. A loopback node uses a free loopback port. Other nodes use port 9101,
+            counting up if they share a host.
+
+    Returns:
+        The genesis file of the new cluster.
 
     Raises:
-        ClusterPlanError: impossible numbers, hosts, ports or ids.
-        OperatorError: the directory is not empty or cannot be written, or a policy file is wrong.
+        ClusterPlanError: The node count, a host, a port or an ID is invalid.
+        OperatorError: The directory is not empty or not writable, or a policy file is invalid.
     """
     if not 1 <= nodes <= MAX_VOTERS:
         raise ClusterPlanError(
-            f"A cluster of {nodes} nodes is not possible. Choose 1 to {MAX_VOTERS}; 4 survive one fault."
+            f"Invalid node count {nodes}. Choose 1 to {MAX_VOTERS} nodes. It takes 4 nodes to tolerate one fault."
         )
     addresses = plan_addresses(nodes, hosts, base_port)
     voters = {f"node-{number}": address for number, address in enumerate(addresses, 1)}
-    chosen = {**dict.fromkeys(voters, policy), **(policies or {})}
-    if unknown := sorted(set(chosen) - set(voters)):
-        raise ClusterPlanError(f"There is no node {unknown[0]} to give a policy to. Nodes are {', '.join(voters)}.")
+    policy_by_voter = {**dict.fromkeys(voters, policy), **(policies or {})}
+    if unknown := sorted(set(policy_by_voter) - set(voters)):
+        raise ClusterPlanError(f"Cannot set a policy for unknown node {unknown[0]}. The nodes are {', '.join(voters)}.")
     require_empty(directory)
     existed = directory.exists()
     try:
-        genesis = _enroll(directory, name, voters, chosen, executors, rules)
-        timing = Timing() if hosts else _timing_on_one_machine(nodes)
-        metrics_at = plan_metrics(addresses) if metrics else [""] * nodes
-        for (voter, address), listen in zip(voters.items(), metrics_at, strict=True):
-            may_vote = None if is_loopback(split_address(address)[0]) else ()
-            configure(directory / voter, may_vote=may_vote, monitoring=MonitoringSettings(listen), timing=timing)
+        genesis = _enroll(directory, name, voters, policy_by_voter, executors, rules)
+        timing = TimingSettings() if hosts else _timing_on_one_machine(nodes)
+        metrics_addresses = plan_metrics(addresses) if metrics else [""] * nodes
+        for (voter, address), listen in zip(voters.items(), metrics_addresses, strict=True):
+            vote_allowlist = None if is_loopback(split_address(address)[0]) else ()
+            configure(
+                directory / voter, vote_allowlist=vote_allowlist, monitoring=MonitoringSettings(listen), timing=timing
+            )
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         if existed:
@@ -108,11 +143,13 @@ def provision_cluster(
     return genesis
 
 
-def _timing_on_one_machine(nodes: int) -> Timing:
-    """Longer timeouts and rarer retransmissions for large clusters whose nodes share a few processors."""
-    usual = Timing()
-    crowd = max(1, nodes // 8)
-    return replace(usual, idle_timeout_ms=crowd * usual.idle_timeout_ms, repeat_ms=crowd * usual.repeat_ms)
+def _timing_on_one_machine(nodes: int) -> TimingSettings:
+    """Return timing settings that are slowed down for large clusters whose nodes share a few CPUs."""
+    defaults = TimingSettings()
+    scale = max(1, nodes // 8)
+    return replace(
+        defaults, idle_timeout_ms=scale * defaults.idle_timeout_ms, retransmit_ms=scale * defaults.retransmit_ms
+    )
 
 
 def _enroll(
@@ -121,47 +158,55 @@ def _enroll(
     voters: Mapping[str, str],
     policies: Mapping[str, PolicySettings],
     executors: Sequence[str],
-    rules: Rules,
+    rules: ClusterRules,
 ) -> Genesis:
     """Run all steps of enrollment for every host, then delete the invitation and the bundles."""
     invitation = invite(directory, name)
     bundles = directory / "bundles"
     node_dirs = {id: directory / id for id in voters} | {id: directory / "executors" / id for id in executors}
-    asked = {
+    requests = {
         id: request(node_dir, invitation, Role.NODE if id in voters else Role.EXECUTOR, id, voters.get(id, ""))
         for id, node_dir in node_dirs.items()
     }
-    genesis = found(directory, [asked[id] for id in voters], [asked[id] for id in executors], rules, CLIENT_ROLES)
+    genesis = create_genesis(
+        directory, [requests[id] for id in voters], [requests[id] for id in executors], rules, CLIENT_ROLES
+    )
     for id, node_dir in node_dirs.items():
-        finish(node_dir, bundles / f"{id}.bundle.json", policies.get(id, BY_HAND))
+        install(node_dir, bundles / f"{id}.bundle.json", policies.get(id, MANUAL_POLICY))
     shutil.rmtree(bundles)
     invitation.unlink()
     return genesis
 
 
 def configure(node_dir: Path, **settings: Any) -> None:
-    """Change settings (fields of `NodeConfig`) of the node of `node_dir`, from its next start on. Raises
-    `ConfigError`.
+    """Update fields of `NodeConfig` in a node's config.toml. The changes apply when the node next starts.
+
+    Raises:
+        ConfigError: The existing configuration or a new value is invalid.
     """
     file = NodeDirectory(node_dir).config
     write_config(file, replace(read_config(file), **settings))
 
 
-def local_node_dirs(directory: Path) -> list[Path]:
-    """The node_dirs of all processes that `acp up` runs. Raises `OperatorError`."""
-    return [*node_node_dirs(directory), directory / "gate"]
+def list_process_dirs(directory: Path) -> list[Path]:
+    """Return the directories of all processes that `acp up` runs: the nodes and the status list publisher."""
+    return [*list_node_dirs(directory), directory / "gate"]
 
 
-def node_node_dirs(directory: Path) -> list[Path]:
-    """The node_dirs of a cluster directory's nodes, in the order of the genesis file, and then those of voters that
-    were added later. Raises `OperatorError`.
+def list_node_dirs(directory: Path) -> list[Path]:
+    """Return the node directories in a cluster directory.
+
+    The voters of the genesis file come first, in its order, followed by the voters that were added later.
+
+    Raises:
+        OperatorError: The directory is not a cluster directory.
     """
     genesis_file = directory / "genesis.json"
     if not genesis_file.is_file():
         raise OperatorError(
-            f"{directory} is not a cluster directory: it has no genesis.json. Make one with: acp init "
-            f"{quoted(directory)} --nodes 4"
+            f"{directory} is not a cluster directory: it has no genesis.json. To create a cluster, run: acp "
+            f"init {shell_quote(directory)} --nodes 4"
         )
     node_dirs = [directory / voter for voter in load_genesis(genesis_file).epoch.ids]
-    later = (file.parent for file in sorted(directory.glob("*/config.toml")) if file.parent not in node_dirs)
-    return [*node_dirs, *(node_dir for node_dir in later if read_config(node_dir / "config.toml").joins)]
+    added = (file.parent for file in sorted(directory.glob("*/config.toml")) if file.parent not in node_dirs)
+    return [*node_dirs, *(node_dir for node_dir in added if read_config(node_dir / "config.toml").joins)]

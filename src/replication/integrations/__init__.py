@@ -1,18 +1,21 @@
-"""Guards for agent frameworks: an agent that was voted out calls no more tools.
+"""Integrations that stop a quarantined or terminated agent from calling tools.
 
-Each module is for one framework and needs its package, which is not installed with this one:
+Each framework module requires that framework's package, which you install separately:
 
-| module | for | what to give it to |
+| Module | Framework | Usage |
 |---|---|---|
 | `langchain` | LangChain and LangGraph | `create_agent(middleware=[GateMiddleware(gate, "agent-7")])` |
 | `openai_agents` | OpenAI Agents | `Runner.run(hooks=GateHooks(gate, "agent-7"))` |
 | `pydantic_ai` | Pydantic AI | `Agent(capabilities=[GateCapability(gate, "agent-7")])` |
-| `claude_agent_sdk` | Claude Agent SDK | `guarded(ClaudeAgentOptions(...), gate, "agent-7")` |
-| `mcp` | servers with the MCP SDK | `MCPServer(extensions=[GateExtension(gate, caller)])` |
+| `claude_agent_sdk` | Claude Agent SDK | `with_gate(ClaudeAgentOptions(...), gate, "agent-7")` |
+| `mcp` | MCP SDK servers | `MCPServer(extensions=[GateExtension(gate, caller)])` |
 
-Each takes `monitors=` and `ask=` (`asking.AskOptions`): those tools then need a permit for every call.
+Every integration accepts `permits=` and `require_permit=` (see `PermitOptions`). Each call of a matching tool then
+needs a permit.
 
-All of them ask a `replication.gate.gate.Gate` before each tool call, and fail closed: if the guard itself breaks, the
-tool does not run. They stop an agent that goes through its framework. Whoever controls its process can leave them out.
-What must hold even then stands outside of it, as `acp supervise` does.
+The integrations check a `Gate` before each tool call and fail closed: if the check itself fails, the tool does not run.
+They stop only calls that go through the framework, and an attacker who controls the agent's process can bypass them. To
+enforce holds from outside the process, use `acp service supervise`.
+
+The package also contains `gateway`, the sidecar for HTTP gateways, and `mcp_voter`, which lets a language model vote.
 """

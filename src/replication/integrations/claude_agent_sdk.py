@@ -1,4 +1,4 @@
-"""Claude Agent SDK: `query(prompt=task, options=guarded(ClaudeAgentOptions(...), gate, "agent-7"))`.
+"""Claude Agent SDK: `query(prompt=task, options=with_gate(ClaudeAgentOptions(...), gate, "agent-7"))`.
 
 Each tool call is denied, with the reason, so that the agent can say why it stops. A hook that fails would let the call
 through: `on_failure="block"` turns that round, and a Claude Code that is too old for it refuses to connect.
@@ -35,97 +35,105 @@ from claude_agent_sdk import (
 )
 
 from replication.consensus.families import descendant
-from replication.gate.gate import Gate, GateClosedError
-from replication.integrations._common import AskOptions, ToolFilter
-from replication.schema.permits import PermitDeniedError, PermitPendingError
-from replication.schema.voting_rules import LONGEST_LIFE_MS
+from replication.errors import AgentBlockedError, PermitDeniedError, PermitPendingError
+from replication.gate.gate import Gate
+from replication.integrations._common import PermitOptions, ToolFilter
+from replication.schema.voting_rules import MAX_LIFETIME_MS
+
+__all__ = ["name_of", "with_gate"]
 
 MAX_CALLS: Final = 1024
-"""Calls that are remembered on their way from the hook to `can_use_tool`, where most never arrive."""
+"""The maximum number of calls tracked between the hook and `can_use_tool`. Most calls never reach the callback."""
 
 
-def guarded(options: ClaudeAgentOptions, gate: Gate, agent: str, **how: Unpack[AskOptions]) -> ClaudeAgentOptions:
-    """A copy of `options` with which `agent` calls tools only while the gate is open for it."""
-    guard = _ToolChecks(gate, agent, ToolFilter(**how), options.can_use_tool)
+def with_gate(
+    options: ClaudeAgentOptions, gate: Gate, agent: str, **permit_options: Unpack[PermitOptions]
+) -> ClaudeAgentOptions:
+    """Return a copy of `options` that lets `agent` call tools only while the gate allows it."""
+    checks = _ToolChecks(gate, agent, ToolFilter(**permit_options), options.can_use_tool)
     hooks = dict(options.hooks or {})
-    seconds = LONGEST_LIFE_MS / 1000 if how else None  # as long as approvers may take
-    ours = HookMatcher(hooks=[guard.judge, guard.insist], timeout=seconds, on_failure="block")
-    hooks["PreToolUse"] = [ours, *hooks.get("PreToolUse", ())]
-    if not how:
+    seconds = MAX_LIFETIME_MS / 1000 if permit_options else None  # as long as approvers may take
+    matcher = HookMatcher(hooks=[checks.check_call, checks.force_prompt], timeout=seconds, on_failure="block")
+    hooks["PreToolUse"] = [matcher, *hooks.get("PreToolUse", ())]
+    if not permit_options:
         return replace(options, hooks=hooks)
     if options.can_use_tool is None:  # the SDK would warn that ours misses allowed tools, which the hook sees
         warnings.filterwarnings("ignore", category=CanUseToolShadowedWarning)
-    return replace(options, hooks=hooks, can_use_tool=guard.can_use_tool)
+    return replace(options, hooks=hooks, can_use_tool=checks.can_use_tool)
 
 
 def name_of(agent: str, call: Mapping[str, Any]) -> str:
-    """The name of whoever makes a call, given as the input of a hook: `agent` or one of its sub-agents."""
+    """Return the name of the agent or sub-agent that makes a tool call, given the input of a hook."""
     if not call.get("agent_id"):  # the main thread may have a type too, but has no id
         return agent
     return descendant(agent, call.get("agent_type") or "subagent", call["agent_id"])
 
 
 class _ToolChecks:
-    """Two hooks, which Claude Code calls side by side, and `can_use_tool` around the application's `own`."""
+    """Two concurrent `PreToolUse` hooks, and a `can_use_tool` callback that wraps the application's own callback."""
 
-    def __init__(self, gate: Gate, agent: str, asking: ToolFilter, own: Any) -> None:
+    def __init__(self, gate: Gate, agent: str, tool_filter: ToolFilter, app_callback: Any) -> None:
         self._gate = gate
         self._agent = agent
-        self._asking = asking
-        self._own = own
+        self._filter = tool_filter
+        self._app_callback = app_callback
         self._deferred = defaultdict[str, asyncio.Future[bool]](asyncio.Future)
-        """What `judge` tells `insist`."""
+        """Whether `check_call` deferred each call. `force_prompt` waits for this result."""
         self._passed: dict[str, tuple[Mapping[str, Any], bool]] = {}
-        """Calls that `judge` has not denied, by id, and whether they still wait for approvers."""
+        """The calls that `check_call` did not deny, by ID, and whether each still awaits human approval."""
 
-    async def judge(self, call: Any, call_id: Any, _context: Any) -> Any:
-        told = self._deferred[_key(call)]
+    async def check_call(self, call: Any, call_id: Any, _context: Any) -> Any:
+        deferred = self._deferred[_key(call)]
         waits = False
         try:
-            await self._admit(call, call["tool_input"], wait=self._asking.wait or bool(call.get("agent_id")))
+            await self._admit(call, call["tool_input"], wait=self._filter.wait or bool(call.get("agent_id")))
         except PermitPendingError:
             waits = True
-        except (PermitDeniedError, GateClosedError) as error:
+        except (PermitDeniedError, AgentBlockedError) as error:
             return _decision("deny", str(error))
         finally:
-            if not told.done():
-                told.set_result(waits)
+            if not deferred.done():
+                deferred.set_result(waits)
         self._passed[call_id] = call, waits
         if len(self._passed) > MAX_CALLS:
             del self._passed[next(iter(self._passed))]
-        return _decision("defer", "it waits for approvers") if waits else {}  # not "allow": the settings still count
+        return (
+            _decision("defer", "the call is waiting for human approval") if waits else {}
+        )  # not "allow": the settings still count
 
-    async def insist(self, call: Any, _call_id: Any, _context: Any) -> Any:
+    async def force_prompt(self, call: Any, _call_id: Any, _context: Any) -> Any:
         try:
-            return _decision("ask", "it waits for approvers") if await self._deferred[_key(call)] else {}
+            return (
+                _decision("ask", "the call is waiting for human approval") if await self._deferred[_key(call)] else {}
+            )
         finally:
             del self._deferred[_key(call)]
 
     async def can_use_tool(self, tool: str, arguments: dict[str, Any], context: Any) -> Any:
         call, waits = self._passed.pop(context.tool_use_id, (None, False))
-        if self._own is None and not waits:
+        if self._app_callback is None and not waits:
             return PermissionResultDeny(message=f"{tool} is not among the allowed tools")
-        answer = await self._own(tool, arguments, context) if self._own else PermissionResultAllow()
-        if not isinstance(answer, PermissionResultAllow):
-            return answer
+        result = await self._app_callback(tool, arguments, context) if self._app_callback else PermissionResultAllow()
+        if not isinstance(result, PermissionResultAllow):
+            return result
         if call is None or call["tool_name"] != tool:
-            return PermissionResultDeny(message=f"the guard does not know this call of {tool}")
-        final = arguments if answer.updated_input is None else answer.updated_input
+            return PermissionResultDeny(message=f"this call of {tool} did not pass through the Agent Consensus hook")
+        final = arguments if result.updated_input is None else result.updated_input
         try:
             if waits or final != call["tool_input"]:
                 await self._admit(call, final, wait=True)
-            self._gate.require(name_of(self._agent, call))  # the application may have asked somebody, for hours
-        except (PermitDeniedError, GateClosedError) as error:
+            self._gate.require(name_of(self._agent, call))  # The application's callback may have taken hours.
+        except (PermitDeniedError, AgentBlockedError) as error:
             return PermissionResultDeny(message=str(error))
-        return answer
+        return result
 
     async def _admit(self, call: Mapping[str, Any], arguments: dict[str, Any], wait: bool) -> None:
         agent = name_of(self._agent, call)
         tool = call["tool_name"]
         self._gate.require(agent)
-        if monitors := self._asking.monitors_for(tool):
+        if permits := self._filter.client_for(tool):
             call_id = f"{call['session_id']} {call['tool_use_id']}"
-            await monitors.apermit(agent, tool, arguments, wait=wait, call_id=call_id, context=self._asking.context)
+            await permits.apermit(agent, tool, arguments, wait=wait, call_id=call_id, context=self._filter.context)
 
 
 def _key(call: Mapping[str, Any]) -> str:
@@ -133,5 +141,5 @@ def _key(call: Mapping[str, Any]) -> str:
 
 
 def _decision(decision: str, reason: str) -> Any:
-    said = {"permissionDecision": decision, "permissionDecisionReason": reason}
-    return {"hookSpecificOutput": {"hookEventName": "PreToolUse", **said}}
+    output = {"permissionDecision": decision, "permissionDecisionReason": reason}
+    return {"hookSpecificOutput": {"hookEventName": "PreToolUse", **output}}

@@ -1,15 +1,18 @@
-"""The gate as a service, for gateways that ask before they let a request through: nginx (`auth_request`), Envoy and
-agentgateway (`ext_authz` over HTTP), Traefik and Caddy (forward auth).
+"""The sidecar that authorizes requests for HTTP gateways.
 
-Whatever the method and path, the answer is about the agent that one header names: 200 if it may run, else 403. The
-gateway has to set that header, and to replace what the agent has sent under its name: who chooses its own id is never
-stopped. Refused are requests without the header, with two, and with a comma in it, as proxies make one of two.
+It works with nginx (`auth_request`), Envoy and agentgateway (`ext_authz` over HTTP), and Traefik and Caddy (forward
+auth).
 
-`X-Acp-State` says what is decided about the agent, and `X-Acp-Decision` by which proposals. An agent that is restricted
-gets 200: the gateway has to apply the restriction.
+For any method and path, the response is 200 if the agent named in a header may run, and 403 otherwise. The gateway must
+set that header and overwrite any value from the agent, because an agent that chooses its own ID can never be stopped. A
+request is denied if the header is missing, repeated, or contains a comma, which is how proxies merge repeated headers.
 
-Where the gateway also sets `X-Acp-Tool`, the request needs a permit, and its body is the arguments. The service asks
-for one, or takes the one in `X-Acp-Permit` (base64). `PermitEndpoint` lets the programs of this host use its enforcer.
+`X-Acp-State` has the agent status, and `X-Acp-Decision` lists the proposals that caused it. A restricted agent gets
+200, and the gateway must apply the restriction.
+
+If the gateway also sets `X-Acp-Tool`, the request needs a permit, and its body is the tool's arguments. The sidecar
+requests a permit, or redeems the base64-encoded permit in `X-Acp-Permit`. `PermitEndpoint` lets local programs request
+permits through the sidecar.
 """
 
 from __future__ import annotations
@@ -29,28 +32,28 @@ import msgspec
 
 from replication._util.codec import MalformedError, encode
 from replication._util.escape import printable
-from replication._util.http import Message, Receive, Send, serve_http, visit_of
+from replication._util.http import Message, Receive, Send, connection_of, serve_http
 from replication._util.listener import ListenError, listen_at
 from replication.api.convert import json_object
 from replication.consensus.model import EVERY_TARGET
-from replication.errors import OperatorError
-from replication.gate.gate import MAX_NAMED_HOLDS, Gate, GateState
+from replication.errors import OperatorError, PermitDeniedError, PermitPendingError
+from replication.gate.gate import MAX_NAMED_HOLDS, AgentStatus, Gate
 from replication.permits.client import PermitEnforcer, ToolCall
-from replication.schema.permits import PermitDeniedError, PermitPendingError, read_object
+from replication.schema.permits import read_object
 
-REST_SECONDS: Final = 3600
+KEEP_ALIVE_SECONDS: Final = 3600
 """Keep-alive timeout, longer than any gateway's: closing first could fail a request in flight."""
 
-MAX_TOLD: Final = 10_000
-"""Agents whose refusal is remembered, so that the log has a line when it begins and not one for each request."""
+MAX_LOGGED_DENIALS: Final = 10_000
+"""The maximum number of agents whose last denial is tracked, so that only the first denial is logged."""
 
 MAX_BODY_BYTES: Final = 1024 * 1024
-"""Arguments, and perhaps a permit with the certificate of a decision."""
+"""The maximum size of a request body, which holds the arguments and possibly a permit with a decision certificate."""
 
 BODY_SECONDS: Final = 10.0
 
 FORWARDED_TARGETS: Final = (b"x-forwarded-uri", b"x-original-uri", b"x-original-url")
-"""Where gateways that ask at a path of their own put the one that the agent wants."""
+"""The headers in which gateways pass the agent's original request URL."""
 
 PARTIAL_BODY: Final = (b"x-envoy-auth-partial-body", b"true")
 
@@ -60,8 +63,10 @@ logger = logging.getLogger(__name__)
 
 
 class GateService:
-    """The ASGI application. `header` names the agent. On the port `health_port`, if there is one, the answer is about
-    the service itself: a path could not tell, since agents choose paths.
+    """The ASGI application that responds to a gateway's authorization requests.
+
+    `header` is the header that names the agent. Requests on `health_port` are health checks. Health checks need a
+    separate port, because agents control the request path.
     """
 
     def __init__(
@@ -71,90 +76,101 @@ class GateService:
         self._enforcer = enforcer
         self._header = header.lower().encode()
         self._health_port = health_port
-        self._told: dict[str, tuple[str, ...]] = {}
+        self._logged_denials: dict[str, tuple[str, ...]] = {}
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer one request."""
-        visit_of(scope).used_by("gateways")  # what is used least goes first: shares by address could be had for nothing
-        is_about_us = self._health_port is not None and scope["server"][1] == self._health_port
+        """Handle an authorization request or a health check."""
+        connection_of(scope).mark_used(
+            "gateways"
+        )  # One shared quota that evicts idle connections first. Quotas by address would be easy to evade.
+        is_health_check = self._health_port is not None and scope["server"][1] == self._health_port
         try:
-            status, facts, text = self._health() if is_about_us else self.answer(scope["headers"])
-            if status == 200 and not is_about_us and any(name == b"x-acp-tool" for name, _ in scope["headers"]):
-                status, text = await self._admit(scope, receive, facts)
-        except Exception:  # a 500 is an open door for gateways that are set to go on without an answer
-            logger.exception("a request cannot be judged")
+            status, response_headers, text = self._health() if is_health_check else self.authorize(scope["headers"])
+            if status == 200 and not is_health_check and any(name == b"x-acp-tool" for name, _ in scope["headers"]):
+                status, text = await self._admit(scope, receive, response_headers)
+        except Exception:  # Gateways that fail open would let the request through on a 500.
+            logger.exception("cannot authorize a request")
             status = 403
-            facts = {}
-            text = "the gate failed, its log says why"
-        headers = {"Content-Type": "text/plain; charset=utf-8", **facts}
+            response_headers = {}
+            text = "internal error; see the sidecar's log"
+        headers = {"Content-Type": "text/plain; charset=utf-8", **response_headers}
         await _respond(send, status, headers, f"{printable(text)}\n".encode())
 
-    async def _admit(self, scope: Message, receive: Receive, facts: dict[str, str]) -> tuple[int, str]:
-        """Status and text for a tool call. While it waits for approvers, `facts` get the id with which to repeat it."""
+    async def _admit(self, scope: Message, receive: Receive, response_headers: dict[str, str]) -> tuple[int, str]:
+        """Check the permit for a tool call, and return the HTTP status and body.
+
+        While the call awaits human approval, the call ID for retries is added to `response_headers`.
+        """
         if self._enforcer is None:
             return 403, "the call needs a permit, and acp gate was started without --permits"
         headers = scope["headers"]
-        agent = _one(headers, self._header)
-        tool = _one(headers, b"x-acp-tool")
-        call_id = _one(headers, b"x-acp-call") or secrets.token_hex(16)
+        agent = _single_header(headers, self._header)
+        tool = _single_header(headers, b"x-acp-tool")
+        call_id = _single_header(headers, b"x-acp-call") or secrets.token_hex(16)
         try:
             # The gateway passes on the agent's own bytes, so they have to be the very bytes that are judged.
-            arguments, shown = read_object(await _body(receive)), b64decode(_one(headers, b"x-acp-permit")).decode()
-            _check_one_reading(scope, arguments)
-            await self._enforcer.admit(agent, ToolCall(tool, arguments, call_id=call_id, permit=shown or None))
+            arguments, presented = (
+                read_object(await _body(receive)),
+                b64decode(_single_header(headers, b"x-acp-permit")).decode(),
+            )
+            _check_unambiguous_arguments(scope, arguments)
+            await self._enforcer.admit(agent, ToolCall(tool, arguments, call_id=call_id, permit=presented or None))
         except (PermitDeniedError, MalformedError, ValueError) as error:
             if isinstance(error, PermitPendingError):
-                facts |= {"X-Acp-Call": call_id, "Retry-After": "1"}
+                response_headers |= {"X-Acp-Call": call_id, "Retry-After": "1"}
             return 403, str(error)
         return 200, f"{agent} may call {tool}"
 
-    def answer(self, headers: Iterable[tuple[bytes, bytes]]) -> tuple[int, dict[str, str], str]:
-        """Status, headers and text for a request with these headers."""
-        agent = _one(headers, self._header)
+    def authorize(self, headers: Iterable[tuple[bytes, bytes]]) -> tuple[int, dict[str, str], str]:
+        """Check the agent named in the request headers, and return the HTTP status, headers and body."""
+        agent = _single_header(headers, self._header)
         if agent in ("", EVERY_TARGET):
-            text = f"the gateway has to name one agent in the header {self._header.decode()}, and no other"
-            return self._refuse("", {}, text)
-        found = self._gate.check(agent)
-        facts = {"X-Acp-State": found.state.value}
-        if found.holds:
-            facts["X-Acp-Decision"] = ", ".join(hold.proposal_id for hold in found.holds[:MAX_NAMED_HOLDS])
-        if not found.is_open:
-            return self._refuse(agent, facts, f"{agent} may not run: {found.why}")
-        self._told.pop(agent, None)
-        return 200, facts, f"{agent} may run: {found.why}"
+            text = f"the gateway must name exactly one agent in the header {self._header.decode()}"
+            return self._deny("", {}, text)
+        agent_status = self._gate.check(agent)
+        response_headers = {"X-Acp-State": agent_status.status.value}
+        if agent_status.holds:
+            response_headers["X-Acp-Decision"] = ", ".join(
+                hold.proposal_id for hold in agent_status.holds[:MAX_NAMED_HOLDS]
+            )
+        if not agent_status.allowed:
+            return self._deny(agent, response_headers, f"{agent} may not run: {agent_status.reason}")
+        self._logged_denials.pop(agent, None)
+        return 200, response_headers, f"{agent} may run: {agent_status.reason}"
 
-    def _refuse(self, agent: str, facts: dict[str, str], text: str) -> tuple[int, dict[str, str], str]:
-        if self._told.get(agent) != (told := tuple(facts.values())):
-            if len(self._told) >= MAX_TOLD:
-                self._told.clear()
-            self._told[agent] = told
-            logger.warning("refused: %s", text)
-        return 403, facts, text
+    def _deny(self, agent: str, response_headers: dict[str, str], text: str) -> tuple[int, dict[str, str], str]:
+        if self._logged_denials.get(agent) != (denial := tuple(response_headers.values())):
+            if len(self._logged_denials) >= MAX_LOGGED_DENIALS:
+                self._logged_denials.clear()
+            self._logged_denials[agent] = denial
+            logger.warning("denied: %s", text)
+        return 403, response_headers, text
 
     def _health(self) -> tuple[int, dict[str, str], str]:
-        """Whether the directory can be trusted. That every agent is stopped is no fault of the service."""
-        found = self._gate.check_all()
-        return (503, {}, found.why) if found.state is GateState.UNVERIFIABLE else (200, {}, "the gate answers")
+        """Report whether the status list can be verified. A hold on every agent does not make the sidecar unhealthy."""
+        agent_status = self._gate.check_all()
+        return (503, {}, agent_status.reason) if agent_status.status is AgentStatus.UNVERIFIABLE else (200, {}, "ok")
 
 
 class PermitEndpoint:
-    """The ASGI application for `POST /permit`, with a `ToolCall` as body and the agent in `X-Agent-Id`. 200: the
-    permit; 409: the call waits for approvers; 403: it is refused; 400: it is malformed.
+    """The ASGI application for `POST /permit`, which takes a `ToolCall` body and the agent in `X-Agent-Id`.
 
-    It has an address of its own: where gateways ask, agents choose the path, and any 200 lets them through.
+    The status is 200 with the permit, 409 while the call awaits human approval, 403 if it is denied, or 400 if it is
+    malformed. The endpoint needs its own address, because agents control the path of gateway requests and any 200 lets
+    them through.
     """
 
     def __init__(self, enforcer: PermitEnforcer) -> None:
         self._enforcer = enforcer
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer one request."""
-        visit_of(scope).used_by("agents")
-        status, answer = await self._answer(scope, receive)
-        await _respond(send, status, {"Content-Type": "application/json"}, encode(answer))
+        """Handle a permit request."""
+        connection_of(scope).mark_used("agents")
+        status, body = await self._handle(scope, receive)
+        await _respond(send, status, {"Content-Type": "application/json"}, encode(body))
 
-    async def _answer(self, scope: Message, receive: Receive) -> tuple[int, object]:
-        agent = _one(scope["headers"], b"x-agent-id")
+    async def _handle(self, scope: Message, receive: Receive) -> tuple[int, object]:
+        agent = _single_header(scope["headers"], b"x-agent-id")
         try:
             if (scope["method"], scope["path"]) != ("POST", "/permit") or not agent:
                 raise ValueError("send POST /permit, and name one agent in the header X-Agent-Id")
@@ -170,26 +186,26 @@ class PermitEndpoint:
             return 400, {"reason": MalformedError.reason, "message": printable(str(error))}
 
 
-def _one(headers: Iterable[tuple[bytes, bytes]], wanted: bytes) -> str:
-    """The value of a header; empty unless there is exactly one."""
+def _single_header(headers: Iterable[tuple[bytes, bytes]], wanted: bytes) -> str:
+    """Return the value of a header, or an empty string unless the header has exactly one value."""
     values = [value.decode("latin-1") for name, value in headers if name == wanted]
     return values[0] if len(values) == 1 and "," not in values[0] else ""
 
 
-def _check_one_reading(scope: Message, arguments: object) -> None:
-    """Raise ValueError if the tool's server could find other arguments in a request than its body has as JSON."""
+def _check_unambiguous_arguments(scope: Message, arguments: object) -> None:
+    """Raise `ValueError` if the tool's server could read different arguments from a request than its JSON body has."""
     headers = scope["headers"]
     # Read as a form, {"note":"&amount=9000&"} has an amount.
-    if not re.fullmatch(r"application/json(; ?charset=utf-8)?", _one(headers, b"content-type").lower()):
-        raise ValueError("the Content-Type has to be application/json, and the gateway has to pass it on")
+    if not re.fullmatch(r"application/json(; ?charset=utf-8)?", _single_header(headers, b"content-type").lower()):
+        raise ValueError("the Content-Type must be application/json, and the gateway must forward it")
     if scope["query_string"] or any(name in FORWARDED_TARGETS and b"?" in value for name, value in headers):
-        raise ValueError("all arguments belong into the body, and none into the query")
+        raise ValueError("all arguments must be in the body, not in the query string")
     if any(name == b"content-encoding" or (name, value) == PARTIAL_BODY for name, value in headers):
-        raise ValueError("the body has to be shown whole, and not encoded")
+        raise ValueError("the gateway must forward the complete body without a content encoding")
     values = [arguments]
     for value in values:
         if isinstance(value, dict) and len({name.casefold() for name in value}) < len(value):  # one field for Go, .NET
-            raise ValueError("names in the body have to differ in more than case")
+            raise ValueError("keys in the body must not differ only in case")
         values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
 
 
@@ -201,7 +217,7 @@ async def _body(receive: Receive) -> bytes:
                 body += part["body"]
                 if not part["more_body"]:
                     return bytes(body)
-    raise ValueError(f"the body has to arrive within {BODY_SECONDS:g} s, and to have at most {MAX_BODY_BYTES} bytes")
+    raise ValueError(f"the body must arrive within {BODY_SECONDS:g} s and must not exceed {MAX_BODY_BYTES} bytes")
 
 
 async def _respond(send: Send, status: int, headers: dict[str, str], body: bytes) -> None:
@@ -217,31 +233,36 @@ async def serve(
     health: str | None = None,
     permits: tuple[str, PermitEnforcer] | None = None,
 ) -> None:
-    """Answer until this is cancelled: gateways at `listen`, and programs at the address in `permits`, each HOST:PORT
-    or unix:PATH. `health` is another HOST:PORT.
+    """Run the sidecar until the task is canceled.
 
-    Raises OperatorError if one cannot be listened at.
+    It serves gateways at `listen` and local programs at the address in `permits`, each HOST:PORT or unix:PATH. `health`
+    is a separate HOST:PORT.
+
+    Raises:
+        OperatorError: An address cannot be bound.
     """
     async with contextlib.AsyncExitStack() as stack:
-        places = [] if listen is None else [stack.enter_context(_listener(listen, "--listen"))]
+        listeners = [] if listen is None else [stack.enter_context(_listener(listen, "--listen"))]
         port = None
         enforcer = None
         served = dict[object, list[socket.socket]]()
         if health is not None:
-            places.append(stack.enter_context(listen_at(health, "--health")))
-            port = places[-1].getsockname()[1]
-            if listen is not None and port == places[0].getsockname()[1]:
-                raise OperatorError(f"{health} has the port of {listen}. Give --health a port of its own.")
+            listeners.append(stack.enter_context(listen_at(health, "--health")))
+            port = listeners[-1].getsockname()[1]
+            if listen is not None and port == listeners[0].getsockname()[1]:
+                raise OperatorError(
+                    f"The health address {health} uses the same port as {listen}. Choose a different port for --health."
+                )
         if permits is not None:
             address, enforcer = permits
             stack.push_async_callback(enforcer.close)
             served[PermitEndpoint(enforcer)] = [stack.enter_context(_listener(address, "--permits"))]
-        if places:
-            served[GateService(gate, header, port, enforcer)] = places
+        if listeners:
+            served[GateService(gate, header, port, enforcer)] = listeners
         logger.info("answering at %s", " and ".join(filter(None, (listen, permits[0] if permits else None))))
         async with asyncio.TaskGroup() as group:
             for application, sockets in served.items():
-                group.create_task(serve_http(application, *sockets, rest_seconds=REST_SECONDS))
+                group.create_task(serve_http(application, *sockets, keep_alive_seconds=KEEP_ALIVE_SECONDS))
 
 
 def _listener(address: str, option: str) -> socket.socket:
@@ -250,7 +271,7 @@ def _listener(address: str, option: str) -> socket.socket:
 
 
 def _unix_listener(path: Path, option: str) -> socket.socket:
-    """Listen on a Unix socket that anyone who can reach it may use, replacing a stale one. Raises ListenError."""
+    """Listen on a world-writable Unix socket, replacing a stale socket file. Raise `ListenError` on failure."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         with socket.socket(socket.AF_UNIX) as probe:
@@ -261,6 +282,6 @@ def _unix_listener(path: Path, option: str) -> socket.socket:
         path.chmod(0o666)
     except OSError as error:
         raise ListenError(
-            f"Nobody can listen at {path}: {error.strerror}. Another place is set with {option}."
+            f"Cannot listen on {path}: {error.strerror}. Choose another address with {option}."
         ) from error
     return listener

@@ -1,15 +1,18 @@
 """LangChain and LangGraph: `create_agent(model, tools, middleware=[GateMiddleware(gate, "agent-7")])`.
 
-The run ends with GateClosedError. In a graph of your own, give both methods to its tools: `ToolNode(tools,
-wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)`.
+If the gate denies the agent, the run ends with `GateClosedError`. In a custom graph, pass both methods to the tool
+node: `ToolNode(tools, wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call)`.
 
-Give the same middleware to sub-agents. A subgraph in the node `researcher` is `agent-7/researcher`. An agent that a
-tool invokes is below the tool's caller, under its own name (`create_agent(name=...)`) or else that of the tool.
+Pass the same middleware to sub-agents. A subgraph in the node `researcher` is named `agent-7/researcher`. An agent that
+a tool invokes is a descendant of the tool's caller, with its own name (`create_agent(name=...)`) or else the tool's
+name.
 
-The model is told why a permit was refused. A call that waits for approvers interrupts a run that has a `thread_id`. Resume
-it at any time, with `invoke(None, config)`: that allows nothing, and it is interrupted again until they have decided.
-LangGraph then repeats the whole node. So a call waits in place where that would repeat another: beside it in a
-`ToolNode` of your own, or above it. Put the guard last among the middleware: what follows it could change the call.
+If a permit is denied, the model receives the reason. A call that needs human approval interrupts a run that has a
+`thread_id`. You can resume the run at any time with `invoke(None, config)`. Resuming grants nothing: the run is
+interrupted again until the approvers have decided. LangGraph repeats the whole node on resume, so a call blocks instead
+if an interrupt would repeat a sibling call in a custom `ToolNode` or an enclosing call.
+
+Put this middleware last, because later middleware could change the call.
 """
 
 from __future__ import annotations
@@ -25,18 +28,20 @@ from langchain_core.utils.function_calling import convert_to_openai_tool
 from langgraph.types import interrupt
 
 from replication.consensus.families import descendant
+from replication.errors import PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.integrations._common import AskOptions, ToolFilter, as_declared
-from replication.schema.permits import PermitDeniedError, PermitPendingError
+from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
+
+__all__ = ["GateMiddleware"]
 
 
 class _RunningTool(NamedTuple):
-    """A tool call under way, as a graph that the tool invokes needs to know it."""
+    """A tool call in progress, with the context that a graph invoked by the tool needs."""
 
     root: str
-    """The name that its middleware was given."""
+    """The agent name that was passed to the call's middleware."""
     agents: tuple[str, ...]
-    """Whose tool calls led to this one, and last who makes it."""
+    """The agents whose tool calls led to this call, ending with the calling agent."""
     nodes: tuple[str, ...]
     graph: str | None
     tool: str
@@ -44,67 +49,73 @@ class _RunningTool(NamedTuple):
     """Whether an interrupt would repeat no other call that needs a permit."""
 
 
-_under_way: ContextVar[_RunningTool | None] = ContextVar("tool_call", default=None)
+_current_call: ContextVar[_RunningTool | None] = ContextVar("tool_call", default=None)
 
 
 class GateMiddleware(AgentMiddleware):
-    """Lets `agent` call tools only while the gate is open for it."""
+    """LangChain middleware that lets `agent` call tools only while the gate allows it."""
 
-    def __init__(self, gate: Gate, agent: str, **options: Unpack[AskOptions]) -> None:
+    def __init__(self, gate: Gate, agent: str, **options: Unpack[PermitOptions]) -> None:
         super().__init__()
         self._gate = gate
-        self._asking = ToolFilter(**options)
+        self._filter = ToolFilter(**options)
         self._agent = agent
 
     def wrap_tool_call(self, request: Any, handler: Callable[[Any], Any]) -> Any:
-        """Before a tool call of `invoke` and `stream`."""
+        """Check the gate and any required permit before a tool call in `invoke` or `stream`."""
         with self._admitted(request) as call:
-            if monitors := self._asking.monitors_for(call.tool):
+            if permits := self._filter.client_for(call.tool):
                 try:
-                    question = self._question(call, request)
+                    permit_args = self._permit_arguments(call, request)
                     try:
-                        monitors.permit(**question)
+                        permits.permit(**permit_args)
                     except PermitPendingError as pending:
-                        monitors.permit(**_after_interrupt(question, pending))
+                        permits.permit(**_after_interrupt(permit_args, pending))
                 except PermitDeniedError as error:
-                    return _refusal(request, error)
+                    return _denial_message(request, error)
             return handler(request)
 
     async def awrap_tool_call(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Before a tool call of `ainvoke` and `astream`."""
+        """Check the gate and any required permit before a tool call in `ainvoke` or `astream`."""
         with self._admitted(request) as call:
-            if monitors := self._asking.monitors_for(call.tool):
+            if permits := self._filter.client_for(call.tool):
                 try:
-                    question = self._question(call, request)
+                    permit_args = self._permit_arguments(call, request)
                     try:
-                        await monitors.apermit(**question)
+                        await permits.apermit(**permit_args)
                     except PermitPendingError as pending:
-                        await monitors.apermit(**_after_interrupt(question, pending))
+                        await permits.apermit(**_after_interrupt(permit_args, pending))
                 except PermitDeniedError as error:
-                    return _refusal(request, error)
+                    return _denial_message(request, error)
             return await handler(request)
 
-    def _question(self, call: _RunningTool, request: Any) -> dict[str, Any]:
+    def _permit_arguments(self, call: _RunningTool, request: Any) -> dict[str, Any]:
         agent = call.agents[-1]
         thread = request.runtime.config.get("configurable", {}).get("thread_id")
         schema = convert_to_openai_tool(request.tool)["function"].get("parameters", {}) if request.tool else {}
-        arguments = as_declared(agent, call.tool, request.tool_call["args"], schema)
-        named = {"call_id": f"{thread} {request.tool_call['id']}", "wait": self._asking.wait or not call.may_pause}
-        how = {} if thread is None else named
-        return {"agent": agent, "tool": call.tool, "arguments": arguments, "context": self._asking.context, **how}
+        arguments = normalize_arguments(agent, call.tool, request.tool_call["args"], schema)
+        named = {"call_id": f"{thread} {request.tool_call['id']}", "wait": self._filter.wait or not call.may_pause}
+        resume_args = {} if thread is None else named
+        return {
+            "agent": agent,
+            "tool": call.tool,
+            "arguments": arguments,
+            "context": self._filter.context,
+            **resume_args,
+        }
 
     @contextmanager
     def _admitted(self, request: Any) -> Iterator[_RunningTool]:
-        """Ask the gate, and say who makes the call. Raises GateClosedError."""
-        call = self._locate(request, _under_way.get())
+        """Check the gate for the calling agent and its parents, or raise `GateClosedError`, and track the call."""
+        call = self._locate(request, _current_call.get())
         for agent in reversed(call.agents):  # a sub-agent that was given an unrelated name still stops with its caller
             self._gate.require(agent)
-        needs_permit = self._asking.monitors_for(call.tool) is not None
-        token = _under_way.set(call._replace(may_pause=call.may_pause and not needs_permit))
+        needs_permit = self._filter.client_for(call.tool) is not None
+        token = _current_call.set(call._replace(may_pause=call.may_pause and not needs_permit))
         try:
             yield call
         finally:
-            _under_way.reset(token)
+            _current_call.reset(token)
 
     def _locate(self, request: Any, outer: _RunningTool | None) -> _RunningTool:
         metadata = request.runtime.config.get("metadata", {})
@@ -124,21 +135,25 @@ class GateMiddleware(AgentMiddleware):
 
 
 def _is_alone(request: Any) -> bool:
-    """Whether a call has its task to itself: it was sent there, as by `create_agent`, or there is no other."""
+    """Return whether a tool call is the only call in its LangGraph task."""
     if "__pregel_push" in request.runtime.config.get("metadata", {}).get("langgraph_path", ()):
         return True
     state = request.state
     messages = state.get("messages") if isinstance(state, dict) else getattr(state, "messages", state)
-    calls = [one.tool_calls for one in messages if hasattr(one, "tool_calls")] if isinstance(messages, list) else []
+    calls = (
+        [message.tool_calls for message in messages if hasattr(message, "tool_calls")]
+        if isinstance(messages, list)
+        else []
+    )
     return bool(calls) and len(calls[-1]) == 1
 
 
-def _after_interrupt(question: dict[str, Any], pending: PermitPendingError) -> dict[str, Any]:
-    """Pause the run. LangGraph runs the call again when it is resumed, and this returns if it was given a value."""
+def _after_interrupt(permit_args: dict[str, Any], pending: PermitPendingError) -> dict[str, Any]:
+    """Interrupt the run, and return the arguments for a blocking permit request if it is resumed with a value."""
     interrupt({"proposal_id": pending.proposal_id, "message": str(pending)})
-    return {**question, "wait": True}
+    return {**permit_args, "wait": True}
 
 
-def _refusal(request: Any, error: PermitDeniedError) -> Any:
+def _denial_message(request: Any, error: PermitDeniedError) -> Any:
     call = request.tool_call
     return ToolMessage(str(error), tool_call_id=call["id"], name=call["name"], status="error")

@@ -1,12 +1,15 @@
-"""Servers with the MCP SDK: `MCPServer("files", extensions=[GateExtension(gate, caller)])`.
+"""MCP SDK servers: `MCPServer("files", extensions=[GateExtension(gate, caller)])`.
 
-The server serves many agents, so `caller` says who is calling: from what the transport has proven, such as the token or
-certificate of a connection, and never from what the agent says of itself. For a server that one agent has started for
-itself, that is `lambda context: "agent-7"`. The agent gets an error with the reason, and the tool does not run.
+A server can serve many agents, so `caller` returns the name of the calling agent. Derive the name from what the
+transport authenticated, such as a token or a TLS certificate, and never from data that the agent sends. For a server
+that only one agent uses, pass `lambda context: "agent-7"`. A denied agent gets an error with the reason, and the tool
+does not run.
 
-For tools that need a permit the server asks by itself, and waits for approvers as long as its client does. Or it takes the
-permit that the client has put into `_meta`, under `PERMIT_KEY`: that has to name the arguments with their defaults, and
-to say of the run what the server's own `context` says. Put the extension last: what follows it could change the call.
+For a tool that needs a permit, the server requests the permit and waits for approvers as long as its client waits.
+Alternatively, the server redeems a permit that the client put in `_meta` under `PERMIT_KEY`. That permit must include
+the default arguments and the server's own `context`.
+
+Put this extension last, because later extensions could change the call.
 """
 
 from __future__ import annotations
@@ -22,11 +25,13 @@ from mcp.server.extension import Extension
 from mcp.server.mcpserver import MCPServer
 from mcp_types import CallToolRequestParams, CallToolResult, TextContent
 
-from replication.errors import CallerError
+from replication.errors import CallerError, PermitDeniedError
 from replication.gate.gate import Gate
-from replication.integrations._common import AskOptions, ToolFilter, as_declared
+from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
 from replication.permits.client import PermitClient
-from replication.schema.permits import PermitDeniedError, read_object, refusal
+from replication.schema.permits import permit_denied, read_object
+
+__all__ = ["PERMIT_KEY", "GateExtension"]
 
 PERMIT_KEY: Final = "agent-consensus/permit"
 
@@ -34,9 +39,9 @@ Context = ServerRequestContext[Any, Any]
 
 
 class GateExtension(Extension):
-    """Answers tool calls only of agents for which the gate is open.
+    """An MCP server extension that serves tool calls only for agents that the gate allows.
 
-    With `ask` it needs `server=lambda: server`, to read what the tools declare: the SDK does not tell an extension.
+    `require_permit` also needs `server=lambda: server`, because the SDK does not give extensions the tools' schemas.
     """
 
     identifier = "agent-consensus/gate"
@@ -47,50 +52,53 @@ class GateExtension(Extension):
         caller: Callable[[Context], str],
         *,
         server: Callable[[], MCPServer] | None = None,
-        **options: Unpack[AskOptions],
+        **options: Unpack[PermitOptions],
     ) -> None:
-        if options.get("ask") and server is None:
-            raise CallerError("With ask=, also give server=lambda: server, the MCPServer that gets this extension.")
+        if options.get("require_permit") and server is None:
+            raise CallerError(
+                "require_permit= also needs server=lambda: server, which returns the MCPServer that uses this "
+                "extension."
+            )
         self._server = server
         self._gate = gate
-        self._asking = ToolFilter(**options)
+        self._filter = ToolFilter(**options)
         self._caller = caller
 
     async def intercept_tool_call(
         self, params: CallToolRequestParams, ctx: Context, call_next: Callable[[Context], Awaitable[Any]]
     ) -> Any:
-        """Before a tool call."""
-        answer = self._gate.check(self._caller(ctx))
-        if not answer.is_open:
-            return _refusal(f"{answer.target} may not run: {answer.why}")
-        if monitors := self._asking.monitors_for(params.name):
+        """Check the gate and any required permit before a tool call."""
+        status = self._gate.check(self._caller(ctx))
+        if not status.allowed:
+            return _error_result(f"{status.agent} may not run: {status.reason}")
+        if permits := self._filter.client_for(params.name):
             try:
-                await self._admit(monitors, answer.target, params)
+                await self._admit(permits, status.agent, params)
             except PermitDeniedError as error:
-                return _refusal(str(error))
+                return _error_result(str(error))
         return await call_next(ctx)
 
-    async def _admit(self, monitors: PermitClient, agent: str, params: CallToolRequestParams) -> None:
+    async def _admit(self, permits: PermitClient, agent: str, params: CallToolRequestParams) -> None:
         tool = params.name
-        context = self._asking.context
+        context = self._filter.context
         tools = await self._server().list_tools() if self._server else []
-        schema = next((one.input_schema for one in tools if one.name == tool), None)
+        schema = next((listed_tool.input_schema for listed_tool in tools if listed_tool.name == tool), None)
         if schema is None:
-            raise refusal(agent, tool, "the server lists no such tool")
+            raise permit_denied(agent, tool, "the server lists no such tool")
         fields = schema.get("properties", {})
         sent = params.arguments or {}
         params.arguments = {name: _unpacked(sent[name], fields.get(name, {})) for name in sent}  # the handler's too
-        call = agent, tool, as_declared(agent, tool, params.arguments, schema)
-        if (shown := (params.meta or {}).get(PERMIT_KEY)) is None:
-            await monitors.apermit(*call, context=context)
+        call = agent, tool, normalize_arguments(agent, tool, params.arguments, schema)
+        if (presented := (params.meta or {}).get(PERMIT_KEY)) is None:
+            await permits.apermit(*call, context=context)
             return
-        permit = await asyncio.to_thread(monitors.take, str(shown), *call)
+        permit = await asyncio.to_thread(permits.redeem, str(presented), *call)
         if not context.items() <= read_object(bytes(permit.request.context)).items():
-            raise refusal(agent, tool, "the permit was given in another context")
+            raise permit_denied(agent, tool, "the permit was given in another context")
 
 
 def _unpacked(value: Any, schema: dict[str, Any]) -> Any:
-    """The server reads text as JSON where that gives a list, an object or null, unless the field is only for text."""
+    """Decode a string argument as the MCP server does: as a JSON list, object or null, unless the field is a string."""
     if isinstance(value, str) and schema.get("type") != "string":
         with suppress(ValueError, RecursionError):
             if not isinstance(unpacked := json.loads(value), str | int | float):
@@ -98,5 +106,5 @@ def _unpacked(value: Any, schema: dict[str, Any]) -> Any:
     return value
 
 
-def _refusal(text: str) -> CallToolResult:
+def _error_result(text: str) -> CallToolResult:
     return CallToolResult(content=[TextContent(type="text", text=text)], is_error=True)

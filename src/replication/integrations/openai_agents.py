@@ -1,14 +1,17 @@
-"""OpenAI Agents: `Runner.run(agent, task, hooks=GateHooks(gate, "agent-7"))`, and the same with `run_sync`.
+"""OpenAI Agents: `Runner.run(agent, task, hooks=GateHooks(gate, "agent-7"))`, or the same with `run_sync`.
 
-The run ends with GateClosedError, or before a tool call with the UserError that the SDK makes of it. Tools that the
-provider hosts run while the model answers, without a hook of their own: so the gate is asked before each answer too.
+If the gate denies the agent, the run ends with `GateClosedError`, which the SDK wraps in a `UserError` before a tool
+call. Provider-hosted tools run during a model request and have no hook, so the gate is also checked before each model
+request.
 
-The first agent of a run is `agent-7`. One that it hands off to, or uses as a tool (`as_tool(..., hooks=hooks)`), is
-`agent-7/NAME`, and so on. An agent that can be reached in several ways has one name, that of the shortest.
+The first agent of a run is named `agent-7`. An agent that it hands off to, or uses as a tool (`as_tool(...,
+hooks=hooks)`), is named `agent-7/NAME`, and so on. An agent that is reachable by several paths is named after the
+shortest path.
 
-Where tools need permits, run `hooks.guard(agent)`. Its model is told why one was refused, and a call that waits for
-approvers interrupts the run (`needs_approval`). Approve it at any time: that allows nothing, and the call then waits for
-their decision. Other tools that match, such as those of MCP servers, wait in place, and a refusal ends the run.
+If tools need permits, run `hooks.wrap_agent(agent)`. The model receives the reason for a denial, and a call that needs
+human approval interrupts the run (`needs_approval`). You can approve the interruption at any time. That grants nothing:
+the call then waits for the approvers' decision. Other matching tools, such as MCP tools, block while they wait, and a
+denial ends the run.
 """
 
 from __future__ import annotations
@@ -25,77 +28,80 @@ from typing import Any, Final, Unpack
 from agents import Agent, FunctionTool, RunHooks
 
 from replication.consensus.families import descendant
+from replication.errors import PermitDeniedError, PermitPendingError
 from replication.gate.gate import Gate
-from replication.integrations._common import AskOptions, ToolFilter, as_declared
+from replication.integrations._common import PermitOptions, ToolFilter, normalize_arguments
 from replication.permits.client import PermitClient
-from replication.schema.permits import Permit, PermitDeniedError, PermitPendingError, refusal
+from replication.schema.permits import Permit, permit_denied
+
+__all__ = ["GateHooks"]
 
 HANDOVER_SECONDS: Final = 5.0
-"""How long the answer that `needs_approval` has got is good for the call that follows it."""
+"""How long a permit result from `needs_approval` stays valid for the tool call that follows."""
 
 
 class GateHooks(RunHooks[Any]):
-    """Lets a run go on only while the gate is open for `agent`, and for the sub-agent whose turn it is.
+    """Run hooks that continue a run only while the gate allows `agent` and the current sub-agent.
 
     `first` is the agent with which the run began. It is needed only to resume a saved run with new hooks: the SDK does
-    not repeat past handoffs, so the agent that resumes would be taken for the first.
+    not replay past handoffs, so the resuming agent would be mistaken for the first agent.
     """
 
     def __init__(
-        self, gate: Gate, agent: str, *, first: Agent[Any] | None = None, **options: Unpack[AskOptions]
+        self, gate: Gate, agent: str, *, first: Agent[Any] | None = None, **options: Unpack[PermitOptions]
     ) -> None:
         self._gate = gate
-        self._asking = ToolFilter(**options)
+        self._filter = ToolFilter(**options)
         self._agent = agent
         self._names: dict[str, str] = {}
-        """Names at the gate, by the names that the SDK knows."""
+        """The gate's name for each agent, by the agent's name in the SDK."""
         if first is not None:
             self.name_of(first)
 
     async def on_handoff(self, context: Any, from_agent: Any, to_agent: Any) -> None:
-        """Before another agent takes over."""
+        """Check the gate before a handoff to another agent."""
         self._gate.require(self.name_of(from_agent))
         self.name_of(to_agent, from_agent)
 
     async def on_llm_start(self, context: Any, agent: Any, *_: Any) -> None:
-        """Before the model is asked."""
+        """Check the gate before a model request."""
         # An agent that is used as a tool runs in the context of that call, which names the caller.
         self._gate.require(self.name_of(agent, getattr(context, "agent", None)))
 
     async def on_tool_start(self, context: Any, agent: Any, tool: Any) -> None:
-        """Before a tool call."""
+        """Check the gate and any required permit before a tool call."""
         self._gate.require(self.name_of(agent))
-        monitors = self._asking.monitors_for(tool.name)
-        if monitors and not isinstance(getattr(tool, "on_invoke_tool", None), _PermittedTool):
-            await self._permit(monitors, agent, tool, getattr(context, "tool_arguments", "null"), "", True)
+        permits = self._filter.client_for(tool.name)
+        if permits and not isinstance(getattr(tool, "on_invoke_tool", None), _PermittedTool):
+            await self._permit(permits, agent, tool, getattr(context, "tool_arguments", "null"), "", True)
 
-    def guard(self, agent: Agent[Any]) -> Agent[Any]:
-        """A copy of an agent whose function tools ask for their permits."""
+    def wrap_agent(self, agent: Agent[Any]) -> Agent[Any]:
+        """Return a copy of an agent whose function tools request permits."""
         tools = list(agent.tools)
-        for place, tool in enumerate(tools):
-            if isinstance(tool, FunctionTool) and (monitors := self._asking.monitors_for(tool.name)):
-                permitted = _PermittedTool(tool, partial(self._permit, monitors, agent, tool))
-                tools[place] = twin = copy(tool)
-                twin.on_invoke_tool = permitted
-                twin.needs_approval = permitted.needs_approval
+        for index, tool in enumerate(tools):
+            if isinstance(tool, FunctionTool) and (permits := self._filter.client_for(tool.name)):
+                permitted = _PermittedTool(tool, partial(self._permit, permits, agent, tool))
+                tools[index] = wrapped = copy(tool)
+                wrapped.on_invoke_tool = permitted
+                wrapped.needs_approval = permitted.needs_approval
         return agent.clone(tools=tools)
 
     async def _permit(
-        self, monitors: PermitClient, agent: Agent[Any], tool: Any, text: str, call_id: str, wait: bool
+        self, permits: PermitClient, agent: Agent[Any], tool: Any, text: str, call_id: str, wait: bool
     ) -> Permit:
         name = self.name_of(agent)
-        asking = self._asking
+        tool_filter = self._filter
         try:
             sent = json.loads(text or "{}")
         except (ValueError, RecursionError) as error:
-            raise refusal(name, tool.name, "its arguments are no JSON") from error
-        arguments = as_declared(name, tool.name, sent, getattr(tool, "params_json_schema", {}))
-        return await monitors.apermit(
-            name, tool.name, arguments, wait=wait or asking.wait, call_id=call_id, context=asking.context
+            raise permit_denied(name, tool.name, "its arguments are not valid JSON") from error
+        arguments = normalize_arguments(name, tool.name, sent, getattr(tool, "params_json_schema", {}))
+        return await permits.apermit(
+            name, tool.name, arguments, wait=wait or tool_filter.wait, call_id=call_id, context=tool_filter.context
         )
 
     def name_of(self, agent: Agent[Any], parent: Agent[Any] | None = None) -> str:
-        """The name of an agent at the gate. One that is new is put below `parent`, with all that it may hand off to."""
+        """Return an agent's name at the gate. A new agent and its handoff targets become descendants of `parent`."""
         if agent.name not in self._names:
             self._names[agent.name] = descendant(self.name_of(parent), agent.name) if parent else self._agent
         # Breadth first over what is declared, not along the way that the model took: otherwise it could reach a
@@ -112,39 +118,44 @@ class GateHooks(RunHooks[Any]):
 
 
 class _PermittedTool:
-    """Invokes a tool with a permit. `ask` gets the arguments as JSON, the id of the call, and whether to wait."""
+    """A wrapper that invokes a tool only with a permit.
 
-    def __init__(self, tool: FunctionTool, ask: Callable[[str, str, bool], Awaitable[Permit]]) -> None:
+    `request_permit` takes the arguments as JSON, the call ID, and whether to wait for approvers.
+    """
+
+    def __init__(self, tool: FunctionTool, request_permit: Callable[[str, str, bool], Awaitable[Permit]]) -> None:
         self._tool = tool
-        self._ask = ask
-        self._answers: dict[tuple[str, str], tuple[float, str | None]] = {}
-        """By id and arguments, since runs that share this tool may use the same ids: until when, and the refusal."""
+        self._request_permit = request_permit
+        self._results: dict[tuple[str, str], tuple[float, str | None]] = {}
+        """The expiry and denial reason of recent permit requests, by call ID and arguments. Runs may reuse call IDs."""
 
     async def needs_approval(self, context: Any, arguments: dict[str, Any], call_id: str) -> bool:
-        own = self._tool.needs_approval
-        own = own(context, arguments, call_id) if callable(own) else own
-        if await own if isawaitable(own) else own:  # the application wants to be asked too, and comes first
+        app_approval = self._tool.needs_approval
+        app_approval = app_approval(context, arguments, call_id) if callable(app_approval) else app_approval
+        if (
+            await app_approval if isawaitable(app_approval) else app_approval
+        ):  # the application wants to be asked too, and comes first
             return True
         text = json.dumps(arguments)
         try:
-            refused = await self._refusal(text, call_id, False)
+            denial = await self._denial_reason(text, call_id, False)
         except PermitPendingError:
             return True
-        self._answers = {key: kept for key, kept in self._answers.items() if kept[0] > time.monotonic()}
-        self._answers[call_id, text] = time.monotonic() + HANDOVER_SECONDS, refused
+        self._results = {key: result for key, result in self._results.items() if result[0] > time.monotonic()}
+        self._results[call_id, text] = time.monotonic() + HANDOVER_SECONDS, denial
         return False
 
     async def __call__(self, context: Any, text: str) -> Any:
-        with suppress(ValueError, RecursionError):  # what is no JSON is refused below
-            text = json.dumps(json.loads(text or "{}"))  # a name that stands twice could be read in two ways
-        until, refused = self._answers.pop((context.tool_call_id, text), (0.0, None))
+        with suppress(ValueError, RecursionError):  # Invalid JSON is denied below.
+            text = json.dumps(json.loads(text or "{}"))  # A duplicate key could be parsed in two ways.
+        until, denial = self._results.pop((context.tool_call_id, text), (0.0, None))
         if until < time.monotonic():
-            refused = await self._refusal(text, context.tool_call_id, True)
-        return refused or await self._tool.on_invoke_tool(context, text)
+            denial = await self._denial_reason(text, context.tool_call_id, True)
+        return denial or await self._tool.on_invoke_tool(context, text)
 
-    async def _refusal(self, text: str, call_id: str, wait: bool) -> str | None:
+    async def _denial_reason(self, text: str, call_id: str, wait: bool) -> str | None:
         try:
-            await self._ask(text, call_id, wait)
+            await self._request_permit(text, call_id, wait)
         except PermitPendingError:
             raise
         except PermitDeniedError as error:

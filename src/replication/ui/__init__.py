@@ -1,1 +1,8 @@
-"""TODO: describe this package."""
+"""The presentation layer: everything that operators and approvers read.
+
+* `text`: descriptions of proposals, holds and audit entries, shared by all interfaces.
+* `notify`: notifications by chat, email or pager.
+* `console`: the web console.
+* `report`: the self-contained HTML report.
+* `html`: HTML escaping and components, shared by the console and the report.
+"""

@@ -1,4 +1,4 @@
-"""HTML building blocks that escape untrusted text, and the frame of self-contained pages."""
+"""HTML components that escape untrusted text, and the document template for self-contained pages."""
 
 from __future__ import annotations
 
@@ -23,52 +23,52 @@ from replication.ui.text.holds import release_scope
 if TYPE_CHECKING:
     from jinja2 import Environment
 
-POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
-"""Content Security Policy: even injected markup could run nothing and load nothing."""
+CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
+"""The Content Security Policy of self-contained pages. It stops injected markup from running or loading anything."""
 
 
-OUTCOMES: Final = {"approved": "good", "rejected": "bad", "open": "open"}
-"""CSS class of an outcome or vote; all others get "odd"."""
+OUTCOME_CLASSES: Final = {"approved": "good", "rejected": "bad", "open": "open"}
+"""The CSS class for each outcome or vote. Values that are not listed get the class "odd"."""
 
-SAID: Final = {"approve": "approved", "reject": "rejected", "abstain": "abstained"}
-"""Vote values in the past tense."""
+VOTE_PAST_TENSE: Final = {"approve": "approved", "reject": "rejected", "abstain": "abstained"}
+"""The past-tense label for each vote value."""
 
 MAX_DEPTH: Final = 4
-"""Levels of evidence that are laid out. What lies deeper is shown as JSON: a phone has no room to indent it."""
+"""The number of nesting levels of evidence that are indented. Deeper values are shown as JSON to fit on a phone."""
 
 _LINK: Final = re.compile(r"https://[a-z0-9.-]+(?::\d+)?(?:[/?#][\w/?#%&=+~:@.,;!-]*)?", re.ASCII)
-"""An address whose host is what it seems: ASCII, with no user name before it."""
+"""An HTTPS URL that is safe to link, because its host cannot be disguised: ASCII only, and without a user name."""
 
 
 class Markup(markupsafe.Markup):
-    """Text that is HTML already. Anything else is escaped before it gets into a page."""
+    """A string that is already safe HTML. All other values are escaped before they are inserted into a page."""
 
     __slots__ = ()
 
 
 def text(value: object) -> Markup:
-    """A value as escaped HTML; "-" for None."""
+    """Return a value as escaped HTML, or "-" for None."""
     if isinstance(value, Markup):
         return value
     return Markup.escape(printable("-" if value is None else str(value)))
 
 
-def titled(cluster: str) -> str:
-    """The page title, with the cluster's name unless that is the default."""
+def page_title(cluster: str) -> str:
+    """Return the page title, which includes the cluster's name unless it is the default name."""
     return f"Agent Consensus: {cluster}" if cluster not in ("", "agent-consensus") else "Agent Consensus"
 
 
 @cache
 def style() -> str:
-    """The shared style sheet."""
+    """Return the style sheet that all pages share."""
     return files("replication.ui.report").joinpath("static/style.css").read_text(encoding="utf-8")
 
 
 def templates(package: str) -> Environment:
-    """The templates of a package. What they show goes through `printable`, unless it is markup that was made here."""
+    """Return a Jinja environment for a package's templates that escapes HTML and unprintable characters."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
-    found = Environment(
+    environment = Environment(
         loader=PackageLoader(package),
         autoescape=True,
         undefined=StrictUndefined,
@@ -76,86 +76,98 @@ def templates(package: str) -> Environment:
         lstrip_blocks=True,
         finalize=lambda value: value if isinstance(value, markupsafe.Markup) else printable(str(value)),
     )
-    found.globals.update(
-        SAID=SAID, differences=differences, evidence=evidence, outcome=outcome, reach=reach, titled=titled
+    environment.globals.update(
+        VOTE_PAST_TENSE=VOTE_PAST_TENSE,
+        differences=differences,
+        evidence=evidence,
+        outcome=outcome,
+        scope_note=scope_note,
+        page_title=page_title,
     )
-    return found
+    return environment
 
 
-def join(parts: Iterable[object], between: str = "") -> Markup:
+def join(parts: Iterable[object], separator: str = "") -> Markup:
     """Escape and concatenate `parts`."""
-    return Markup(text(between).join(map(text, parts)))
+    return Markup(text(separator).join(map(text, parts)))
 
 
 def document(title: str, body: Iterable[Markup]) -> str:
-    """A complete HTML document with inline styles."""
+    """Return a complete HTML document with inline styles."""
     return (
         '<!doctype html>\n<html lang="en"><head><meta charset="utf-8">'
-        f'<meta http-equiv="Content-Security-Policy" content="{POLICY}">'
+        f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">'
         '<meta name="viewport" content="width=device-width, initial-scale=1">'
         f"<title>{text(title)}</title><style>{style()}</style></head>\n<body>{join(body)}</body></html>\n"
     )
 
 
 def save(path: Path, page: str) -> None:
-    """Write a page to a file, in a directory that need not exist. Raises `OperatorError`."""
-    with suppress(OSError):  # what is wrong shows when the file is written
+    """Write a page to a file and create its directory if needed. Raise `OperatorError` if the write fails."""
+    with suppress(OSError):  # `write_file` reports the problem.
         path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, page.encode())
 
 
 def verdict(word: str, style: str = "") -> Markup:
-    """A word that stands out, coloured as passed, failed or not run; `style` if the word is another one."""
+    """Render a badge that is colored as passed, failed or not run. `style` selects the color if `word` is other text."""
     return Markup(f'<span class="verdict {text((style or word).replace(" ", "-"))}">{text(word)}</span>')
 
 
 def outcome(word: str) -> Markup:
-    """What a proposal came to, or what a voter said, with its color and sign."""
-    return Markup(f'<span class="outcome {OUTCOMES.get(word, "odd")}">{text(word.replace("_", " "))}</span>')
+    """Render a proposal's outcome or a vote as a badge with a color and a symbol."""
+    label = "pending" if word == "open" else word.replace("_", " ")
+    return Markup(f'<span class="outcome {OUTCOME_CLASSES.get(word, "odd")}">{text(label)}</span>')
 
 
-def reach(action: str, target: str, seen: int) -> Markup:
-    """A paragraph that says for which agents a decision holds; empty if gates do not go by its action."""
+def scope_note(action: str, target: str, seen: int) -> Markup:
+    """Render a paragraph that names the agents a proposal applies to, or nothing if gates ignore the action."""
     if action not in STATUS_ACTIONS:
         return Markup("")
-    shown = Markup('<span class="theirs">{}</span>')
-    own, *above = (shown.format(text(name)) for name in lineage(target))
+    markup = Markup('<span class="theirs">{}</span>')
+    name_markup, *ancestors = (markup.format(text(name)) for name in lineage(target))
     if action == RELEASE:
-        others = f"{join(above, ', ')} or agents below it" if above else "single agents and families"
-        said = f"Ends {release_scope(seen)} on {own} itself. Holds on {others} remain."
+        others = f"{join(ancestors, ', ')} or agents below it" if ancestors else "single agents and families"
+        sentence = f"Ends {release_scope(seen)} on {name_markup} itself. Holds on {others} remain."
     else:
-        said = f"Applies to {own} and all agents below it ({own}/…)." if above else "Applies to every agent."
+        sentence = (
+            f"Applies to {name_markup} and all agents below it ({name_markup}/…)."
+            if ancestors
+            else "Applies to every agent."
+        )
     if action == "restrict":
-        said += " It adds to the other holds, and does not end a quarantine."
-    return Markup(f'<p class="faint">{said}</p>')
+        sentence += " It adds to the other holds, and does not end a quarantine."
+    return Markup(f'<p class="faint">{sentence}</p>')
 
 
 def differences(rows: Iterable[tuple[str, str, str]]) -> Markup:
-    """Settings with their old and new values; empty if there are none."""
+    """Render a list of changed settings with their old and new values. It is empty if there are no changes."""
     row = Markup('<dt>{}</dt><dd class="theirs">from <del>{}</del> to <ins>{}</ins></dd>')
-    shown = join(row.format(*map(text, one)) for one in rows)
-    return Markup(f'<dl class="evidence">{shown}</dl>' if shown else "")
+    markup = join(row.format(*map(text, difference)) for difference in rows)
+    return Markup(f'<dl class="evidence">{markup}</dl>' if markup else "")
 
 
-def evidence(found: Mapping[str, Any], depth: int = 1) -> Markup:
-    """All of a proposal's evidence, `summary` first, with nested values laid out and https addresses as links."""
-    names = sorted(found, key=lambda name: name != "summary")
-    shown = "".join(f'<dt class="theirs">{text(name)}</dt>{_value("dd", found[name], depth)}' for name in names)
-    return Markup(f'<dl class="evidence">{shown}</dl>')
+def evidence(fields: Mapping[str, Any], depth: int = 1) -> Markup:
+    """Render a proposal's evidence as a nested list, with `summary` first and HTTPS URLs as links."""
+    names = sorted(fields, key=lambda name: name != "summary")
+    markup = "".join(
+        f'<dt class="theirs">{text(name)}</dt>{_render_value("dd", fields[name], depth)}' for name in names
+    )
+    return Markup(f'<dl class="evidence">{markup}</dl>')
 
 
-def _value(tag: str, value: Any, depth: int) -> str:
+def _render_value(tag: str, value: Any, depth: int) -> str:
     if value and depth < MAX_DEPTH:
         if isinstance(value, dict):
             return f"<{tag}>{evidence(value, depth + 1)}</{tag}>"
         if isinstance(value, list):
-            return f"<{tag}><ul>{''.join(_value('li', item, depth + 1) for item in value)}</ul></{tag}>"
+            return f"<{tag}><ul>{''.join(_render_value('li', item, depth + 1) for item in value)}</ul></{tag}>"
     lines = (value if value and isinstance(value, str) else json.dumps(value, ensure_ascii=False)).split("\n")
-    shown = "<br>".join(" ".join(map(_linked, line.split(" "))) if "https:" in line else text(line) for line in lines)
-    return f'<{tag} class="{"theirs lines" if lines[1:] else "theirs"}">{shown}</{tag}>'
+    markup = "<br>".join(" ".join(map(_linkify, line.split(" "))) if "https:" in line else text(line) for line in lines)
+    return f'<{tag} class="{"theirs lines" if lines[1:] else "theirs"}">{markup}</{tag}>'
 
 
-def _linked(word: str) -> Markup:
+def _linkify(word: str) -> Markup:
     address = word.rstrip(".,;:!?)")
     if not _LINK.fullmatch(address):
         return text(word)
@@ -163,16 +175,16 @@ def _linked(word: str) -> Markup:
     return link.format(address) + word[len(address) :]
 
 
-def moment(at_ms: float, form: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
-    """Format milliseconds since the Unix epoch in UTC; out-of-range values stay numbers."""
+def moment(at_ms: float, time_format: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
+    """Format milliseconds since the Unix epoch as a UTC time. An out-of-range value is formatted as a number."""
     try:
-        return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC).strftime(form)
+        return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC).strftime(time_format)
     except (OverflowError, ValueError, OSError):
         return f"{at_ms:.0f} ms"
 
 
 def milliseconds(value: float | None) -> str | None:
-    """Format a duration in ms, s or min; None stays None."""
+    """Format a duration in ms, s or min, or return None for None."""
     if value is None:
         return None
     if value < 1000:

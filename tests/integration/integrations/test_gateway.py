@@ -1,4 +1,4 @@
-"""`acp gate --listen`: what gateways are told, and agents behind a real nginx."""
+"""Tests for the sidecar's responses to HTTP gateways, including a real nginx."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.fleet import Fleet
 from tests.support.nginx import NGINX, nginx
 from tests.support.real_cluster import run_acp, until
 
-from replication._util.listener import STRANGERS, Connection
+from replication._util.listener import ANONYMOUS, Connection
 from replication.admin.addresses import pick_free_ports
 from replication.gate.gate import Gate
 from replication.integrations.gateway import GateService
@@ -28,7 +28,7 @@ EXAMPLE = Path(__file__).parents[3] / "deploy" / "examples" / "gateways" / "ngin
 
 @contextmanager
 def service(fleet: Fleet, address: str, *more: str) -> Iterator[Path]:
-    """The service as a process; its log."""
+    """Run the sidecar as a subprocess, and yield the path of its log."""
     log = fleet.directory / "log"
     with log.open("wb") as file:
         command = [sys.executable, "-m", "replication.cli", "gate", "--listen", address, *fleet.options, *more]
@@ -49,31 +49,31 @@ def fleet(tmp_path: Path) -> Fleet:
 def ask(
     port: int, *headers: tuple[str, str], method: str = "GET", path: str = "/", body: bytes = b""
 ) -> tuple[int, str, str]:
-    """Status, decision and text of an answer."""
+    """Send a request, and return the response's status, X-Acp-Decision header and body."""
     connection = HTTPConnection("127.0.0.1", port, timeout=60)
     connection.putrequest(method, path)
     for name, value in (*headers, ("Content-Length", str(len(body)))):
         connection.putheader(name, value)
     connection.endheaders(body)
-    answer = connection.getresponse()
-    text = answer.read().decode()
+    response = connection.getresponse()
+    text = response.read().decode()
     connection.close()
-    return answer.status, answer.headers["X-Acp-Decision"] or "", text
+    return response.status, response.headers["X-Acp-Decision"] or "", text
 
 
-def test_what_gateways_are_told(fleet: Fleet) -> None:
-    stopped = fleet.decide("quarantine", "agent-7")
+def test_sidecar_allows_only_a_single_named_agent_without_a_blocking_hold(fleet: Fleet) -> None:
+    hold_id = fleet.decide("quarantine", "agent-7")
     restricted = fleet.decide("restrict", "agent-8")
     port, health = pick_free_ports(2)
     with service(fleet, f"127.0.0.1:{port}", "--health", f"127.0.0.1:{health}") as log:
         bad = ("X-Agent-Id", "agent-7")
-        refused = (403, stopped, f"agent-7 may not run: {stopped} decided to quarantine it\n")
+        denied = (403, hold_id, f"agent-7 may not run: {hold_id} decided to quarantine it\n")
         for method, path, body in (("GET", "/", b""), ("POST", "/mcp?x=1", b"{}" * 9_000), ("PURGE", "//healthz", b"")):
-            assert ask(port, bad, method=method, path=path, body=body) == refused
+            assert ask(port, bad, method=method, path=path, body=body) == denied
         assert ask(port, ("x-agent-id", "agent-8"))[:2] == (200, restricted)
         assert ask(port, ("X-Agent-Id", "agent-9"))[:2] == (200, "")
 
-        unnamed = "the gateway has to name one agent in the header x-agent-id, and no other\n"
+        unnamed = "the gateway must name exactly one agent in the header x-agent-id\n"
         for headers in (
             (),
             (("X-Agent-Id", ""),),
@@ -89,28 +89,28 @@ def test_what_gateways_are_told(fleet: Fleet) -> None:
 
         everybody = fleet.decide("terminate", "*")
         assert ask(port, ("X-Agent-Id", "agent-9"))[:2] == (403, everybody)
-        assert ask(health, path="/healthz")[0] == 200, "the service is well: it is the agents that are stopped"
+        assert ask(health, path="/healthz")[0] == 200, "a hold on all agents leaves the sidecar healthy"
         fleet.forget()
         assert ask(port, ("X-Agent-Id", "agent-10"))[0] == 403
         assert ask(health)[0] == 503
-        assert log.read_text().count("agent-7 may not run") == 1, "a line when it begins, not one for each request"
+        assert log.read_text().count("agent-7 may not run") == 1, "only the first denial is logged"
 
 
-def test_a_socket_file_and_a_header_of_ones_own(fleet: Fleet) -> None:
-    stopped = fleet.decide("quarantine", "agent-7")
-    place = fleet.directory / "gate.sock"
+def test_sidecar_supports_unix_socket_and_custom_agent_header(fleet: Fleet) -> None:
+    hold_id = fleet.decide("quarantine", "agent-7")
+    socket_path = fleet.directory / "gate.sock"
     with socket(AF_UNIX) as left:
-        left.bind(str(place))
-    with service(fleet, f"unix:{place}", "--header", "X-Client"), socket(AF_UNIX) as gateway:
-        gateway.connect(str(place))
+        left.bind(str(socket_path))
+    with service(fleet, f"unix:{socket_path}", "--header", "X-Client"), socket(AF_UNIX) as gateway:
+        gateway.connect(str(socket_path))
         gateway.sendall(b"GET / HTTP/1.0\r\nX-Client: agent-7\r\n\r\n")
-        answer = gateway.makefile().read()
-        assert answer.startswith("HTTP/1.1 403")
-        assert f"X-Acp-Decision: {stopped}" in answer
+        response = gateway.makefile().read()
+        assert response.startswith("HTTP/1.1 403")
+        assert f"X-Acp-Decision: {hold_id}" in response
 
 
-def test_a_gateway_may_rest_between_requests(fleet: Fleet) -> None:
-    """Its connection is known, and so not closed after some seconds as those of strangers are."""
+def test_sidecar_does_not_treat_gateway_connections_as_anonymous(fleet: Fleet) -> None:
+    """Anonymous connections are closed after a few idle seconds, but gateways keep their connections open."""
     sent: list[Any] = []
 
     async def send(message: Any) -> None:
@@ -121,28 +121,28 @@ def test_a_gateway_may_rest_between_requests(fleet: Fleet) -> None:
 
     async def ask() -> None:
         scope = {"headers": [(b"x-agent-id", b"agent-7")], "server": None, "client": None, "state": {"visit": visit}}
-        await GateService(Gate.of(fleet.directory), "X-Agent-Id")(scope, receive, send)
+        await GateService(Gate.from_directory(fleet.directory), "X-Agent-Id")(scope, receive, send)
 
     with socket() as connection:
         visit = Connection(connection)
         asyncio.run(ask())
-    assert (sent[0]["status"], visit.holder != STRANGERS) == (200, True)
+    assert (sent[0]["status"], visit.holder != ANONYMOUS) == (200, True)
 
 
-def test_an_address_that_is_taken(fleet: Fleet) -> None:
+def test_sidecar_fails_if_listen_address_is_in_use_or_invalid(fleet: Fleet) -> None:
     (port,) = pick_free_ports(1)
     command = ("gate", *fleet.options, "--listen")
     with socket() as taken:
         taken.setsockopt(SOL_SOCKET, SO_REUSEADDR, 1)
         taken.bind(("127.0.0.1", port))
         taken.listen()
-        refused = run_acp(*command, f"127.0.0.1:{port}")
-        assert (refused.code, f"Nobody can listen at 127.0.0.1:{port}" in refused.err) == (8, True)
+        denied = run_acp(*command, f"127.0.0.1:{port}")
+        assert (denied.code, f"Cannot listen on 127.0.0.1:{port}" in denied.err) == (8, True)
         assert run_acp(*command, "127.0.0.1:0").code == 8
 
 
 def gateway(ports: dict[str, int]) -> str:
-    """The example for nginx, with other ports."""
+    """Return the example nginx configuration with its ports replaced."""
     example = EXAMPLE.read_text()
     for written, port in ports.items():
         assert f"127.0.0.1:{written};" in example
@@ -152,7 +152,7 @@ def gateway(ports: dict[str, int]) -> str:
 
 @pytest.fixture
 def backend(fleet: Fleet) -> Iterator[int]:
-    """The service that agents use; its port."""
+    """Run an HTTP server that stands in for the service that agents call, and yield its port."""
     (port,) = pick_free_ports(1)
     command = [
         sys.executable,
@@ -176,22 +176,24 @@ def backend(fleet: Fleet) -> Iterator[int]:
     process.wait()
 
 
-def test_agents_behind_nginx(fleet: Fleet, backend: int, not_run: Callable[[str], NoReturn]) -> None:
+def test_nginx_with_sidecar_blocks_quarantined_agents(
+    fleet: Fleet, backend: int, not_run: Callable[[str], NoReturn]
+) -> None:
     front, port = pick_free_ports(2)
     seven, eight = (("Authorization", f"Bearer key-of-agent-{number}") for number in (7, 8))
     if NGINX is None:
         not_run("nginx is not installed")
     with nginx(gateway({"8080": front, "8081": backend, "8090": port})):
-        assert ask(front, eight)[0] == 500, "nobody gets through while the gate does not answer"
+        assert ask(front, eight)[0] == 500, "nginx fails closed while the sidecar is down"
         with service(fleet, f"127.0.0.1:{port}"):
             assert [ask(front, agent)[0] for agent in (seven, eight)] == [200, 200]
-            stopped = fleet.decide("quarantine", "agent-7")
-            assert ask(front, seven)[:2] == (403, stopped)
-            assert ask(front, seven, ("X-Agent-Id", "agent-8"))[:2] == (403, stopped), "an agent cannot choose its name"
+            hold_id = fleet.decide("quarantine", "agent-7")
+            assert ask(front, seven)[:2] == (403, hold_id)
+            assert ask(front, seven, ("X-Agent-Id", "agent-8"))[:2] == (403, hold_id), "an agent cannot choose its name"
             assert ask(front, eight, path="/genesis.json")[0] == 200
-            assert ask(front, ("X-Agent-Id", "agent-8"))[0] == 403, "nor have one without its key"
+            assert ask(front, ("X-Agent-Id", "agent-8"))[0] == 403, "an agent without a key has no name"
             helper = ("Authorization", "Bearer key-of-its-helper")
-            assert ask(front, helper)[:2] == (403, stopped)
+            assert ask(front, helper)[:2] == (403, hold_id)
             fleet.decide("release", "agent-7")
             assert [ask(front, agent)[0] for agent in (seven, helper)] == [200, 200]
             fleet.decide("quarantine", "*")

@@ -1,4 +1,4 @@
-"""The console over HTTP, with nodes that answer what they are told to: who gets in, and what gets out."""
+"""HTTP tests for the console's authentication, escaping and voting, against a fake cluster."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.served_console import Served, Visitor, served_console, servin
 from replication._util import listener
 from replication.admin.addresses import pick_free_ports
 from replication.cli.main import ExitCode, main
-from replication.client import Client, open_directory
+from replication.client import Client, ClientConfig
 from replication.errors import OperatorError
 from replication.ui.console.approver_app import ConsoleDirectory
 from replication.ui.console.middleware import MAX_BODY_BYTES
-from replication.ui.console.server import Address
+from replication.ui.console.server import ConsoleAddress
 
 EVIL = '<script>alert(1)</script><img src="//evil.example/x">\u202e\x1b[31m"'
 PAGE = "/proposals/prop-0001"
@@ -41,14 +41,14 @@ PAGE = "/proposals/prop-0001"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
     with FakeCluster(tmp_path_factory.mktemp("console") / "cluster") as cluster:
-        with Client(open_directory(cluster.directory)) as client:
+        with Client.from_directory(cluster.directory) as client:
             client.propose("terminate", "agent-7", {EVIL: EVIL, "all": ["x" * 60_000, {"b": EVIL}]})
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def served(cluster: FakeCluster) -> Iterator[Served]:
-    with served_console(open_directory(cluster.directory).only("node-2")) as served:
+    with served_console(ClientConfig.from_directory(cluster.directory).only("node-2")) as served:
         yield served
 
 
@@ -57,22 +57,22 @@ def visitor(served: Served) -> Visitor:
     return served.visitor()
 
 
-def test_a_link_signs_in_once_and_only_by_its_button(served: Served) -> None:
+def test_sign_in_link_works_once_and_is_not_consumed_by_get(served: Served) -> None:
     visitor = Visitor(served.url)
     secret = served.entrance.invite("somebody")
     assert visitor.ask("/").status == visitor.ask(PAGE).status == visitor.ask("/live").status == 403
-    assert visitor.ask(f"/enter?link={secret}").status == 200  # as a chat program does that shows where links lead
-    answer = visitor.sign_in(secret)
-    assert answer.status == 303
-    assert {"HttpOnly", "SameSite=strict"} <= set(answer.headers["set-cookie"].split("; "))
+    assert visitor.ask(f"/enter?link={secret}").status == 200  # A chat app's link preview.
+    response = visitor.sign_in(secret)
+    assert response.status == 303
+    assert {"HttpOnly", "SameSite=strict"} <= set(response.headers["set-cookie"].split("; "))
     assert visitor.ask("/").status == 200
     assert Visitor(served.url).sign_in(secret).status == 403
 
 
-def test_only_its_own_pages_reach_it(visitor: Visitor) -> None:
+def test_console_rejects_wrong_host_origin_or_csrf_token(visitor: Visitor) -> None:
     form = {"key": visitor.key(PAGE), "vote": "reject"}
-    refused = [
-        visitor.ask("/", host="evil.example"),  # a domain that was made to lead here
+    rejected = [
+        visitor.ask("/", host="evil.example"),  # DNS rebinding.
         visitor.ask("/", host="127.0.0.1:1"),
         visitor.ask(PAGE, form, origin="http://evil.example"),
         visitor.ask(PAGE, form, origin="null"),
@@ -80,48 +80,50 @@ def test_only_its_own_pages_reach_it(visitor: Visitor) -> None:
         visitor.ask(PAGE, {**form, "key": "0" * 64}),
         visitor.ask(PAGE, {"vote": "reject"}),
     ]
-    assert [answer.status for answer in refused] == [403] * len(refused)
-    assert "agent-7" not in "".join(answer.text for answer in refused)
+    assert [response.status for response in rejected] == [403] * len(rejected)
+    assert "agent-7" not in "".join(response.text for response in rejected)
 
 
-def test_whatever_else_is_served_on_this_host_gets_no_cookie(served: Served) -> None:
-    """An agent serves what it has built, at all addresses; whoever opens it may be signed in here."""
+def test_session_cookie_is_not_sent_to_other_servers_on_the_same_host(served: Served) -> None:
+    """An agent may run a web server on all local addresses, and a signed-in user may visit it."""
     jar = CookieJar()
     url = urlsplit(served.url)
     signing_in = Request(f"{served.url}/enter", urlencode({"link": served.secret}).encode())
     signing_in.add_header("Origin", f"{url.scheme}://{url.netloc}")
-    with build_opener(HTTPCookieProcessor(jar)).open(signing_in) as answer:
-        assert answer.status == 200
+    with build_opener(HTTPCookieProcessor(jar)).open(signing_in) as response:
+        assert response.status == 200
     assert len(jar) == 1
     for other in ("http://127.0.0.1:3000/", "http://localhost:3000/", f"http://{url.hostname}:3000/"):
         jar.add_cookie_header(request := Request(other))
         assert not request.has_header("Cookie"), other
     assert url.hostname not in ("127.0.0.1", "localhost")
     for path in ("", "/", "/enter", "/static/console.js"):
-        refused = Visitor(f"{url.scheme}://{url.netloc}").ask(path)
-        assert (refused.status, url.path in refused.text) == (403, False), "nobody is told where it is"
+        rejected = Visitor(f"{url.scheme}://{url.netloc}").ask(path)
+        assert (rejected.status, url.path in rejected.text) == (403, False), "the secret path must not leak"
 
 
-def test_strangers_hold_no_room_and_approvers_do(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_console_closes_idle_anonymous_connections_but_keeps_signed_in_connections(
+    visitor: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener, "REQUEST_SECONDS", 0.1)
     url = urlsplit(visitor.url)
     approver = HTTPConnection(url.netloc, timeout=60)
-    stranger = HTTPConnection(url.netloc, timeout=60)
+    anonymous = HTTPConnection(url.netloc, timeout=60)
 
     def ask(connection: HTTPConnection, cookie: str) -> int:
         connection.request("GET", f"{url.path}/", headers={"Cookie": cookie})
-        with connection.getresponse() as answer:
-            assert answer.read()
-            return answer.status
+        with connection.getresponse() as response:
+            assert response.read()
+            return response.status
 
-    assert (ask(approver, visitor.cookie), ask(stranger, "acp=x")) == (200, 403)
-    assert stranger.sock.recv(1) == b"", "closed"
+    assert (ask(approver, visitor.cookie), ask(anonymous, "acp=x")) == (200, 403)
+    assert anonymous.sock.recv(1) == b"", "closed"
     assert ask(approver, visitor.cookie) == 200, "on the same connection"
     approver.close()
-    stranger.close()
+    anonymous.close()
 
 
-def test_every_answer_tells_the_browser_to_run_and_keep_nothing(visitor: Visitor) -> None:
+def test_every_console_response_has_strict_csp_and_no_store_headers(visitor: Visitor) -> None:
     for path in ("/", PAGE, "/static/console.js", "/none", "/proposals/x", "/enter"):
         headers = visitor.ask(path).headers
         policy = headers["content-security-policy"]
@@ -131,48 +133,50 @@ def test_every_answer_tells_the_browser_to_run_and_keep_nothing(visitor: Visitor
         assert headers["cache-control"] == "no-store"
 
 
-def test_evidence_is_whole_and_does_nothing(visitor: Visitor) -> None:
-    answer = visitor.ask(PAGE)
-    page = Page(answer.text)
+def test_proposal_page_shows_full_evidence_with_markup_escaped(visitor: Visitor) -> None:
+    response = visitor.ask(PAGE)
+    page = Page(response.text)
     assert page.tags.count("script") == 1
     assert "img" not in page.tags
     assert all(where.startswith("/") for where in page.loads)
-    assert {"\u202e", "\x1b"}.isdisjoint(answer.text)
+    assert {"\u202e", "\x1b"}.isdisjoint(response.text)
     assert "\\u202e\\x1b[31m" in page.text
     assert "x" * 60_000 in page.text
 
 
-def test_nonsense_is_refused(visitor: Visitor) -> None:
+def test_console_rejects_invalid_vote_oversized_form_and_unknown_proposal(visitor: Visitor) -> None:
     form = {"key": visitor.key(PAGE), "vote": "approve"}
     assert visitor.ask(PAGE, {**form, "vote": "maybe"}).status == 400
     assert visitor.ask(PAGE, {**form, "reason": "x" * MAX_BODY_BYTES}).status == 400
     assert visitor.ask("/proposals/prop-9999", form).status == visitor.ask("/proposals/x").status == 404
 
 
-def test_who_may_not_vote_reads_why(cluster: FakeCluster) -> None:
-    with served_console(open_directory(cluster.directory).only("node-3")) as served:
+def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(cluster: FakeCluster) -> None:
+    with served_console(ClientConfig.from_directory(cluster.directory).only("node-3")) as served:
         visitor = served.visitor()
         denied = grpc.StatusCode.PERMISSION_DENIED
-        cluster.fail_next("CastVote", denied, reason="MAY_NOT_VOTE", message="carol may not have node-3 vote.")
+        cluster.fail_next("CastVote", denied, reason="VOTE_NOT_ALLOWED", message="carol may not have node-3 vote.")
         assert visitor.ask(PAGE, {"key": visitor.key(PAGE), "vote": "reject"}).status == 303
         page = visitor.ask(PAGE).text
         assert "carol may not have node-3 vote." in page
         assert page.count("disabled") == 3
 
 
-def test_a_vote_is_cast_by_the_voter_and_shown(visitor: Visitor, cluster: FakeCluster) -> None:
+def test_console_vote_is_cast_once_by_the_voter_and_displayed(visitor: Visitor, cluster: FakeCluster) -> None:
     vote = {"key": visitor.key(PAGE), "vote": "approve", "reason": f" {EVIL} "}
     assert visitor.ask(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
-    assert [said.voter_id for said in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
+    assert [cast.voter_id for cast in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
     page = Page(visitor.ask(PAGE).text)
-    assert "entry 1 of the record" in page.text
+    assert "audit entry 1" in page.text
     assert "img" not in page.tags
-    assert visitor.ask(PAGE, vote).status == 303, "a browser sends it again when it has lost the answer"
+    assert visitor.ask(PAGE, vote).status == 303, "a resent form is accepted"
     assert visitor.ask(PAGE, {**vote, "vote": "reject"}).status == 409
     assert len(cluster.state.proposals["prop-0001"].votes) == 1
 
 
-def test_a_readers_connection_is_not_cut_like_a_strangers(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_static_file_request_keeps_a_signed_in_connection_open(
+    visitor: Visitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     parts = urlsplit(visitor.url)
     with closing(HTTPConnection(parts.netloc)) as own, closing(HTTPConnection(parts.netloc)) as other:
 
@@ -188,17 +192,17 @@ def test_a_readers_connection_is_not_cut_like_a_strangers(visitor: Visitor, monk
         assert fetch(own, visitor.cookie)
 
 
-def test_a_node_that_is_down(cluster: FakeCluster) -> None:
-    with served_console(open_directory(cluster.directory).only("node-4")) as served:
+def test_console_reports_an_unreachable_node(cluster: FakeCluster) -> None:
+    with served_console(ClientConfig.from_directory(cluster.directory).only("node-4")) as served:
         visitor = served.visitor()
         assert visitor.ask(PAGE).status == 200
         cluster.stop("node-4")
-        until(lambda: "node-4 does not answer" in visitor.ask("/").text)
-        answer = visitor.ask(PAGE)
-        assert (answer.status, "cannot be reached" in answer.text) == (503, True)
+        until(lambda: "node-4 is unreachable" in visitor.ask("/").text)
+        response = visitor.ask(PAGE)
+        assert (response.status, "cannot be reached" in response.text) == (503, True)
 
 
-def test_a_program_that_starts_the_console_reads_the_link(cluster: FakeCluster) -> None:
+def test_console_command_with_json_prints_a_working_sign_in_link(cluster: FakeCluster) -> None:
     where = ["--dir", str(cluster.directory), "--node", "node-1"]
     command = [sys.executable, "-m", "replication.cli", "console", *where, "--json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -210,36 +214,38 @@ def test_a_program_that_starts_the_console_reads_the_link(cluster: FakeCluster) 
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "fragment"),
     [
         ("", "--node"),
         ("--node node-1 --listen 0.0.0.0:8443", "needs both"),
         ("--origin http://a --listen unix:s", "must be https"),
-        ("--origin https://a --listen a:1", "Give --tls-cert"),
+        ("--origin https://a --listen a:1", "requires --tls-cert"),
         ("--origin https://a --listen unix:s --node-dir {}/node-1", "no other power"),
         ("--origin https://a --listen unix:s --role admin", "no other power"),
-        ("--origin https://a --listen a:1 --tls-cert c --proxy-header X-User", "Anybody could send"),
+        ("--origin https://a --listen a:1 --tls-cert c --proxy-header X-User", "could forge the header"),
         (
             "--origin https://a --listen unix:s --tls-cert {0}/node-1/tls/node.crt --tls-key {0}/node-1/tls/node.key "
             "--proxy-cert {0}/ca/ca.crt",
-            "an authority's certificate",
+            "contains a CA certificate",
         ),
     ],
 )
-def test_no_console_starts_unsafely(
-    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], options: str, said: str
+def test_console_command_rejects_unsafe_options(
+    cluster: FakeCluster, capsys: pytest.CaptureFixture[str], options: str, fragment: str
 ) -> None:
     assert main(["console", "--dir", str(cluster.directory), *options.format(cluster.directory).split()]) != ExitCode.OK
-    assert said in capsys.readouterr().err
+    assert fragment in capsys.readouterr().err
 
 
-def test_a_proxy_is_believed_only_on_its_socket_or_with_its_certificate(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_proxy_header_is_trusted_only_over_unix_socket_or_with_proxy_certificate(
+    cluster: FakeCluster, tmp_path: Path
+) -> None:
     tls = cluster.directory / "node-1" / "tls"
     clients = cluster.directory / "clients"
-    handle = open_directory(cluster.directory, "viewer")
+    handle = ClientConfig.from_directory(cluster.directory, "viewer")
     directory = ConsoleDirectory(tmp_path)
     port = pick_free_ports(1)[0]
-    direct = Address(f"127.0.0.1:{port}", "https://votes.example", tls / "node.crt", tls / "node.key")
+    direct = ConsoleAddress(f"127.0.0.1:{port}", "https://votes.example", tls / "node.crt", tls / "node.key")
 
     def read(client: str, user: str = "dora@example.com") -> str:
         context = ssl._create_unverified_context()
@@ -257,27 +263,27 @@ def test_a_proxy_is_believed_only_on_its_socket_or_with_its_certificate(cluster:
         assert "<h1>Sign in" in read("viewer")
     with serving(handle, directory, replace(direct, proxy_header="X-User", proxy_certificate=clients / "viewer.crt")):
         assert "terminate agent-7" in read("viewer")
-        assert read("") == read("admin") == "no connection", "although the same authority has issued that one"
-    with serving(handle, directory, Address(f"unix:{tmp_path}/s", direct.url, proxy_header="X-User")):
-        assert "Deciding takes an enrolled device" in read("socket")
+        assert read("") == read("admin") == "no connection", "another certificate from the same CA is rejected"
+    with serving(handle, directory, ConsoleAddress(f"unix:{tmp_path}/s", direct.url, proxy_header="X-User")):
+        assert "Voting requires an enrolled device" in read("socket")
         assert "<h1>Sign in" in read("socket", "")
         assert (tmp_path / "s").stat().st_mode & 0o777 == 0o660
     with pytest.raises(OperatorError, match="work only there"):
-        directory.settle("https://other.example")
+        directory.pin_origin("https://other.example")
 
 
-def test_an_invitation_is_a_qr_code_and_ends(
+def test_approver_invite_prints_a_qr_code_and_fails_when_the_link_expires(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ui.console.sessions.LINK_SECONDS", 0)
-    ConsoleDirectory(tmp_path / "console").settle("https://votes.example")
-    assert main(["approvers", "invite", "anna", "--dir", str(tmp_path)]) == ExitCode.USAGE
+    ConsoleDirectory(tmp_path / "console").pin_origin("https://votes.example")
+    assert main(["admin", "approvers", "invite", "anna", "--dir", str(tmp_path)]) == ExitCode.USAGE
     *lines, link = capsys.readouterr().out.replace("\n\n", "\n").splitlines()
     dark = [[int(sign not in light) for sign in line[4:-4]] for line in lines for light in ("█▀", "█▄")]
     assert dark[4:-5] == [list(row) for row in segno.make_qr(link).matrix]
 
 
-def test_a_port_that_is_taken(cluster: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_command_fails_if_port_is_in_use(cluster: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server(("0.0.0.0", 0)) as taken:
         port = str(taken.getsockname()[1])
         code = main(["console", "--dir", str(cluster.directory), "--node", "node-1", "--port", port])
@@ -285,13 +291,13 @@ def test_a_port_that_is_taken(cluster: FakeCluster, capsys: pytest.CaptureFixtur
     assert "Another address is set with --port" in capsys.readouterr().err
 
 
-def test_a_page_has_the_most_urgent_and_leads_to_the_rest(tmp_path: Path) -> None:
+def test_overview_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:
     with FakeCluster(tmp_path / "cluster", nodes=1) as cluster:
-        with Client(open_directory(cluster.directory)) as client:
+        with Client.from_directory(cluster.directory) as client:
             for number in range(120):
                 client.propose("restrict", window_ms=0, expiry_ms=1_000_000 - number)
             client.vote("prop-0120", "approve")
-        with served_console(open_directory(cluster.directory)) as served:
+        with served_console(ClientConfig.from_directory(cluster.directory)) as served:
             visitor = served.visitor()
             path = "/"
             seen = list[str]()
@@ -306,6 +312,6 @@ def test_a_page_has_the_most_urgent_and_leads_to_the_rest(tmp_path: Path) -> Non
     assert seen == [f"prop-{number:04d}" for number in (*range(119, 0, -1), 120)]
 
 
-def test_the_looks_are_in_the_package() -> None:
+def test_console_package_contains_all_templates() -> None:
     package = Path(__file__).parents[3] / "src" / "replication" / "ui" / "console"
     assert len(list(package.glob("templates/*.html"))) == 10

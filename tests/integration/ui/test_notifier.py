@@ -1,9 +1,10 @@
-"""A notifier tells each service once and in order, also when a service or the notifier was away."""
+"""Tests for the delivery of notifications, including restarts of the notifier and outages of a destination."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -17,23 +18,22 @@ from msgspec.structs import replace
 from tests.support.webhooks import Webhook, webhook
 
 from replication.api.messages import Decision, ExecutorInfo, Membership, ProposalInfo, ProposalStatus
-from replication.client.errors import UnavailableError, UsageError
-from replication.errors import OperatorError
+from replication.errors import OperatorError, UnavailableError, UsageError
 from replication.ui.notify import notifier
-from replication.ui.notify.messages import EventType, NotificationBuilder, Settings
-from replication.ui.notify.notifier import Notifier, services
+from replication.ui.notify.messages import EventType, NotificationBuilder, NotifySettings
+from replication.ui.notify.notifier import Notifier, create_services
 
 MINUTE_MS = 60_000
-WAITS = "terminate a-{}: your vote is needed".format
+VOTE_NEEDED = "terminate a-{}: your vote is needed".format
 
 
-class Record:
-    """What a node would answer."""
+class FakeClient:
+    """A fake cluster client with an in-memory set of proposals."""
 
     def __init__(self) -> None:
         self.handle = SimpleNamespace(check=lambda: None, genesis=SimpleNamespace(cluster="c" * 64))
         self.proposals: dict[str, ProposalInfo] = {}
-        self.is_away = False
+        self.is_unreachable = False
 
     def open(self, number: int) -> str:
         name = f"prop-{number:04d}"
@@ -49,7 +49,7 @@ class Record:
         self.proposals[name] = replace(self.proposals[name], **decided)
 
     async def status(self) -> Any:
-        if self.is_away:
+        if self.is_unreachable:
             raise UnavailableError("node-2 does not answer")
         return SimpleNamespace(can_progress=True, node_id="node-2")
 
@@ -72,21 +72,25 @@ class Record:
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, seconds in {"LOOK_SECONDS": 0.01, "PAUSE_SECONDS": 0.1, "TROUBLE_SECONDS": 0.1}.items():
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, seconds in {
+        "POLL_INTERVAL_SECONDS": 0.01,
+        "SEND_INTERVAL_SECONDS": 0.1,
+        "OUTAGE_THRESHOLD_SECONDS": 0.1,
+    }.items():
         monkeypatch.setattr(notifier, name, seconds)
 
 
 @pytest.fixture
-def record() -> Record:
-    return Record()
+def client() -> FakeClient:
+    return FakeClient()
 
 
-async def run(record: Record, state: Path, *approvers: Webhook, until: Callable[[], bool], **settings: Any) -> None:
-    """Notify until something is so."""
-    wanted = Settings(tuple(each.url for each in approvers), policy_seconds=0, **settings)
+async def run(client: FakeClient, state: Path, *approvers: Webhook, until: Callable[[], bool], **settings: Any) -> None:
+    """Run a notifier until the condition `until` is true."""
+    notify_settings = NotifySettings(tuple(each.url for each in approvers), vote_delay_seconds=0, **settings)
     work = asyncio.ensure_future(
-        Notifier(record, NotificationBuilder(wanted), services(wanted), state).run()  # type: ignore[arg-type]  # as much as is used
+        Notifier(client, NotificationBuilder(notify_settings), create_services(notify_settings), state).run()  # type: ignore[arg-type]  # as much as is used
     )
     async with asyncio.timeout(60):
         while not until():
@@ -97,79 +101,85 @@ async def run(record: Record, state: Path, *approvers: Webhook, until: Callable[
         await work
 
 
-def test_each_thing_is_said_once(record: Record, tmp_path: Path) -> None:
+def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_path: Path) -> None:
     state = tmp_path / "notify.state"
 
     def is_noted(name: str) -> bool:
         return state.exists() and name in state.read_text()
 
     with webhook() as approvers:
-        first = record.open(1)
-        asyncio.run(run(record, state, approvers, until=lambda: is_noted(first)))
-        record.approve(first)
-        second = record.open(2)
-        asyncio.run(run(record, state, approvers, until=lambda: is_noted(second)))
-        third = record.open(3)  # nothing else is left to say before it
-        asyncio.run(run(record, state, approvers, until=lambda: is_noted(third)))
-        assert approvers.titles == [WAITS(1), f"{WAITS(2)} (and 1 more)", WAITS(3)]
+        first = client.open(1)
+        asyncio.run(run(client, state, approvers, until=lambda: is_noted(first)))
+        client.approve(first)
+        second = client.open(2)
+        asyncio.run(run(client, state, approvers, until=lambda: is_noted(second)))
+        third = client.open(3)  # No earlier notification is pending now.
+        asyncio.run(run(client, state, approvers, until=lambda: is_noted(third)))
+        assert approvers.titles == [VOTE_NEEDED(1), f"{VOTE_NEEDED(2)} (and 1 more)", VOTE_NEEDED(3)]
         assert "terminate a-1: approved\n" in approvers.taken[1]["message"]
         assert approvers.taken[0]["type"] == "warning"
     assert state.stat().st_mode & 0o777 == 0o600
     assert "127.0.0.1" not in state.read_text()
 
 
-def test_who_is_away_holds_up_nobody_and_hears_what_is_still_so(
-    record: Record, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_failing_destination_delays_no_other_and_catches_up_after_recovery(
+    client: FakeClient, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    with webhook() as here, webhook() as away:
-        away.status = 503
-        record.open(1)
+    with webhook() as healthy, webhook() as failing:
+        failing.status = 503
+        client.open(1)
 
-        def goes_on() -> bool:
-            if here.taken and "prop-0002" not in record.proposals:
-                record.open(2)
-            if len(here.taken) == 2 and away.refused >= 2:
-                away.status = 200
-            return bool(away.taken)
+        def advance() -> bool:
+            if healthy.taken and "prop-0002" not in client.proposals:
+                client.open(2)
+            if len(healthy.taken) == 2 and failing.refused >= 2:
+                failing.status = 200
+            return bool(failing.taken)
 
-        asyncio.run(run(record, tmp_path / "state", here, away, until=goes_on))
-        assert here.titles == [WAITS(1), WAITS(2)]
-        assert away.titles == [f"{WAITS(1)} (and 1 more)"]
-    assert "JSON (address 2) did not take a message" in caplog.text
+        asyncio.run(run(client, tmp_path / "state", healthy, failing, until=advance))
+        assert healthy.titles == [VOTE_NEEDED(1), VOTE_NEEDED(2)]
+        assert failing.titles == [f"{VOTE_NEEDED(1)} (and 1 more)"]
+    assert "delivery to JSON (URL 2) failed" in caplog.text
     assert "secret-path" not in caplog.text
 
 
-def test_a_cluster_that_cannot_decide(record: Record, tmp_path: Path) -> None:
-    record.is_away = True
+def test_notifier_reports_an_unreachable_cluster(client: FakeClient, tmp_path: Path) -> None:
+    client.is_unreachable = True
     with webhook() as approvers:
         asyncio.run(
             run(
-                record,
+                client,
                 tmp_path / "s",
                 approvers,
                 until=lambda: bool(approvers.taken),
-                events=(EventType.CANNOT_DECIDE,),
+                events=(EventType.CLUSTER_UNAVAILABLE,),
             )
         )
-        assert approvers.titles == ["No decision is possible, as far as is known here"]
+        assert approvers.titles == ["The cluster is unreachable or has no quorum"]
         assert approvers.taken[0]["message"] == "node-2 does not answer\nacp doctor"
 
 
-def test_an_address_is_not_shown_when_it_is_wrong(caplog: pytest.LogCaptureFixture) -> None:
-    with pytest.raises(UsageError, match=r"^Address 1 of urls is none") as caught:
-        services(Settings(("slacc://token-a/token-b",)))
+def test_invalid_notification_url_is_not_leaked_in_error_or_log(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(UsageError, match=r"^Entry 1 of urls") as caught:
+        create_services(NotifySettings(("slacc://token-a/token-b",)))
     assert "token" not in str(caught.value) + caplog.text
 
 
-def test_a_damaged_file_is_no_empty_one(record: Record, tmp_path: Path) -> None:
+def test_create_services_without_apprise_explains_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    with pytest.raises(OperatorError, match=r"agent-consensus\[notify\]"):
+        create_services(NotifySettings(("json://127.0.0.1",)))
+
+
+def test_notifier_with_corrupt_state_file_raises_operator_error(client: FakeClient, tmp_path: Path) -> None:
     (tmp_path / "state").write_text('{"a')
-    with pytest.raises(OperatorError, match="is damaged"):
-        Notifier(record, NotificationBuilder(Settings(("x",))), [], tmp_path / "state")  # type: ignore[arg-type]  # not used
+    with pytest.raises(OperatorError, match="is corrupt"):
+        Notifier(client, NotificationBuilder(NotifySettings(("x",))), [], tmp_path / "state")  # type: ignore[arg-type]  # not used
 
 
-def test_pagerduty_has_one_incident_a_proposal_and_each_is_resolved(
-    record: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_pagerduty_gets_one_incident_per_proposal_and_each_is_resolved(
+    client: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = tmp_path / "state"
     with webhook() as pager:
@@ -177,23 +187,24 @@ def test_pagerduty_has_one_incident_a_proposal_and_each_is_resolved(
         pager.url = "pagerduty://routing@token"
 
         def events_until(noted: str) -> list[str]:
-            """Each time from a notifier that has just started."""
+            """Run a new notifier until the state file contains `noted`, and return the pager events that it sent."""
             pager.taken.clear()
-            settings: dict[str, Any] = {"executor_seconds": 0, "events": tuple(EventType)}
+            settings: dict[str, Any] = {"execution_timeout_seconds": 0, "events": tuple(EventType)}
             asyncio.run(
-                run(record, state, pager, until=lambda: state.exists() and noted in state.read_text(), **settings)
+                run(client, state, pager, until=lambda: state.exists() and noted in state.read_text(), **settings)
             )
             return [
-                f"{one['event_action']} {one['dedup_key'].removeprefix('acp-cccccccccccc-')}" for one in pager.taken
+                f"{event['event_action']} {event['dedup_key'].removeprefix('acp-cccccccccccc-')}"
+                for event in pager.taken
             ]
 
-        first = record.open(1)
-        second = record.open(2)
+        first = client.open(1)
+        second = client.open(2)
         assert events_until(second) == [f"trigger {first}", f"trigger {second}"]
-        record.approve(first)
-        assert events_until("not-carried-out") == [f"resolve {first}", f"trigger {first}"]
-        record.is_away = True
-        assert events_until("cannot-decide") == ["trigger cluster"]
-        record.is_away = False
-        record.proposals[first] = replace(record.proposals[first], status=ProposalStatus.EXECUTED)
-        assert events_until('"not-carried-out","over"') == ["resolve cluster", f"resolve {first}"]
+        client.approve(first)
+        assert events_until("execution-overdue") == [f"resolve {first}", f"trigger {first}"]
+        client.is_unreachable = True
+        assert events_until("cluster-unavailable") == ["trigger cluster"]
+        client.is_unreachable = False
+        client.proposals[first] = replace(client.proposals[first], status=ProposalStatus.EXECUTED)
+        assert events_until('"execution-overdue","resolved"') == ["resolve cluster", f"resolve {first}"]

@@ -1,4 +1,4 @@
-"""Which tools need a permit, and what the monitors are shown of their arguments."""
+"""Tests for selecting the tools that need a permit, and for normalizing their arguments."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from replication.errors import PermitDeniedError
 from replication.integrations import _common
-from replication.integrations._common import ToolFilter, as_declared
+from replication.integrations._common import ToolFilter, normalize_arguments
 from replication.permits.client import PermitClient
-from replication.schema.permits import PermitDeniedError
 
 PAYEE = {"type": "object", "properties": {"kind": {"const": "bank"}, "fee": {"type": "number", "default": 2.5}}}
 LOOK, WIPE = ({"properties": {"path": {}, "dry": {"default": dry}}} for dry in (True, False))
@@ -42,12 +42,16 @@ SCHEMA = {
 }
 
 
-def test_defaults_are_shown_at_every_depth() -> None:
+def test_normalize_arguments_fills_in_nested_defaults() -> None:
     sent = {"to": [{"kind": "bank"}], "flags": {"x": None}, "pair": ["a", 2.0], "anything": {"a": ["1"]}}
-    assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "to": [{"kind": "bank", "fee": 2.5}]}
+    assert normalize_arguments("a", "pay", sent, SCHEMA) == {
+        **sent,
+        "amount": 9000,
+        "to": [{"kind": "bank", "fee": 2.5}],
+    }
 
 
-def test_a_union_is_taken_where_its_meaning_is_clear() -> None:
+def test_normalize_arguments_accepts_unambiguous_union_values() -> None:
     sent = {
         "step": {"path": "/etc", "dry": False},
         "plain": {"path": "a"},
@@ -60,11 +64,15 @@ def test_a_union_is_taken_where_its_meaning_is_clear() -> None:
         "mail": {"text": "hello", "to": ["anna"]},
         "anything": {"sNaN": 1, "3.1": 2, "3.10": 3},
     }
-    assert as_declared("a", "pay", sent, SCHEMA) == {**sent, "amount": 9000, "plain": {"path": "a", "dry": True}}
+    assert normalize_arguments("a", "pay", sent, SCHEMA) == {
+        **sent,
+        "amount": 9000,
+        "plain": {"path": "a", "dry": True},
+    }
 
 
 @pytest.mark.parametrize("leaf", [{"op": "and", "args": []}, {"op": "xor"}])
-def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_normalize_arguments_checks_recursive_union_in_linear_time(leaf: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def terms() -> dict[str, Any]:
         return {"items": {"oneOf": [{"$ref": f"#/$defs/{op}"} for op in ops]}}
 
@@ -74,60 +82,60 @@ def test_a_recursive_union_costs_steps_in_proportion_to_its_value(leaf: Any, mon
     value = reduce(lambda inner, _: {"args": [inner], "op": "and"}, range(7), leaf)
     monkeypatch.setattr(_common, "_check_type", lambda *it, real=_common._check_type: (next(steps), real(*it)))
     with pytest.raises(PermitDeniedError, match="may not call") if leaf["op"] == "xor" else nullcontext():
-        assert as_declared("a", "find", value, {**kinds["and"], "$defs": kinds}) == value
+        assert normalize_arguments("a", "find", value, {**kinds["and"], "$defs": kinds}) == value
     assert next(steps) < 8 * 40
 
 
-def test_a_long_key_is_not_kept_for_each_item() -> None:
+def test_normalize_arguments_with_long_key_uses_bounded_memory() -> None:
     schema = {"additionalProperties": {"items": {"anyOf": [{"type": "integer"}, {"type": "null"}]}}}
     tracemalloc.start()
     try:
-        as_declared("a", "find", {"k" * 30_000: [7] * 1000}, schema)
+        normalize_arguments("a", "find", {"k" * 30_000: [7] * 1000}, schema)
         assert tracemalloc.get_traced_memory()[1] < 3_000_000
     finally:
         tracemalloc.stop()
 
 
-def test_no_schema_lets_an_agent_choose_the_cost() -> None:
-    """Both would double the steps with each level."""
+def test_normalize_arguments_bounds_the_work_for_exponential_schemas() -> None:
+    """A naive check of either schema would double the work at each nesting level."""
     again = {"$ref": "#/$defs/node"}
     value = reduce(lambda inner, _: {"a": inner}, range(40), dict[str, Any]())
     patterns = {"patternProperties": {"^a": again, "^b": again}}
-    assert as_declared("a", "find", value, {**patterns, "$defs": {"node": patterns}}) == value
+    assert normalize_arguments("a", "find", value, {**patterns, "$defs": {"node": patterns}}) == value
     twice = {"properties": {"a": again}, "anyOf": [{"properties": {"a": again}}, {"type": "null"}]}
     with pytest.raises(PermitDeniedError, match="too many steps"):
-        as_declared("a", "find", value, {**twice, "$defs": {"node": twice}})
+        normalize_arguments("a", "find", value, {**twice, "$defs": {"node": twice}})
 
 
 @pytest.mark.parametrize(
-    ("sent", "why"),
+    ("sent", "fragment"),
     [
-        *(({"amount": amount}, "amount has to be of type integer") for amount in ("900", True, 0.5, None)),
+        *(({"amount": amount}, "amount must be of type integer") for amount in ("900", True, 0.5, None)),
         ({"Amount": 1}, "arguments has no field Amount"),
-        ({"to": [{"fee": "9"}]}, r"to\[0\].fee has to be of type number"),
-        ({"to": [{"kind": "Bank"}]}, "has to be one of"),
+        ({"to": [{"fee": "9"}]}, r"to\[0\].fee must be of type number"),
+        ({"to": [{"kind": "Bank"}]}, "must be one of"),
         ({"to": '[{"fee": 9}]'}, "of type array, or"),
-        ({"flags": {"force": "yes"}}, "force has to be of type boolean"),
-        ({"pair": ["a", "2"]}, "has to be one of"),
-        ({"named": {"force": "yes"}}, "force has to be of type boolean"),
+        ({"flags": {"force": "yes"}}, "force must be of type boolean"),
+        ({"pair": ["a", "2"]}, "must be one of"),
+        ({"named": {"force": "yes"}}, "force must be of type boolean"),
         ({"mixed": {"is_forced": "yes"}}, "could be converted"),
         ({"mixed": {"Force": True}}, "Force for force"),
         *(({"when": word}, "could be converted") for word in ("yes", "Off", "1")),
         *(({"limit": number}, "could be converted") for number in ("9000", " 9_000 ", "9000.0")),
         ({"tries": 1}, "could be converted"),
-        ({"force": 1}, "has to be one of"),
+        ({"force": 1}, "must be one of"),
         ({"step": {"path": "/etc"}}, "fits several types"),
         *(({"anything": {"1": 5, same: 9000}}, "the same number") for same in ("1.0", "01", " 1", "+1")),
         ([["amount", 1]], "of type object"),
     ],
 )
-def test_what_a_framework_would_convert_is_refused(sent: Any, why: str) -> None:
-    with pytest.raises(PermitDeniedError, match=f"a may not call pay: .*{why}"):
-        as_declared("a", "pay", sent, SCHEMA)
+def test_normalize_arguments_denies_values_that_a_framework_would_convert(sent: Any, fragment: str) -> None:
+    with pytest.raises(PermitDeniedError, match=f"a may not call pay: .*{fragment}"):
+        normalize_arguments("a", "pay", sent, SCHEMA)
 
 
-def test_a_tool_is_found_under_its_other_spellings() -> None:
-    with PermitClient.at("unix:nowhere") as monitors:
-        _common = ToolFilter(monitors, {"bash", "Pay"})
-        assert all(map(_common.monitors_for, ("Bash", "pay", "mcp__bank__pay")))
-        assert not any(map(_common.monitors_for, ("repay", "mcp__pay__read")))
+def test_tool_filter_ignores_case_and_mcp_server_prefix() -> None:
+    with PermitClient.from_socket("nowhere") as permits:
+        tool_filter = ToolFilter(permits, {"bash", "Pay"})
+        assert all(map(tool_filter.client_for, ("Bash", "pay", "mcp__bank__pay")))
+        assert not any(map(tool_filter.client_for, ("repay", "mcp__pay__read")))

@@ -1,4 +1,4 @@
-"""What a key file may believe of nodes, and what `acp doctor` says about approvers."""
+"""Tests for the agreed reads that approvers rely on, and for status text and doctor findings about approvers."""
 
 from __future__ import annotations
 
@@ -9,22 +9,29 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder
-from tests.unit.admin.test_doctor import NODES, changed, evidence, only, status
+from tests.unit.admin.test_doctor import NODES, observations, only_finding, status, statuses_with
 from tests.unit.ui.test_notification_messages import OPEN
 
 from replication.admin.doctor import diagnose
-from replication.api.messages import ApprovalInfo, ApproverInfo, DeviceInfo, FollowsInfo, GetProposalRequest, VoteValue
+from replication.api.messages import (
+    ApprovalInfo,
+    ApproverInfo,
+    ApproverPolicyInfo,
+    DeviceInfo,
+    GetProposalRequest,
+    VoteValue,
+)
 from replication.client import AsyncClient
-from replication.client.errors import NotFoundError, UnavailableError
+from replication.errors import NotFoundError, UnavailableError
 from replication.ui.text.status import followers
 
 
-def agreed(*answers: object, seconds: float = 30) -> Any:
-    """What a client makes of these answers of m1 to m4, which come in this order. None never comes."""
+def agreed(*statuses: object, seconds: float = 30) -> Any:
+    """Return the result of an agreed read if m1 to m4 give these responses in order. None means no response."""
     epoch = LedgerBuilder().epoch
 
     async def ask(_request: object, _seconds: float, node: str) -> object:
-        answer = answers[epoch.ids.index(node)]
+        answer = statuses[epoch.ids.index(node)]
         if isinstance(answer, Exception):
             raise answer
         return answer or await asyncio.Event().wait()
@@ -33,30 +40,30 @@ def agreed(*answers: object, seconds: float = 30) -> Any:
         succession=lambda: SimpleNamespace(latest=epoch),
         follow_epochs=lambda *_, **__: asyncio.sleep(0),
         _ask=ask,
-        handle=SimpleNamespace(may_learn=True),
+        handle=SimpleNamespace(discover_voters=True),
     )
-    return asyncio.run(AsyncClient.agreed(client, GetProposalRequest("prop-0001"), seconds=seconds))
+    return asyncio.run(AsyncClient.call_confirmed(client, GetProposalRequest("prop-0001"), seconds=seconds))
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_one_voter_neither_deceives_nor_delays() -> None:
+def test_agreed_read_tolerates_one_byzantine_or_silent_voter() -> None:
     unknown = NotFoundError("no such proposal")
-    for first in "lie", unknown, None:
-        assert agreed(first, unknown, "truth", "truth") == "truth"
+    for first in "forged", unknown, None:
+        assert agreed(first, unknown, "genuine", "genuine") == "genuine"
     assert agreed({"n": 1}, {"n": True}, {"n": 1}, None)["n"] is not True
     with pytest.raises(NotFoundError):
-        agreed("lie", unknown, unknown, unknown)
+        agreed("forged", unknown, unknown, unknown)
     with pytest.raises(UnavailableError, match="Fewer than 2 voters"):
-        agreed("lie", "truth", None, None, seconds=0.01)
+        agreed("forged", "genuine", None, None, seconds=0.01)
 
 
 @pytest.mark.parametrize(
-    ("names", "who"), [("anna anna * bob", "anna"), ("* * * bob", "any operator"), ("a a b b", "")]
+    ("names", "operator"), [("anna anna * bob", "anna"), ("* * * bob", "any operator"), ("a a b b", "")]
 )
-def test_the_doctor_finds_one_approver_with_a_quorum(names: str, who: str) -> None:
-    answers = {node: status(node, may_vote=(name,)) for node, name in zip(NODES, names.split(), strict=True)}
-    expected = [f"{who} can cast the votes of a quorum: node-1, node-2, node-3"] if who else []
-    assert [finding.what for finding in diagnose(evidence(answers))] == expected
+def test_diagnose_warns_if_one_operator_can_cast_a_quorum_of_votes(names: str, operator: str) -> None:
+    statuses = {node: status(node, vote_allowlist=(name,)) for node, name in zip(NODES, names.split(), strict=True)}
+    expected = [f"{operator} can cast the votes of a quorum: node-1, node-2, node-3"] if operator else []
+    assert [finding.message for finding in diagnose(observations(statuses))] == expected
 
 
 def approver(name: str, *places: str) -> ApproverInfo:
@@ -64,30 +71,32 @@ def approver(name: str, *places: str) -> ApproverInfo:
 
 
 @pytest.mark.parametrize(
-    ("needed", "words", "said"),
+    ("needed", "votes", "expected"),
     [
-        (2, "", "it takes 2 more approvals from @anna, @bob or @carl, so that keys of 2 places agree"),
-        (2, "+anna", "it takes 1 more approval from @carl, so that"),
-        (2, "+anna +bob", "it takes 1 more approval from @carl, so that"),
-        (2, "+anna -carl", "too few approvers or places are left"),
-        (2, "-carl", "too few approvers or places are left"),
-        (3, "+anna +carl", "it takes 1 more approval from @bob."),
+        (2, "", "needs 2 more approvals from @anna, @bob or @carl, to cover 2 trust domains"),
+        (2, "+anna", "needs 1 more approval from @carl, to cover"),
+        (2, "+anna +bob", "needs 1 more approval from @carl, to cover"),
+        (2, "+anna -carl", "too few approvers or trust domains remain"),
+        (2, "-carl", "too few approvers or trust domains remain"),
+        (3, "+anna +carl", "needs 1 more approval from @bob."),
         (2, "+anna +carl", ""),
     ],
 )
-def test_it_is_said_whom_followers_wait_for(needed: int, words: str, said: str) -> None:
+def test_approver_status_names_the_approvers_that_nodes_wait_for(needed: int, votes: str, expected: str) -> None:
     approvers = [approver("anna", "https://one"), approver("bob", "https://one"), approver("carl", "https://two")]
     values = {"+": VoteValue.APPROVE, "-": VoteValue.REJECT}
-    approvals = tuple(ApprovalInfo(word[1:], values[word[0]], "", 0, b"", 1) for word in words.split())
-    follows = dict.fromkeys(("m1", "m2"), FollowsInfo("oncall", needed, 2)) | {"m3": FollowsInfo("a lie", 1, 1)}
-    found = followers(replace(OPEN, approvals=approvals), follows, approvers, 1)
-    assert found.startswith(f"The group oncall decides for m1, m2: {said}") if said else not found
-    assert "a lie" not in found
+    approvals = tuple(ApprovalInfo(vote[1:], values[vote[0]], "", 0, b"", 1) for vote in votes.split())
+    follows = dict.fromkeys(("m1", "m2"), ApproverPolicyInfo("oncall", needed, 2)) | {
+        "m3": ApproverPolicyInfo("fabricated", 1, 1)
+    }
+    findings = followers(replace(OPEN, approvals=approvals), follows, approvers, 1)
+    assert findings.startswith(f"Group oncall decides for m1, m2: {expected}") if expected else not findings
+    assert "fabricated" not in findings
     assert not followers(replace(OPEN, action="governance"), follows, approvers, 1)
 
 
-def test_the_doctor_finds_a_group_of_one_place() -> None:
-    answers = changed("node-2", follows=FollowsInfo("oncall", 2, 2))
+def test_diagnose_warns_if_approver_group_has_one_trust_domain() -> None:
+    statuses = statuses_with("node-2", approver_policy=ApproverPolicyInfo("oncall", 2, 2))
     approvers = [approver("anna", "https://one"), approver("bob", "https://one")]
-    assert "keys of 2 places" in only(evidence(answers, approvers=approvers))[2]
-    assert diagnose(evidence(answers, approvers=[*approvers, approver("carl")])) == []
+    assert "requires 2 trust domains" in only_finding(observations(statuses, approvers=approvers))[2]
+    assert diagnose(observations(statuses, approvers=[*approvers, approver("carl")])) == []

@@ -1,4 +1,4 @@
-"""The board ends when it is told to."""
+"""Tests for the shutdown of the console's cache."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from replication.api.messages import AuditHead
 from replication.ui.console.cache import ConsoleCache
 
 
-class Deaf:
-    """A client whose calls swallow the first cancellation, as they can when they end in the same moment."""
+class CancellationSwallowingClient:
+    """A fake client whose calls swallow the first cancellation, as a call that completes at that moment can."""
 
     def __init__(self) -> None:
         self.handle = SimpleNamespace(genesis=None)
@@ -27,9 +27,9 @@ class Deaf:
         return call
 
 
-def test_it_ends_although_a_cancellation_was_lost() -> None:
+def test_console_cache_stops_even_if_a_cancellation_is_swallowed() -> None:
     async def work() -> None:
-        async with asyncio.timeout(60), ConsoleCache(Deaf(), "node-1").kept():  # type: ignore[arg-type]  # a stand-in
+        async with asyncio.timeout(60), ConsoleCache(CancellationSwallowingClient(), "node-1").running():  # type: ignore[arg-type]  # a stand-in
             await asyncio.sleep(0)
 
     asyncio.run(work())

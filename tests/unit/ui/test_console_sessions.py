@@ -1,4 +1,4 @@
-"""Links work once, sessions end, and what is on disk opens nothing."""
+"""Tests for the console's sign-in links and sessions."""
 
 from __future__ import annotations
 
@@ -12,48 +12,54 @@ from replication.ui.console.sessions import LINK_SECONDS, SessionStore
 
 
 @pytest.fixture
-def entrance(tmp_path: Path) -> SessionStore:
+def sessions(tmp_path: Path) -> SessionStore:
     return SessionStore(tmp_path / "console")
 
 
-def test_a_link_opens_one_session(entrance: SessionStore) -> None:
-    link = entrance.invite("phone")
-    assert entrance.who(link) is None
-    session = entrance.enter(link)
+def test_sign_in_link_creates_only_one_session(sessions: SessionStore) -> None:
+    link = sessions.invite("phone")
+    assert sessions.session_holder(link) is None
+    session = sessions.enter(link)
     assert session is not None
-    assert (entrance.who(session), entrance.who(link), entrance.who("")) == ("phone", None, None)
-    assert entrance.enter(link) is None
-    assert entrance.enter(session) is None
+    assert (sessions.session_holder(session), sessions.session_holder(link), sessions.session_holder("")) == (
+        "phone",
+        None,
+        None,
+    )
+    assert sessions.enter(link) is None
+    assert sessions.enter(session) is None
 
 
-def test_sessions_end(entrance: SessionStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    link = entrance.invite("phone")
-    late = entrance.invite("tablet")
-    session = entrance.enter(link) or ""
-    assert entrance.revoke("phone")
-    assert not entrance.revoke("phone")
-    assert entrance.who(session) is None
+def test_session_store_rejects_revoked_session_and_expired_link(
+    sessions: SessionStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = sessions.invite("phone")
+    late = sessions.invite("tablet")
+    session = sessions.enter(link) or ""
+    assert sessions.revoke("phone")
+    assert not sessions.revoke("phone")
+    assert sessions.session_holder(session) is None
     now = time.time()
     monkeypatch.setattr(time, "time", lambda: now + LINK_SECONDS + 1)
-    assert entrance.enter(late) is None
+    assert sessions.enter(late) is None
 
 
-def test_files_hold_no_secret_and_damaged_ones_open_nothing(tmp_path: Path) -> None:
+def test_session_file_omits_the_secret_and_is_ignored_if_corrupt_or_not_private(tmp_path: Path) -> None:
     directory = tmp_path / "console"
-    entrance = SessionStore(directory)
-    session = entrance.enter(entrance.invite("phone")) or ""
+    sessions = SessionStore(directory)
+    session = sessions.enter(sessions.invite("phone")) or ""
     (file,) = directory.iterdir()
     assert (file.stat().st_mode & 0o777, directory.stat().st_mode & 0o777) == (0o600, 0o700)
     assert session not in file.read_text()
-    assert SessionStore(directory).who(session) == "phone"  # after a restart
-    file.chmod(0o644)  # others could have put it there
-    assert entrance.who(session) is None
+    assert SessionStore(directory).session_holder(session) == "phone"  # after a restart
+    file.chmod(0o644)  # Another user could have written this file.
+    assert sessions.session_holder(session) is None
     file.write_bytes(b"{}")
     file.chmod(0o600)
-    assert entrance.who(session) is None
+    assert sessions.session_holder(session) is None
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "ä"])
-def test_names_stay_in_the_directory(tmp_path: Path, name: str) -> None:
-    with pytest.raises(CallerError, match="cannot be a name"):
+def test_session_store_rejects_names_that_are_unsafe_as_file_names(tmp_path: Path, name: str) -> None:
+    with pytest.raises(CallerError, match="Invalid name"):
         SessionStore(tmp_path).invite(name)

@@ -1,4 +1,4 @@
-"""What the pages say: nothing before it is so."""
+"""Tests for the text that the console shows about a proposal."""
 
 from __future__ import annotations
 
@@ -12,90 +12,112 @@ from replication.api.messages import (
     ExecutionOutcome,
     ExecutorInfo,
     Membership,
-    MissingInfo,
     ProposalInfo,
     ProposalStatus,
     ReceiptInfo,
     TallyInfo,
+    UnmetCondition,
     VoteInfo,
     VoterInfo,
     VoteValue,
 )
 from replication.consensus.approval import ApprovalRules
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 from replication.ui.console import views
-from replication.ui.console.cache import Handed
+from replication.ui.console.cache import SubmittedVote
 
 VOTERS = Membership(0, 0, tuple(VoterInfo(f"node-{k}", "", b"", 1) for k in (1, 2)), (ExecutorInfo("fence-1", b""),))
-LACKS = (MissingInfo("approvals", 1, ("node-2",)),)
+MISSING = (UnmetCondition("approvals", 1, ("node-2",)),)
 OPEN = ProposalInfo(
     "prop-0001", "node-1", "quarantine", "agent-7", {}, ProposalStatus.OPEN, Decision.PENDING, "a" * 64, "r",
-    1, 9, 99, 0, missing=LACKS,
+    1, 9, 99, 0, missing=MISSING,
 )  # fmt: skip
-MINE = VoteInfo("node-2", VoteValue.APPROVE, "", 0, 5, 17)
+OWN_VOTE = VoteInfo("node-2", VoteValue.APPROVE, "", 0, 5, 17)
 
 
 def decided(decision: Decision, **more: Any) -> ProposalInfo:
     tally = TallyInfo(decision, 2, 0, 0, 2, 2, True, 2, 0, "1/2", False, "settled", 18)
-    facts = {"status": ProposalStatus.DECIDED, "decision": decision, "tally": tally, "votes": (MINE,), "missing": ()}
+    facts = {
+        "status": ProposalStatus.DECIDED,
+        "decision": decision,
+        "tally": tally,
+        "votes": (OWN_VOTE,),
+        "missing": (),
+    }
     return replace(OPEN, **{**facts, **more})
 
 
-def steps(proposal: ProposalInfo, handed: Handed | None = None) -> list[str]:
-    return [f"{step.what} {step.state}" for step in views.steps(proposal, "node-2", handed, VOTERS)]
+def steps(proposal: ProposalInfo, submitted_vote: SubmittedVote | None = None) -> list[str]:
+    return [f"{step.name} {step.state}" for step in views.steps(proposal, "node-2", submitted_vote, VOTERS)]
 
 
-def test_each_step_shows_when_it_is_a_fact() -> None:
+def test_vote_progress_marks_a_step_done_only_after_it_happened() -> None:
     assert steps(OPEN) == []
-    rest = ["decided waiting", "carried out waiting"]
-    assert steps(OPEN, Handed(VoteValue.APPROVE)) == ["signed waiting", "ordered waiting", *rest]
-    assert steps(OPEN, Handed(VoteValue.APPROVE, is_signed=True)) == ["signed done", "ordered waiting", *rest]
-    assert steps(OPEN, Handed(VoteValue.APPROVE, problem="no")) == []
-    assert steps(replace(OPEN, votes=(MINE,))) == ["signed done", "ordered done", *rest]
-    begun = ["signed done", "ordered done", "decided done"]
+    rest = ["decided waiting", "executed waiting"]
+    assert steps(OPEN, SubmittedVote(VoteValue.APPROVE)) == ["signed waiting", "committed waiting", *rest]
+    assert steps(OPEN, SubmittedVote(VoteValue.APPROVE, is_signed=True)) == ["signed done", "committed waiting", *rest]
+    assert steps(OPEN, SubmittedVote(VoteValue.APPROVE, problem="no")) == []
+    assert steps(replace(OPEN, votes=(OWN_VOTE,))) == ["signed done", "committed done", *rest]
+    begun = ["signed done", "committed done", "decided done"]
     assert steps(decided(Decision.REJECTED)) == begun
-    assert steps(decided(Decision.APPROVED)) == [*begun, "carried out waiting"]
+    assert steps(decided(Decision.APPROVED)) == [*begun, "executed waiting"]
     failed, done = (
         ReceiptInfo("fence-1", outcome, "", 1, 1) for outcome in (ExecutionOutcome.FAILED, ExecutionOutcome.SUCCEEDED)
     )
-    assert steps(decided(Decision.APPROVED, receipts=(failed,))) == [*begun, "carried out failed"]
-    carried_out = decided(Decision.APPROVED, receipts=(failed, done), status=ProposalStatus.EXECUTED)
-    assert steps(carried_out) == [*begun, "carried out done"]
+    assert steps(decided(Decision.APPROVED, receipts=(failed,))) == [*begun, "executed failed"]
+    executed = decided(Decision.APPROVED, receipts=(failed, done), status=ProposalStatus.EXECUTED)
+    assert steps(executed) == [*begun, "executed done"]
 
 
 @pytest.mark.parametrize(
-    ("proposal", "handed", "signing_disabled_reason", "may_change", "cause"),
+    ("proposal", "submitted_vote", "signing_disabled_reason", "may_change", "cause"),
     [
         (OPEN, None, "", False, ""),
         (replace(OPEN, evidence=None), None, "", False, "has not arrived"),
-        (OPEN, Handed(VoteValue.APPROVE, problem="no"), "", False, ""),
-        (OPEN, Handed(VoteValue.APPROVE), "", False, "on its way"),
+        (OPEN, SubmittedVote(VoteValue.APPROVE, problem="no"), "", False, ""),
+        (OPEN, SubmittedVote(VoteValue.APPROVE), "", False, "being submitted"),
         (OPEN, None, "its disk is new", False, "its disk is new"),
-        (replace(OPEN, votes=(MINE,)), None, "", False, "final"),
-        (replace(OPEN, votes=(MINE,)), None, "", True, ""),
-        (decided(Decision.APPROVED), None, "", True, "over"),
+        (replace(OPEN, votes=(OWN_VOTE,)), None, "", False, "already voted"),
+        (replace(OPEN, votes=(OWN_VOTE,)), None, "", True, ""),
+        (decided(Decision.APPROVED), None, "", True, "has ended"),
     ],
 )
-def test_why_there_is_no_button(
-    proposal: ProposalInfo, handed: Handed | None, signing_disabled_reason: str, may_change: bool, cause: str
+def test_vote_disabled_reason_explains_why_a_user_cannot_vote(
+    proposal: ProposalInfo,
+    submitted_vote: SubmittedVote | None,
+    signing_disabled_reason: str,
+    may_change: bool,
+    cause: str,
 ) -> None:
-    said = views.why_not(proposal, "node-2", handed, signing_disabled_reason, may_change=may_change)
-    assert cause in said
-    assert bool(cause) is bool(said)
+    reason = views.vote_disabled_reason(
+        proposal, "node-2", submitted_vote, signing_disabled_reason, may_change=may_change
+    )
+    assert cause in reason
+    assert bool(cause) is bool(reason)
 
 
-def test_what_is_shown_as_a_warning() -> None:
-    grave = [("terminate", "agent-7"), ("quarantine", "*"), ("governance", "")]
-    assert all(views.is_grave(replace(OPEN, action=action, target=target), Rules()) for action, target in grave)
-    assert not views.is_grave(OPEN, Rules())
-    strict = Rules(approval=ApprovalRules(critical_actions=frozenset({"quarantine", "restrict"})))
-    assert views.is_grave(OPEN, strict), "what this cluster calls critical"
+def test_is_critical_follows_the_critical_actions_in_the_voting_rules() -> None:
+    critical = [("terminate", "agent-7"), ("quarantine", "*"), ("governance", "")]
+    assert all(
+        views.is_critical(replace(OPEN, action=action, target=target), ClusterRules()) for action, target in critical
+    )
+    assert not views.is_critical(OPEN, ClusterRules())
+    strict = ClusterRules(approval=ApprovalRules(critical_actions=frozenset({"quarantine", "restrict"})))
+    assert views.is_critical(OPEN, strict), "the voting rules define which actions are critical"
 
 
-def test_what_silence_does_and_who_can_change_it() -> None:
-    contested = replace(OPEN, missing=(), votes=(replace(MINE, voter_id="node-1"),))
-    assert views.fate(contested) == "is approved"
-    assert views.deciders(contested, "node-2", VOTERS, Rules()) == "Only node-2 (you) can still change that."
-    assert views.deciders(contested, "", VOTERS, Rules(allow_vote_change=True)) == "Any voter can still change that."
-    assert views.fate(OPEN) == views.fate(replace(contested, closes_ms=0)) == "ends without an approval"
-    assert views.deciders(OPEN, "node", VOTERS, Rules()) == "Needs 1 more approval from node-2."
+def test_open_proposal_text_states_default_outcome_and_remaining_voters() -> None:
+    contested = replace(OPEN, missing=(), votes=(replace(OWN_VOTE, voter_id="node-1"),))
+    assert views.default_outcome(contested) == "will be approved"
+    assert (
+        views.describe_deciders(contested, "node-2", VOTERS, ClusterRules())
+        == "Only node-2 (you) can still change the outcome."
+    )
+    assert (
+        views.describe_deciders(contested, "", VOTERS, ClusterRules(allow_vote_change=True))
+        == "Any voter can still change the outcome."
+    )
+    assert (
+        views.default_outcome(OPEN) == views.default_outcome(replace(contested, closes_ms=0)) == "will not be approved"
+    )
+    assert views.describe_deciders(OPEN, "node", VOTERS, ClusterRules()) == "Needs 1 more approval from node-2."

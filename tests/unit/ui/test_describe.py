@@ -1,4 +1,4 @@
-"""Headlines say what an approval does, and no change of voters or rules goes unseen."""
+"""Tests for the headlines of proposals and the descriptions of governance changes."""
 
 from __future__ import annotations
 
@@ -10,61 +10,61 @@ import pytest
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.schema.epochs import Remove, Replace, UpdateRules, Voter
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import describe, describe_change
 
 GROUPS = {"oncall": frozenset({"@anna", "@ben"}), "east": frozenset({"node-1"})}
 
 
-def requiring(**requires: int) -> Rules:
-    return Rules(approval=ApprovalRules(groups=GROUPS, actions={"terminate": ActionRules(requires=requires)}))
+def requiring(**requires: int) -> ClusterRules:
+    return ClusterRules(approval=ApprovalRules(groups=GROUPS, actions={"terminate": ActionRules(requires=requires)}))
 
 
 @pytest.mark.parametrize(
     ("action", "target", "headline"),
     [
-        ("terminate", "*", "end every agent"),
+        ("terminate", "*", "terminate every agent"),
         ("quarantine", "*", "quarantine every agent"),
         ("quarantine", "every agent", 'quarantine "every agent"'),
         ("terminate", 'x": rejected', 'terminate "x\': rejected"'),
         ("escalate", "", "escalate"),
-        ("permit", "agent-7", "let agent-7 call deploy once"),
+        ("permit", "agent-7", "allow agent-7 to call deploy once"),
         ("governance", "a typo", "change voters or rules"),
     ],
 )
-def test_headlines(action: str, target: str, headline: str) -> None:
+def test_proposal_headline_names_action_and_quotes_ambiguous_targets(action: str, target: str, headline: str) -> None:
     assert describe(action, target, {"tool": "deploy"}).headline == headline
 
 
-def test_a_change_is_named_by_what_it_does_and_not_by_its_label() -> None:
+def test_governance_headline_uses_the_evidence_and_ignores_the_target() -> None:
     assert describe("governance", "node-9", json.loads(encode(Remove("node-1")))).headline == "remove node-1"
 
 
 @pytest.mark.parametrize(
     ("new", "detail"),
     [
-        (requiring(east=1), "terminate needs no approver any more"),
-        (requiring(oncall=2), "terminate needs nobody of group east any more"),
-        (requiring(oncall=1, east=1), "terminate needs 1 of group oncall instead of 2"),
+        (requiring(east=1), "terminate would need no human approver"),
+        (requiring(oncall=2), "terminate would need no approval from group east"),
+        (requiring(oncall=1, east=1), "terminate would need 1 approval from group oncall instead of 2"),
         (
             replace(requiring(east=1), allow_vote_change=True),
-            "terminate needs no approver any more (2 settings differ)",
+            "terminate would need no human approver (2 settings differ)",
         ),
-        (replace(requiring(oncall=2, east=1), evidence_days=1), "evidence_days from 184 to 1"),
+        (replace(requiring(oncall=2, east=1), evidence_retention_days=1), "evidence_retention_days from 184 to 1"),
     ],
 )
-def test_a_change_of_rules(new: Rules, detail: str) -> None:
+def test_rule_change_headline_names_the_most_important_difference(new: ClusterRules, detail: str) -> None:
     assert describe_change(UpdateRules(new), requiring(oncall=2, east=1)).headline == f"change the rules: {detail}"
 
 
-def test_an_action_that_is_only_named_is_a_difference() -> None:
-    new = Rules(approval=ApprovalRules(actions={"db.wipe": ActionRules()}))
-    assert [*describe_change(UpdateRules(new), Rules()).differences] == [
+def test_rule_change_lists_a_newly_declared_action_as_a_difference() -> None:
+    new = ClusterRules(approval=ApprovalRules(actions={"db.wipe": ActionRules()}))
+    assert [*describe_change(UpdateRules(new), ClusterRules()).differences] == [
         ('approval.actions."db.wipe"', "not set", "accepted")
     ]
 
 
-def test_a_new_key_cannot_hide_behind_a_new_address() -> None:
+def test_voter_replacement_headline_mentions_both_new_key_and_new_address() -> None:
     old = Voter("node-3", bytes(32), b"", 1, "a:1")
     new = Voter("node-3", b"x" * 32, b"", 1, "b:1")
     assert describe_change(Replace("node-3", new), None, [old]).headline == "change node-3: a new key, address b:1"

@@ -1,4 +1,4 @@
-"""The page of a report: all of it, nothing but it, and nothing runs in it."""
+"""Tests for the content and safety of the HTML report."""
 
 from __future__ import annotations
 
@@ -14,71 +14,73 @@ import pytest
 from tests.support.html_page import Page
 from tests.support.ledger_builder import START_MS
 from tests.support.recorder import Recorder, rich_record
-from tests.unit.ui.test_report_summary import story_of
+from tests.unit.ui.test_report_summary import report_data_of
 
-from replication.admin.doctor import Finding
-from replication.api.messages import ClusterStatus, Counters, MissingInfo, VoterState
+from replication.admin.doctor import Finding, Severity
+from replication.api.messages import ClusterStatus, Counters, UnmetCondition, VoterState
 from replication.client.status import ClusterOverview
 from replication.ui.report import page as module
-from replication.ui.report.page import Live, Subject, render
-from replication.ui.report.summary import tell
+from replication.ui.report.page import LiveStatus, ReportInput, render
+from replication.ui.report.summary import build_report_data
 from replication.ui.text.describe import Description
 
 EVIL = "<script>alert(1)</script>"
 
 
-def subject_of(record: Recorder, last: int = 10_000) -> Subject:
-    return Subject("west", "ab" * 32, START_MS + 99_000, "From a test.", story_of(record, last), head="cd" * 32)
+def report_input_of(recorder: Recorder, last: int = 10_000) -> ReportInput:
+    return ReportInput(
+        "west", "ab" * 32, START_MS + 99_000, "From a test.", report_data_of(recorder, last), head="cd" * 32
+    )
 
 
-def test_it_shows_what_is_in_the_story() -> None:
-    made = render(subject_of(rich_record()))
-    page = Page(made)
-    for words in (
+def test_report_shows_proposals_votes_and_receipts() -> None:
+    html = render(report_input_of(rich_record()))
+    page = Page(html)
+    for expected in (
         "Agent Consensus: west",
         "2023-11-14",
         "From a test.",
         "cdcdcdcdcdcdcdcd",
-        "Not asked",
-        "1approved and not carried out",
-        "0proven to have lied",
-        "Waiting for votes",
-        "Carried out by node-2, not an executor: failed it does not answer",
+        "cluster health was not checked",
+        "1approved but not executed",
+        "0equivocated",
+        "Pending",
+        "Execution reported by node-2 (not an executor): failed it does not answer",
         "prop-0001, proposed by node-1, decided after 1.00 s",
         "score0.97",
         "node-1approved",
         "no quorum",
         "75%",
     ):
-        assert words in page.text, words
+        assert expected in page.text, expected
     assert page.loads == []
     assert "script" not in page.tags
 
 
-def test_an_empty_record() -> None:
-    page = Page(render(Subject("", "ab" * 32, START_MS, "", tell([], None))))
+def test_report_of_empty_audit_log_shows_no_proposals() -> None:
+    page = Page(render(ReportInput("", "ab" * 32, START_MS, "", build_report_data([], None))))
     assert "No proposals." in page.text
     assert "figure" not in page.tags
 
 
-def test_the_text_of_strangers_is_text() -> None:
-    record = Recorder()
-    record.report(record.decide("quarantine", EVIL), "node-2", "failed", EVIL)
-    open_one = record.propose("quarantine", EVIL)
-    lacking = {open_one: (MissingInfo("group <i>", 1, (EVIL,)),)}
-    subject = replace(subject_of(record), name=EVIL, source=EVIL, missing=lacking)
-    for case in subject.story.cases:
-        case.action = EVIL  # no record has such a name, but a node can show anything
-        case.matter = Description(f"{case.action} {case.target}")
-    made = render(subject)
-    assert {"script", "i"}.isdisjoint(Page(made).tags)
-    assert "Needs 1 approval of group <i> from <script>" in Page(made).text
-    assert made.count("&lt;script&gt;") > 8
+def test_report_escapes_untrusted_text() -> None:
+    recorder = Recorder()
+    recorder.report(recorder.decide("quarantine", EVIL), "node-2", "failed", EVIL)
+    open_id = recorder.propose("quarantine", EVIL)
+    missing = {open_id: (UnmetCondition("group <i>", 1, (EVIL,)),)}
+    report = replace(report_input_of(recorder), name=EVIL, source=EVIL, missing=missing)
+    for proposal in report.data.proposals:
+        proposal.action = EVIL  # Not valid in an audit log, but a Byzantine node can return anything.
+        proposal.description = Description(f"{proposal.action} {proposal.target}")
+    html = render(report)
+    assert {"script", "i"}.isdisjoint(Page(html).tags)
+    assert "Needs 1 approval from group <i> (<script>" in Page(html).text
+    assert html.count("&lt;script&gt;") > 8
 
 
-def test_only_the_newest_are_listed_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_over_row_limit_lists_only_the_newest_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_ROWS", 3)
-    text = Page(render(subject_of(rich_record()))).text
+    text = Page(render(report_input_of(rich_record()))).text
     assert "The newest 3 of 5." in text
     assert "prop-0005" in text
     assert "prop-0001" not in text
@@ -88,35 +90,35 @@ def voter(name: str, *, reachable: bool) -> VoterState:
     return VoterState(name, f"{name}:1", reachable, 9, 12, "ef" * 32, 1, 0)
 
 
-def test_how_the_nodes_are() -> None:
+def test_report_of_running_cluster_shows_node_health_and_findings() -> None:
     states = tuple(voter(name, reachable=name != "node-4") for name in ("node-1", "node-2", "node-3", "node-4"))
     status = ClusterStatus("", "west", 2, 5, "node-1", 4, 1, 3, 3, "node-1", states, 0, Counters(), "1")
-    picture = ClusterOverview(status, states, frozenset({"node-1", "node-2"}), {"node-2": "its disk is new"})
-    finding = Finding("critical", "cluster", f"it cannot decide {EVIL}", "Bring them back.")
-    subject = subject_of(rich_record())
-    page = Page(render(replace(subject, live=Live(picture, [finding]))))
-    for words in (
-        "CANNOT DECIDE2 of 4 voters are there and sign",
-        "3 of 4 are needed to decide",
-        "node-1 (coordinator)answers",
-        "node-2signs nothing: its disk is new",
-        "node-3heard by others only",
-        "node-4silent",
+    overview = ClusterOverview(status, states, frozenset({"node-1", "node-2"}), {"node-2": "its disk is new"})
+    finding = Finding(Severity.CRITICAL, "cluster", f"it cannot decide {EVIL}", "Bring them back.")
+    report = report_input_of(rich_record())
+    page = Page(render(replace(report, live=LiveStatus(overview, [finding]))))
+    for expected in (
+        "No quorum2 of 4 voters online and signing",
+        "Quorum: 3 of 4 voters",
+        "node-1 (coordinator)online",
+        "node-2not signing: its disk is new",
+        "node-3reachable only by peers",
+        "node-4unreachable",
         "cluster it cannot decide",
     ):
-        assert words in page.text, words
+        assert expected in page.text, expected
     assert "script" not in page.tags
-    well = Live(replace(picture, signing_disabled_reason={}), [])
-    page = Page(render(replace(subject, live=well)))
-    assert "Can decide" in page.text
-    assert "What is wrong" not in page.text
+    healthy = LiveStatus(replace(overview, signing_disabled_reason={}), [])
+    page = Page(render(replace(report, live=healthy)))
+    assert "Healthy" in page.text
+    assert "Findings" not in page.text
 
 
-def test_many_decisions_are_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
-    subject = subject_of(rich_record())
-    assert "figure" not in Page(render(subject)).tags
-    monkeypatch.setattr(module, "ENOUGH_TO_DRAW", 1)
-    assert Page(render(subject)).tags.count("figure") == 1
+def test_report_draws_a_chart_only_with_enough_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
+    report = report_input_of(rich_record())
+    assert "figure" not in Page(render(report)).tags
+    monkeypatch.setattr(module, "MIN_CHART_DECISIONS", 1)
+    assert Page(render(report)).tags.count("figure") == 1
 
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
@@ -126,14 +128,16 @@ QUIET = (
 )
 
 
-def test_a_browser_shows_it_and_runs_and_loads_nothing(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
+def test_report_in_browser_runs_no_script_and_loads_no_resource(
+    tmp_path: Path, not_run: Callable[[str], NoReturn]
+) -> None:
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)
     if browser is None:
         not_run(f"none of {', '.join(BROWSERS)} is installed")
-    record = Recorder()
+    recorder = Recorder()
     for target in ("<script>console.error('it ran')</script>", "<img src='http://127.0.0.1:9/x'>"):
-        record.propose("escalate", target)
-    made = render(replace(subject_of(record), source=EVIL))
+        recorder.propose("escalate", target)
+    html = render(replace(report_input_of(recorder), source=EVIL))
     file = tmp_path / "page.html"
 
     def opened(text: str) -> tuple[Page, str]:
@@ -142,23 +146,23 @@ def test_a_browser_shows_it_and_runs_and_loads_nothing(tmp_path: Path, not_run: 
         run = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
         return Page(run.stdout), run.stderr
 
-    shown, said = opened(made)
-    page = Page(made)
+    shown, output = opened(html)
+    page = Page(html)
     assert shown.tags.count("details") == page.tags.count("details") == 2
     assert {"script", "img"}.isdisjoint(shown.tags)
-    assert "CONSOLE" not in said, said
-    # That this would be noticed: a script that did get in does not run, and the browser says so.
-    _, said = opened(made.replace("</body>", "<script>console.error('it ran')</script></body>"))
-    assert "Content Security Policy" in said
-    assert "it ran" not in said.replace("console.error('it ran')", "")
+    assert "CONSOLE" not in output, output
+    # Positive control: an injected script is blocked, and the browser logs the violation.
+    _, output = opened(html.replace("</body>", "<script>console.error('it ran')</script></body>"))
+    assert "Content Security Policy" in output
+    assert "it ran" not in output.replace("console.error('it ran')", "")
 
 
-def test_it_says_for_whom_a_decision_holds() -> None:
-    record = Recorder()
+def test_report_states_which_agents_a_decision_applies_to() -> None:
+    recorder = Recorder()
     for action, target in (("quarantine", "<b>crew"), ("release", "a/b"), ("restrict", "*"), ("escalate", "other")):
-        record.decide(action, target)
-    said = re.sub(r"<[^>]*>", "", render(subject_of(record)))
-    assert "Applies to &lt;b&gt;crew and all agents below it" in said
-    assert "Ends the holds up to prop-0001 on a/b itself. Holds on a, * or agents below it remain." in said
-    assert "Applies to every agent. It adds to the other holds" in said
-    assert "Applies to other" not in said
+        recorder.decide(action, target)
+    output = re.sub(r"<[^>]*>", "", render(report_input_of(recorder)))
+    assert "Applies to &lt;b&gt;crew and all agents below it" in output
+    assert "Ends the holds up to prop-0001 on a/b itself. Holds on a, * or agents below it remain." in output
+    assert "Applies to every agent. It adds to the other holds" in output
+    assert "Applies to other" not in output

@@ -1,4 +1,4 @@
-"""What is said of a proposal: never more than what holds, and never numbers that contradict the verdict."""
+"""Tests for the text that describes a proposal's voting progress and execution status."""
 
 from __future__ import annotations
 
@@ -10,16 +10,24 @@ from replication.api.messages import (
     ExecutionOutcome,
     ExecutorInfo,
     Membership,
-    MissingInfo,
     ProposalInfo,
     ProposalStatus,
     ReceiptInfo,
     TallyInfo,
+    UnmetCondition,
     VoteInfo,
     VoterInfo,
     VoteValue,
 )
-from replication.ui.text.status import ago, carried_out, duration, is_carried_out, outlook, said_by, why
+from replication.ui.text.status import (
+    ago,
+    duration,
+    execution_status,
+    is_executed,
+    no_quorum_reason,
+    outlook,
+    receipt_signer,
+)
 
 NOW_MS = 1_000_000
 NODES = tuple(f"node-{number}" for number in range(1, 5))
@@ -30,11 +38,11 @@ WITH = replace(WITHOUT, executors=(ExecutorInfo("fence-1", bytes(32)),))
 
 def proposal(*voters: str, **facts: object) -> ProposalInfo:
     votes = tuple(VoteInfo(voter, VoteValue.APPROVE, "", 0, 1, 1) for voter in voters)
-    made = ProposalInfo(
+    base = ProposalInfo(
         *("prop-0001", "node-1", "terminate", "agent-7", {}, ProposalStatus.OPEN, Decision.PENDING, "00" * 32),
         *("", NOW_MS, NOW_MS + 41_500, 0, 0, votes, None, ()),
     )
-    return replace(made, **facts)
+    return replace(base, **facts)
 
 
 def approved(*receipts: ReceiptInfo, executed: bool = False) -> ProposalInfo:
@@ -42,99 +50,103 @@ def approved(*receipts: ReceiptInfo, executed: bool = False) -> ProposalInfo:
     return proposal(status=status, decision=Decision.APPROVED, receipts=receipts)
 
 
-def receipt(who: str, outcome: str) -> ReceiptInfo:
-    return ReceiptInfo(who, ExecutionOutcome(outcome), "", 1, 1)
+def receipt(signer: str, outcome: str) -> ReceiptInfo:
+    return ReceiptInfo(signer, ExecutionOutcome(outcome), "", 1, 1)
 
 
 @pytest.mark.parametrize(
-    ("missing", "words"),
+    ("missing", "expected"),
     [
-        ((), "would be approved as it stands when the vote closes in 41 s; node-4 can still change that"),
+        ((), "will be approved when the vote closes in 41 s; node-4 can still change the outcome"),
         (
-            (MissingInfo("approvals", 1, ("node-3", "node-4")), MissingInfo("quorum", 1, ("node-3", "node-4"))),
+            (UnmetCondition("approvals", 1, ("node-3", "node-4")), UnmetCondition("quorum", 1, ("node-3", "node-4"))),
             "needs 1 more approval from node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (MissingInfo("quorum", 2, ("node-2", "node-3", "node-4")),),
+            (UnmetCondition("quorum", 2, ("node-2", "node-3", "node-4")),),
             "needs 2 more votes for or against from node-2, node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (MissingInfo("quorum", 3, NODES), MissingInfo("approvals", 2, NODES)),
+            (UnmetCondition("quorum", 3, NODES), UnmetCondition("approvals", 2, NODES)),
             "needs 3 more votes, 2 of them approving, from node-1, node-2, node-3 or node-4; the vote closes in 41 s",
         ),
         (
-            (MissingInfo("approvals", 1, ("node-4",)), MissingInfo("group approvers", 1, ("node-4",))),
-            "needs 1 more approval from node-4 and 1 approval of group approvers from node-4; the vote closes in 41 s",
+            (UnmetCondition("approvals", 1, ("node-4",)), UnmetCondition("group approvers", 1, ("node-4",))),
+            "needs 1 more approval from node-4 and 1 approval from group approvers (node-4); the vote closes in 41 s",
         ),
-        ((MissingInfo("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
+        ((UnmetCondition("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
     ],
 )
-def test_what_an_open_proposal_needs(missing: tuple[MissingInfo, ...], words: str) -> None:
-    assert outlook(proposal("node-1", "node-2", "node-3", missing=missing), NOW_MS, WITHOUT) == words
+def test_outlook_of_open_proposal_lists_missing_votes_and_deadline(
+    missing: tuple[UnmetCondition, ...], expected: str
+) -> None:
+    assert outlook(proposal("node-1", "node-2", "node-3", missing=missing), NOW_MS, WITHOUT) == expected
 
 
-def test_a_vote_without_a_window_is_not_said_to_be_approved_at_its_end() -> None:
+def test_outlook_predicts_no_approval_if_proposal_expires_before_its_window_closes() -> None:
     unlimited = proposal("node-1", "node-2", "node-3", closes_ms=0, expires_ms=NOW_MS + 60_000)
-    words = "ends without an approval when it expires in {}; node-4 can still change that"
-    assert outlook(unlimited, NOW_MS, WITHOUT) == words.format("1 min")
+    expected = "will not be approved when it expires in {}; node-4 can still change the outcome"
+    assert outlook(unlimited, NOW_MS, WITHOUT) == expected.format("1 min")
     void = replace(unlimited, closes_ms=NOW_MS + 9_000, expires_ms=NOW_MS + 5_000)
-    assert outlook(void, NOW_MS, WITHOUT) == words.format("5 s")
+    assert outlook(void, NOW_MS, WITHOUT) == expected.format("5 s")
     assert outlook(approved(), NOW_MS, WITHOUT) == ""
 
 
 @pytest.mark.parametrize(
-    ("cause", "quorum_met", "words"),
+    ("cause", "quorum_met", "expected"),
     [
         ("closed", True, "closed while missing votes could still have changed the result"),
-        ("closed", False, "too few took a side: 3 votes for or against were needed"),
-        ("window", False, "too few took a side"),
+        ("closed", False, "the quorum is 3 votes for or against"),
+        ("window", False, "too few votes"),
         ("expired", True, "expired before it was decided"),
     ],
 )
-def test_no_quorum_says_why(cause: str, quorum_met: bool, words: str) -> None:
+def test_no_quorum_reason_explains_each_cause(cause: str, quorum_met: bool, expected: str) -> None:
     tally = TallyInfo(Decision.NO_QUORUM, 2, 1, 0, 4, 3, quorum_met, 2, 1, "1/2", False, cause, 9)
-    assert words in why(tally)
-    assert why(replace(tally, decision=Decision.REJECTED)) == ""
+    assert expected in no_quorum_reason(tally)
+    assert no_quorum_reason(replace(tally, decision=Decision.REJECTED)) == ""
 
 
 @pytest.mark.parametrize(
-    ("subject", "membership", "words"),
+    ("subject", "membership", "expected"),
     [
         (approved(), WITH, "not yet, no executor has reported"),
-        (approved(), WITHOUT, "its gates are closed; nobody ends its processes (the cluster has no executor)"),
+        (approved(), WITHOUT, "gates deny the agent, but its processes were not stopped (the cluster has no executor)"),
         (
             replace(approved(), action="escalate"),
             WITHOUT,
-            "not yet, as far as the record says; the cluster has no executor",
+            "not according to the audit log; the cluster has no executor",
         ),
-        (approved(receipt("fence-1", "failed")), WITH, "not yet: failed, said by fence-1"),
+        (approved(receipt("fence-1", "failed")), WITH, "not yet: failed, reported by fence-1"),
         (
             approved(receipt("node-1", "succeeded")),
             WITH,
-            "not yet: succeeded, said by node-1, not by an executor, does not count",
+            "not yet: succeeded, reported by node-1 (not an executor), does not count",
         ),
-        (approved(receipt("fence-1", "succeeded"), executed=True), WITH, "yes, said by fence-1"),
-        (approved(receipt("node-1", "succeeded"), executed=True), WITHOUT, "yes, said by node-1, not by an executor"),
+        (approved(receipt("fence-1", "succeeded"), executed=True), WITH, "yes, reported by fence-1"),
+        (approved(receipt("node-1", "succeeded"), executed=True), WITHOUT, "yes, reported by node-1 (not an executor)"),
         (approved(executed=True), None, "yes"),
         (replace(approved(executed=True), action="governance"), WITH, ""),
-        (replace(approved(), action="governance"), WITH, "no, another change came first; propose it again"),
+        (replace(approved(), action="governance"), WITH, "no, another change was applied first; propose it again"),
         (proposal(), WITH, ""),
     ],
 )
-def test_approved_is_not_done(subject: ProposalInfo, membership: Membership | None, words: str) -> None:
-    assert carried_out(subject, membership) == words
-    assert is_carried_out(subject) is (words.startswith("yes") if words else None)
+def test_execution_status_distinguishes_approved_from_executed(
+    subject: ProposalInfo, membership: Membership | None, expected: str
+) -> None:
+    assert execution_status(subject, membership) == expected
+    assert is_executed(subject) is (expected.startswith("yes") if expected else None)
 
 
-def test_whose_word_a_receipt_is() -> None:
-    assert said_by("fence-1", WITH) == "fence-1"
-    assert said_by("node-1", WITH) == "node-1, not by an executor"
-    assert said_by("fence-1", WITHOUT) == "fence-1, who has left"
-    assert said_by("node-1", None) == "node-1"
+def test_receipt_signer_notes_signers_that_are_not_current_executors() -> None:
+    assert receipt_signer("fence-1", WITH) == "fence-1"
+    assert receipt_signer("node-1", WITH) == "node-1 (not an executor)"
+    assert receipt_signer("fence-1", WITHOUT) == "fence-1 (since removed)"
+    assert receipt_signer("node-1", None) == "node-1"
 
 
 @pytest.mark.parametrize(
-    ("milliseconds", "words"),
+    ("milliseconds", "expected"),
     [
         (-5, "0 s"),
         (41_999, "41 s"),
@@ -145,11 +157,11 @@ def test_whose_word_a_receipt_is() -> None:
         (86_400_000 + 61_000, "1 d"),
     ],
 )
-def test_a_time_to_come(milliseconds: int, words: str) -> None:
-    assert duration(milliseconds) == words
+def test_duration_is_formatted_with_its_two_largest_units(milliseconds: int, expected: str) -> None:
+    assert duration(milliseconds) == expected
 
 
-def test_times_that_are_past() -> None:
+def test_past_time_is_formatted_with_its_largest_unit() -> None:
     seconds = (-5, 0, 59, 60, 7200, 10**9)
-    said = [ago(0, second * 1000) for second in seconds]
-    assert said == ["just now", "just now", "59 s ago", "1 min ago", "2 h ago", "11574 d ago"]
+    formatted = [ago(0, second * 1000) for second in seconds]
+    assert formatted == ["just now", "just now", "59 s ago", "1 min ago", "2 h ago", "11574 d ago"]

@@ -1,14 +1,16 @@
-"""The console: web pages on which approvers read evidence and decide.
+"""The web console, where approvers read evidence and vote.
 
-It runs in one of two ways. The console of *approvers* is one site for a whole cluster, where each signs with the key of
-their device (`approvers`, `static/device.js`). That of a *voter* is for its operator's host, and has the node vote.
+The console has two modes. The *approver console* is one site for the whole cluster, where each approver signs votes
+with a device key. The *voter console* runs on the host of one voter's operator, and that voter's node signs the votes.
 
-* `board`: the cluster's state, kept current by one watcher for all browsers.
-* `words`: the wording of a proposal's page. Pure.
-* `entrance`: one-time links and sessions.
-* `guard`: request checks and security headers.
-* `site`: the routes. `server` assembles the parts and listens.
+* `server`: assembles the console and listens for connections.
+* `app`: the routes that both modes share, and the routes of the voter console.
+* `approver_app`: the routes of the approver console. `static/device.js` holds the device key.
+* `cache`: the cluster state, which one watcher keeps current for all browsers.
+* `views`: the rows and sentences that the templates show about a proposal.
+* `sessions`: single-use sign-in links and sessions.
+* `middleware`: request checks and security headers.
 
-The pages are plain HTML forms; only signing needs a script. With `static/console.js` they update live: the server sends
-the new page, and the script patches the differences. Shared styles are in `report/static`.
+The pages are plain HTML forms, and only signing requires JavaScript. `static/console.js` adds live updates: the server
+sends the new page, and the script replaces the parts that changed. The shared style sheet is in `report/static`.
 """

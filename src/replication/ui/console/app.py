@@ -1,4 +1,4 @@
-"""The pages of every console (`Site`), and signing in and voting in that of one voter (`VoterSite`)."""
+"""The routes that both console modes share (`ConsoleApp`), and the routes of the voter console (`VoterApp`)."""
 
 from __future__ import annotations
 
@@ -20,65 +20,72 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from replication._util.codec import encode
-from replication._util.http import visit_of
-from replication._util.listener import STRANGERS
+from replication._util.http import connection_of
+from replication._util.listener import ANONYMOUS
 from replication.api.messages import ApproverInfo, GetProposalRequest, ProposalInfo, VoteValue
-from replication.client import UsageError
-from replication.client.errors import ConflictError, InvalidArgumentError, NotFoundError
-from replication.errors import ReplicationError
+from replication.errors import ConflictError, InvalidArgumentError, NotFoundError, ReplicationError, UsageError
 from replication.schema.records import Approval
 from replication.ui.console import views
-from replication.ui.console.cache import LATELY, ConsoleCache
-from replication.ui.console.sessions import SESSION_SECONDS, SessionStore, form_key
+from replication.ui.console.cache import RECENT_DECISIONS, ConsoleCache
+from replication.ui.console.sessions import SESSION_SECONDS, SessionStore, csrf_token
 from replication.ui.html import templates
 from replication.ui.text import status
 
 REFRESH_SECONDS: Final = 15.0
-"""Interval for resending an unchanged page, to update relative times and detect closed browsers."""
+"""The interval at which an unchanged page is sent again, to update relative times and detect closed browsers."""
 
-USED_LINK: Final = "This link was used already, or is too old."
+USED_LINK: Final = "This link has expired or was already used."
 
 
 @dataclass(frozen=True, slots=True)
-class Reader:
-    """Who is signed in. `voter` is whose vote they cast, as the rules write it ("node-2", "@anna"); empty if they only
-    read. A voter's forms carry `form_key`; a `approver` is here with the device that has `key`.
+class ConsoleUser:
+    """A user who is signed in to the console.
+
+    Attributes:
+        name: The user's name.
+        voter: The voter or approver whose vote the user casts, such as "node-2" or "@anna". Empty for a read-only user.
+        csrf_token: The token that the forms of a voter console must include.
+        approver: The approver, if the user signed in with an enrolled device.
+        key: The public key of that device.
     """
 
     name: str
     voter: str = ""
-    form_key: str = ""
+    csrf_token: str = ""
     approver: ApproverInfo | None = None
     key: bytes = b""
 
 
 class _NotSignedInError(Exception):
-    """Answered by the page that signs in."""
+    """The request has no valid session. The error handler responds with the sign-in page."""
 
 
-class Site(ABC):
-    """All pages that show the record, which browsers find below `url`."""
+class ConsoleApp(ABC):
+    """The base class of both console modes, which serves the read-only pages under `url`."""
 
-    def __init__(self, board: ConsoleCache, url: str) -> None:
-        self._board = board
+    def __init__(self, cache: ConsoleCache, url: str) -> None:
+        self._cache = cache
         self._is_secure = url.startswith("https:")
-        self._place = urlsplit(url).path
+        self._base_path = urlsplit(url).path
         # A secret cookie name keeps other servers on this host from overwriting the cookie.
-        self._cookie = "__Host-acp" if self._is_secure else f"acp{self._place.replace('/', '-')}"
+        self._cookie = "__Host-acp" if self._is_secure else f"acp{self._base_path.replace('/', '-')}"
         self._pages = templates("replication.ui.console")
-        self._pages.globals.update(words=views, standing=status, place=self._place, board=board, encode=encode)
+        self._pages.globals.update(views=views, status=status, base_path=self._base_path, cache=cache, encode=encode)
 
     @abstractmethod
     def routes(self) -> list[Route]:
-        """The routes for signing in and voting."""
+        """Return the routes for signing in and voting."""
 
     @abstractmethod
-    def reader(self, request: Request) -> Reader | None:
-        """Who sent a request; None for a stranger."""
+    def user(self, request: Request) -> ConsoleUser | None:
+        """Return the user who sent a request, or None if the request is not authenticated."""
 
     def application(self) -> Starlette:
-        """The ASGI application with all routes."""
-        looks: list[str | tuple[str, str]] = [("replication.ui.console", "static"), ("replication.ui.report", "static")]
+        """Build the ASGI application with all routes of the console."""
+        static_packages: list[str | tuple[str, str]] = [
+            ("replication.ui.console", "static"),
+            ("replication.ui.report", "static"),
+        ]
         routes = [
             Route("/", self.page),
             Route("/proposals/{name}", self.page),
@@ -86,192 +93,208 @@ class Site(ABC):
             Route("/history", self.history),
             Route("/live", self.live),
             *self.routes(),
-            Mount("/static", StaticFiles(packages=looks)),
+            Mount("/static", StaticFiles(packages=static_packages)),
         ]
         handlers = dict.fromkeys((HTTPException, ReplicationError, _NotSignedInError), self.problem)
-        mounted = [Mount(self._place, routes=routes)]
-        middleware = [Middleware(self._attributing)]
+        mounted = [Mount(self._base_path, routes=routes)]
+        middleware = [Middleware(self._attribute_connections)]
         return Starlette(routes=mounted, middleware=middleware, exception_handlers=handlers)
 
-    def _attributing(self, app: ASGIApp) -> ASGIApp:
-        """Attribute a connection to its reader at every request. A stranger's is cut some seconds after its last, even
-        in the middle of an answer, and a browser sends its next vote on the one that has fetched a style sheet.
+    def _attribute_connections(self, app: ASGIApp) -> ASGIApp:
+        """Wrap an ASGI application so that every request attributes its connection to the signed-in user.
+
+        Anonymous connections are closed a few seconds after their last request, even during a response. Static files
+        count too, because a browser may send its next vote over the connection that fetched a style sheet.
         """
 
         async def attribute(scope: Scope, receive: Receive, send: Send) -> None:
-            reader = self.reader(Request(scope))
-            visit_of(scope).used_by(reader.name if reader else STRANGERS)
+            user = self.user(Request(scope))
+            connection_of(scope).mark_used(user.name if user else ANONYMOUS)
             await app(scope, receive, send)
 
         return attribute
 
     async def page(self, request: Request) -> Response:
-        """The overview, or one proposal with its voting form."""
-        return HTMLResponse(await self._page(request.path_params.get("name", ""), self._admitted(request)))
+        """Serve the overview page, or the page of one proposal with its voting form."""
+        return HTMLResponse(await self._page(request.path_params.get("name", ""), self._require_user(request)))
 
     async def history(self, request: Request) -> Response:
-        """Decided proposals that contain the text `q`, newest first. An id leads to its proposal."""
-        reader = self._admitted(request)
+        """Serve the decided proposals that match the query `q`, newest first. A proposal ID redirects to its page."""
+        user = self._require_user(request)
         search = request.query_params.get("q", "").strip()
         if number := re.fullmatch(r"prop-([0-9]{1,15})", search):
-            return RedirectResponse(f"{self._place}/proposals/prop-{int(number[1]):04d}", 303)
+            return RedirectResponse(f"{self._base_path}/proposals/prop-{int(number[1]):04d}", 303)
         before = re.fullmatch(r"[1-9][0-9]{0,14}", request.query_params.get("before", ""))
-        found = await self._board.decisions(search, status.SHOWN, int(before[0]) if before else 0)
-        return HTMLResponse(self._render("history.html", reader, search=search, found=found))
+        results = await self._cache.decisions(search, status.MAX_LISTED_PROPOSALS, int(before[0]) if before else 0)
+        return HTMLResponse(self._render("history.html", user, search=search, results=results))
 
     async def certificate(self, request: Request) -> Response:
-        """The proof of a decision, as a file."""
-        self._admitted(request)
+        """Serve a proposal's decision certificate as a file download."""
+        self._require_user(request)
         name = (await self._find(request.path_params["name"])).id
-        text = await self._board.certificate(name)
+        text = await self._cache.certificate(name)
         return Response(text, 200, {"content-disposition": f'attachment; filename="{name}.json"'}, "application/json")
 
     async def live(self, request: Request) -> Response:
-        """The page named by `page`, sent again whenever it changes."""
-        self._admitted(request)
+        """Stream the page in the `page` query parameter as server-sent events, once for every change."""
+        self._require_user(request)
         name = request.query_params.get("page", "/").rpartition("/")[2]
 
         async def stream() -> AsyncIterator[str]:
-            async for _ in self._board.changes(REFRESH_SECONDS):
-                if (reader := self.reader(request)) is None:
+            async for _ in self._cache.changes(REFRESH_SECONDS):
+                if (user := self.user(request)) is None:
                     return
                 try:
-                    page = await self._page(name, reader, is_update=True)
+                    page = await self._page(name, user, is_update=True)
                 except (HTTPException, ReplicationError):
-                    page = await self._page("", reader)  # the overview's header shows the error
+                    page = await self._page("", user)  # The header of the overview shows the error.
                 yield "".join(f"data: {line}\n" for line in page.split("\n")) + "\n"
 
         return StreamingResponse(stream(), 200, {"x-accel-buffering": "no"}, "text/event-stream")
 
     async def problem(self, request: Request, error: Exception) -> Response:
-        """The error page."""
+        """Render the error page for an exception, or the sign-in page if the user is not signed in."""
         if isinstance(error, _NotSignedInError):
             return HTMLResponse(self._render("sign_in.html", path=request.url.path), 403)
         if not isinstance(error, HTTPException):
-            is_refusal = isinstance(error, ConflictError | InvalidArgumentError | UsageError)
-            again = "" if is_refusal or request.method == "GET" else " It may count all the same; nothing counts twice."
-            error = HTTPException(409 if is_refusal else 503, f"{error}{again}")
+            is_rejection = isinstance(error, ConflictError | InvalidArgumentError | UsageError)
+            hint = (
+                ""
+                if is_rejection or request.method == "GET"
+                else " The request may still take effect. It is safe to repeat."
+            )
+            error = HTTPException(409 if is_rejection else 503, f"{error}{hint}")
         return HTMLResponse(self._render("problem.html", detail=error.detail), error.status_code)
 
-    def _admitted(self, request: Request) -> Reader:
-        reader = self.reader(request)
-        if reader is None:
+    def _require_user(self, request: Request) -> ConsoleUser:
+        user = self.user(request)
+        if user is None:
             raise _NotSignedInError
-        return reader
+        return user
 
-    def _signed_in(self, session: str, path: str) -> Response:
-        answer = RedirectResponse(f"{self._place}{path}", 303)
-        answer.set_cookie(
+    def _start_session(self, session: str, path: str) -> Response:
+        response = RedirectResponse(f"{self._base_path}{path}", 303)
+        response.set_cookie(
             self._cookie, session, max_age=SESSION_SECONDS, httponly=True, samesite="strict",
-            secure=self._is_secure, path=f"{self._place}/",
+            secure=self._is_secure, path=f"{self._base_path}/",
         )  # fmt: skip
-        return answer
+        return response
 
-    async def _page(self, name: str, reader: Reader, *, is_update: bool = False) -> str:
-        board = self._board
-        if place := re.fullmatch(r"(?:from-([0-9]{1,9}))?", name, re.ASCII):
-            start = int(place[1] or 0)
-            waiting, others, count = board.shown(lambda one: self._waits(one, reader), start)
-            return self._render("overview.html", reader, waiting=waiting, others=others, count=count, start=start)
+    async def _page(self, name: str, user: ConsoleUser, *, is_update: bool = False) -> str:
+        cache = self._cache
+        if overview_match := re.fullmatch(r"(?:from-([0-9]{1,9}))?", name, re.ASCII):
+            start = int(overview_match[1] or 0)
+            waiting, others, count = cache.open_page(lambda candidate: self._awaits_vote(candidate, user), start)
+            return self._render("overview.html", user, waiting=waiting, others=others, count=count, start=start)
         proposal = await self._find(name)
         earlier = None
         if proposal.target and not is_update:
-            earlier = await board.decisions(f" {proposal.target} ", LATELY)
-        handed = board.handed(proposal.id)
+            earlier = await cache.decisions(f" {proposal.target} ", RECENT_DECISIONS)
+        submitted_vote = cache.submitted_vote(proposal.id)
         return self._render(
             "proposal.html",
-            reader,
+            user,
             proposal=proposal,
             earlier=earlier,
-            steps=list(views.steps(proposal, reader.voter, handed, board.membership)),
-            problem="" if handed is None else handed.problem,
-            cause=self._why_not(proposal, reader),
-            # The digest comes from the same answer as all that is shown. The device fills in value, reason and time.
-            approval=reader.approver and Approval(board.cluster, reader.name, proposal.digest, "reject", "", 0),
+            steps=list(views.steps(proposal, user.voter, submitted_vote, cache.membership)),
+            problem="" if submitted_vote is None else submitted_vote.problem,
+            disabled_reason=self._vote_disabled_reason(proposal, user),
+            # The digest comes from the same response as the displayed content. The device adds the vote, reason and
+            # time.
+            approval=user.approver and Approval(cache.cluster, user.name, proposal.digest, "reject", "", 0),
         )
 
     async def _find(self, name: str) -> ProposalInfo:
         try:
-            return await self._board.ask(GetProposalRequest(name))
+            return await self._cache.ask(GetProposalRequest(name))
         except (NotFoundError, UsageError):
-            raise HTTPException(404, "There is no such proposal.") from None
+            raise HTTPException(404, "Proposal not found.") from None
 
-    def _waits(self, proposal: ProposalInfo, reader: Reader) -> bool:
-        if reader.approver and not views.is_heard(proposal, reader.approver, self._board.rules, self._board.follows):
+    def _awaits_vote(self, proposal: ProposalInfo, user: ConsoleUser) -> bool:
+        if user.approver and not views.vote_counts(proposal, user.approver, self._cache.rules, self._cache.follows):
             return False
-        return status.word_of(proposal, reader.voter) is None
+        return status.find_vote(proposal, user.voter) is None
 
-    def _why_not(self, proposal: ProposalInfo, reader: Reader) -> str:
-        board = self._board
-        handed = self._board.handed(proposal.id)
+    def _vote_disabled_reason(self, proposal: ProposalInfo, user: ConsoleUser) -> str:
+        cache = self._cache
+        submitted_vote = self._cache.submitted_vote(proposal.id)
         signing_disabled_reason = (
-            "" if board.picture is None else board.picture.signing_disabled_reason.get(board.voter, "")
+            "" if cache.overview is None else cache.overview.signing_disabled_reason.get(cache.voter, "")
         )
-        may_change = board.rules.allow_vote_change and reader.approver is None
+        may_change = cache.rules.allow_vote_change and user.approver is None
         return (
-            views.why_not(proposal, reader.voter, handed, signing_disabled_reason, may_change=may_change) or board.bar
+            views.vote_disabled_reason(
+                proposal, user.voter, submitted_vote, signing_disabled_reason, may_change=may_change
+            )
+            or cache.forbidden_reason
         )
 
-    def _render(self, page: str, reader: Reader | None = None, **facts: Any) -> str:
-        return self._pages.get_template(page).render(reader=reader, now_ms=time.time_ns() // 1_000_000, **facts)
+    def _render(self, page: str, user: ConsoleUser | None = None, **context: Any) -> str:
+        return self._pages.get_template(page).render(user=user, now_ms=time.time_ns() // 1_000_000, **context)
 
 
-class VoterSite(Site):
-    """The console of one voter, for its operator's own host: a link signs in, and the node signs the votes."""
+class VoterApp(ConsoleApp):
+    """The console of a single voter. The operator signs in with a link, and the voter's node signs the votes."""
 
-    def __init__(self, board: ConsoleCache, entrance: SessionStore, url: str) -> None:
-        super().__init__(board, url)
-        self._entrance = entrance
+    def __init__(self, cache: ConsoleCache, sessions: SessionStore, url: str) -> None:
+        super().__init__(cache, url)
+        self._sessions = sessions
 
     def routes(self) -> list[Route]:
         return [
             Route("/proposals/{name}", self.vote, methods=["POST"]),
-            Route("/enter", self.door),
+            Route("/enter", self.sign_in_form),
             Route("/enter", self.enter, methods=["POST"]),
         ]
 
-    def reader(self, request: Request) -> Reader | None:
+    def user(self, request: Request) -> ConsoleUser | None:
         session = request.cookies.get(self._cookie, "")
-        name = self._entrance.who(session)
-        return None if name is None else Reader(name, self._board.voter, form_key(session))
+        name = self._sessions.session_holder(session)
+        return None if name is None else ConsoleUser(name, self._cache.voter, csrf_token(session))
 
     async def vote(self, request: Request) -> Response:
-        """Submit the form's vote and redirect to the proposal."""
-        reader = self._admitted(request)
-        form = await fields_of(request)
-        if form.get("key") != reader.form_key:
-            raise HTTPException(403, "This form is too old. Go back, reload the page, and vote again.")
+        """Cast the vote from the submitted form, and redirect to the proposal's page."""
+        user = self._require_user(request)
+        form = await parse_form(request)
+        if form.get("key") != user.csrf_token:
+            raise HTTPException(403, "This form has expired. Go back, reload the page, and vote again.")
         try:
             value = VoteValue(form["vote"])
         except (KeyError, ValueError):
-            raise HTTPException(400, "That is no vote. Use the buttons.") from None
+            raise HTTPException(
+                400, "The form contains no valid vote. Use the buttons on the proposal's page."
+            ) from None
         proposal = await self._find(request.path_params["name"])
-        handed = self._board.handed(proposal.id)
-        first = proposal.vote_of(reader.voter) or (handed if handed and not handed.problem else None)
-        if not (cause := self._why_not(proposal, reader)):
-            await self._board.hand_in(proposal.id, value, form.get("reason", "").strip())
-        elif first is None or first.value != value:  # a browser that has lost the answer sends the form again
-            raise HTTPException(409, cause)
-        return RedirectResponse(f"{self._place}/proposals/{proposal.id}", 303)
+        submitted_vote = self._cache.submitted_vote(proposal.id)
+        earlier_vote = proposal.vote_of(user.voter) or (
+            submitted_vote if submitted_vote and not submitted_vote.problem else None
+        )
+        if not (disabled_reason := self._vote_disabled_reason(proposal, user)):
+            await self._cache.submit_vote(proposal.id, value, form.get("reason", "").strip())
+        elif earlier_vote is None or earlier_vote.value != value:  # A browser may resend the same form.
+            raise HTTPException(409, disabled_reason)
+        return RedirectResponse(f"{self._base_path}/proposals/{proposal.id}", 303)
 
-    async def door(self, request: Request) -> Response:
-        """Show the sign-in form without using up the link, since chat programs fetch links for previews. A
-        SameSite=Strict cookie also needs a request that starts on this site.
+    async def sign_in_form(self, request: Request) -> Response:
+        """Serve the sign-in form without consuming the link.
+
+        Chat apps fetch links to show previews, so a GET request must not consume the link. A SameSite=Strict cookie
+        also requires a request that starts on this site.
         """
         return HTMLResponse(self._render("enter.html", secret=request.query_params.get("link", "")))
 
     async def enter(self, request: Request) -> Response:
-        """Turn the link into a session."""
-        session = self._entrance.enter((await fields_of(request)).get("link", ""))
+        """Exchange a sign-in link for a session cookie."""
+        session = self._sessions.enter((await parse_form(request)).get("link", ""))
         if session is None:
-            raise HTTPException(403, f"{USED_LINK} Have acp console print a new one.")
-        return self._signed_in(session, "/")
+            raise HTTPException(403, f"{USED_LINK} Restart acp console to get a new link.")
+        return self._start_session(session, "/")
 
 
-async def fields_of(request: Request) -> dict[str, str]:
-    """The fields of a form, the first of each name."""
+async def parse_form(request: Request) -> dict[str, str]:
+    """Parse a URL-encoded form body, keeping the first value of each field."""
     try:
         fields = parse_qs((await request.body()).decode(), max_num_fields=10)
     except (ClientDisconnect, ValueError):
-        raise HTTPException(400, "That is no form of this console, or it is too long.") from None
+        raise HTTPException(400, "The submitted form is malformed or too large.") from None
     return {name: values[0] for name, values in fields.items()}

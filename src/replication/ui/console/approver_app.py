@@ -1,7 +1,8 @@
-"""The console of approvers: one site for all, in which each signs with a key that their browser cannot export.
+"""The approver console: a shared site where each approver signs votes with a non-exportable browser key.
 
-This process holds no key that decides. It serves the script that uses those keys, though, so its host is trusted by
-everybody who opens it. That is why no voter serves it, and why it shows only what f + 1 voters agree on (`board`).
+This process has no key that can vote. However, it serves the script that uses the approvers' keys, so every user must
+trust its host. For that reason the console does not run on a voter's node, and it shows only data on which f + 1 voters
+agree (see `cache`).
 """
 
 from __future__ import annotations
@@ -19,22 +20,22 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from replication._util.codec import MalformedError, Part, as_written, decode, encode, signing_input
+from replication._util.codec import CanonicalStruct, MalformedError, decode, encode, normalize_text_file, signing_input
 from replication._util.files import read_file, write_file
 from replication.api.messages import ApproverInfo, SubmitStatementRequest
 from replication.crypto.keys import verify
 from replication.errors import OperatorError
 from replication.schema.records import (
-    DEVICE_REQUEST_LIFE_MS,
+    DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Device,
     DeviceSigned,
+    DeviceStatement,
     PublicKey,
     RemoveDevice,
     Signature,
-    Statement,
 )
-from replication.ui.console.app import USED_LINK, Reader, Site, fields_of
+from replication.ui.console.app import USED_LINK, ConsoleApp, ConsoleUser, parse_form
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.sessions import SessionStore
 from replication.ui.text.describe import fingerprint
@@ -42,12 +43,14 @@ from replication.ui.text.describe import fingerprint
 T = TypeVar("T")
 
 CHALLENGE_SECONDS: Final = 300
-"""A challenge is new every so often, and the one before it is still taken."""
+"""The interval at which the sign-in challenge changes. The previous challenge is still accepted."""
 
 
 class ConsoleDirectory:
-    """What the console of approvers keeps on disk: its address, invitations by approver, sessions by key, and the request of
-    each approver's newest device.
+    """The on-disk state of the approver console.
+
+    It contains the console's origin, invitations by approver, sessions by device key, and each approver's latest device
+    request.
     """
 
     def __init__(self, path: Path) -> None:
@@ -57,31 +60,36 @@ class ConsoleDirectory:
 
     @property
     def origin(self) -> str:
-        """The console's address; empty before its first start."""
+        """The origin URL of the console, or an empty string before the console's first start."""
         return read_file(self.path / "origin", 256).decode() if (self.path / "origin").exists() else ""
 
-    def settle(self, origin: str) -> None:
-        """Record the address. Raises OperatorError if it was another: browsers keep their keys by origin."""
+    def pin_origin(self, origin: str) -> None:
+        """Save the console's origin, or raise `OperatorError` if a different origin is already saved.
+
+        Browsers store keys per origin, so changing the origin would make every enrolled device unusable.
+        """
         if self.origin not in ("", origin):
             raise OperatorError(
-                f"This console is at {self.origin}, and the keys of its devices work only there. To enroll them all "
-                f"again at {origin}, delete {self.path}."
+                f"This console's origin is {self.origin}, and enrolled devices work only there. To move it to "
+                f"{origin}, delete {self.path} and enroll all devices again."
             )
         self.path.mkdir(mode=0o700, exist_ok=True)
         write_file(self.path / "origin", origin.encode())
 
-    def claim_file(self, approver: str) -> Path:
+    def device_request_file(self, approver: str) -> Path:
         return self.path / f"{approver}.device.json"
 
-    def claim(self, approver: str) -> DeviceSigned[Device] | None:
-        """The request of a device that has taken this approver's invitation, if any."""
+    def device_request(self, approver: str) -> DeviceSigned[Device] | None:
+        """Return the request of the device that accepted an approver's invitation, or None if there is none."""
         with suppress(OperatorError, MalformedError):
-            return decode(as_written(read_file(self.claim_file(approver), 4096)), DeviceSigned[Device])
+            return decode(
+                normalize_text_file(read_file(self.device_request_file(approver), 4096)), DeviceSigned[Device]
+            )
         return None
 
 
-class _SignIn(Part, frozen=True):
-    """A challenge in the envelope of a `DeviceSigned`. It has a payload type of its own, which no node takes."""
+class _SignIn(CanonicalStruct, frozen=True):
+    """A signed sign-in challenge in the format of `DeviceSigned`. Nodes never accept its payload type."""
 
     record: dict[str, str]
     key: PublicKey
@@ -89,11 +97,15 @@ class _SignIn(Part, frozen=True):
     type: str
 
 
-class ApproverSite(Site):
-    """`proxy_header` names whom a proxy has signed in. Set it only where nobody but that proxy can connect."""
+class ApproverApp(ConsoleApp):
+    """The console mode in which approvers sign in and vote with device keys.
 
-    def __init__(self, board: ConsoleCache, directory: ConsoleDirectory, url: str, proxy_header: str = "") -> None:
-        super().__init__(board, url)
+    `proxy_header` is the header in which a reverse proxy passes the name of a read-only user. Set it only if no client
+    except that proxy can connect.
+    """
+
+    def __init__(self, cache: ConsoleCache, directory: ConsoleDirectory, url: str, proxy_header: str = "") -> None:
+        super().__init__(cache, url)
         self._directory = directory
         self._url = url
         self._proxy_header = proxy_header
@@ -103,103 +115,130 @@ class ApproverSite(Site):
     def routes(self) -> list[Route]:
         return [
             Route("/enter", self.invitation),
-            Route("/enter", self.claim, methods=["POST"]),
+            Route("/enter", self.device_request, methods=["POST"]),
             Route("/sign-in", self.sign_in, methods=["POST"]),
             Route("/statements", self.submit, methods=["POST"]),
             Route("/devices", self.devices),
         ]
 
-    def reader(self, request: Request) -> Reader | None:
-        # Looked up each time, so that a device that is taken off the list stops reading too.
-        key = bytes.fromhex(self._directory.sessions.who(request.cookies.get(self._cookie, "")) or "")
-        if approver := self._owner(key):
-            return Reader(approver.name, f"@{approver.name}", approver=approver, key=key)
+    def user(self, request: Request) -> ConsoleUser | None:
+        # The device is looked up on every request, so that a removed device also loses read access.
+        key = bytes.fromhex(self._directory.sessions.session_holder(request.cookies.get(self._cookie, "")) or "")
+        if approver := self._device_owner(key):
+            return ConsoleUser(approver.name, f"@{approver.name}", approver=approver, key=key)
         names = request.headers.getlist(self._proxy_header) if self._proxy_header else []
-        return Reader(names[0]) if len(names) == 1 and names[0] else None
+        return ConsoleUser(names[0]) if len(names) == 1 and names[0] else None
 
     async def invitation(self, request: Request) -> Response:
-        """The page that makes a key. Opening it does not use the link up."""
+        """Serve the page that generates a device key. Opening the page does not consume the invitation link."""
         secret = request.query_params.get("link", "")
-        record = Device(self._board.cluster, self._invited(secret), "phone", self._url)
+        record = Device(self._cache.cluster, self._invited_approver(secret), "phone", self._url)
         return HTMLResponse(self._render("invitation.html", secret=secret, record=record, key=b""))
 
-    async def claim(self, request: Request) -> Response:
-        """Keep a new device's request, which gives it no access until it is enrolled."""
-        form = await fields_of(request)
-        approver = self._invited(form.get("link", ""))
-        claim = _signed(form, DeviceSigned[Device])
-        # With a place of its own choosing, a key would pass for one that this host cannot use.
-        if claim.record != Device(self._board.cluster, approver, claim.record.label, self._url) or not claim.verifies():
-            raise HTTPException(400, "That is not the request of a device with this invitation.")
-        write_file(self._directory.claim_file(approver), encode(claim) + b"\n")
+    async def device_request(self, request: Request) -> Response:
+        """Store the request of a new device. The device has no access until it is enrolled."""
+        form = await parse_form(request)
+        approver = self._invited_approver(form.get("link", ""))
+        device_request = _decode_signed(form, DeviceSigned[Device])
+        # If a device could choose its origin, its key could pose as part of a trust domain that this host does not
+        # control.
+        if (
+            device_request.record != Device(self._cache.cluster, approver, device_request.record.label, self._url)
+            or not device_request.verifies()
+        ):
+            raise HTTPException(400, "The device request is invalid or does not match this invitation.")
+        write_file(self._directory.device_request_file(approver), encode(device_request) + b"\n")
         self._directory.invitations.revoke(approver)
-        return HTMLResponse(self._render("invitation.html", record=claim.record, key=claim.key))
+        return HTMLResponse(self._render("invitation.html", record=device_request.record, key=device_request.key))
 
     async def sign_in(self, request: Request) -> Response:
-        """Open a session for an enrolled device that has signed a challenge, and lead on to the page that it wanted."""
-        form = await fields_of(request)
-        proof = _signed(form, _SignIn)
+        """Start a session for an enrolled device that signed a challenge, and redirect to the requested page."""
+        form = await parse_form(request)
+        proof = _decode_signed(form, _SignIn)
         inputs = (signing_input("signin", self._challenge(age)) for age in (0, 1))
         if not any(verify(proof.key, proof.signature, message) for message in inputs):
-            raise HTTPException(403, "This page was too old to sign in with. Open your link again.")
+            raise HTTPException(403, "The sign-in page has expired. Open your link again.")
         self._require_enrolled(proof.key)
-        wanted = form.get("next", "")
-        path = wanted if re.fullmatch(r"(/[a-z0-9-]+)+", wanted) else "/"  # never another site
-        return self._signed_in(self._directory.sessions.open(proof.key.hex()), path)
+        next_path = form.get("next", "")
+        path = next_path if re.fullmatch(r"(/[a-z0-9-]+)+", next_path) else "/"  # Prevents an open redirect.
+        return self._start_session(self._directory.sessions.open(proof.key.hex()), path)
 
     async def submit(self, request: Request) -> Response:
-        """Hand what a device has signed to all voters.
+        """Submit a statement that a device signed to the cluster.
 
-        Only in its own session: certificates show signed approvals to anybody, who could use up this console's share
-        of the nodes by sending them again.
+        The request must come from that device's own session. Signed approvals are public in decision certificates, so
+        anyone could otherwise replay them to exhaust this console's request quota at the nodes.
         """
-        statement = _signed(await fields_of(request), Statement)
-        reader = self.reader(request)
+        statement = _decode_signed(await parse_form(request), DeviceStatement)
+        user = self.user(request)
         self._require_enrolled(statement.key)
-        if reader is None or reader.key != statement.key:
-            raise HTTPException(403, "This device is not signed in, so nothing was sent. Open the page again.")
+        if user is None or user.key != statement.key:
+            raise HTTPException(
+                403, "This device is not signed in, so nothing was submitted. Reload the page and try again."
+            )
         if not statement.verifies():
-            raise HTTPException(403, "The signature is not that of this device.")
-        done = await self._board.ask(SubmitStatementRequest(encode(statement)))
-        return RedirectResponse(f"/proposals/{done.proposal_id}" if done.proposal_id else "/devices", 303)
+            raise HTTPException(403, "The signature does not match this device's key.")
+        result = await self._cache.ask(SubmitStatementRequest(encode(statement)))
+        return RedirectResponse(f"/proposals/{result.proposal_id}" if result.proposal_id else "/devices", 303)
 
     async def devices(self, request: Request) -> Response:
-        """An approver's devices, each with the statement that would remove it, and a new one that waits to be added."""
-        self._admitted(request)
-        await self._board.read_approvers()  # a change has to name the newest sequence
-        reader = self._admitted(request)
-        if (approver := reader.approver) is None:
-            raise HTTPException(403, "Only an enrolled device can see this.")
-        about = self._board.cluster, approver.name, approver.sequence, int(time.time() * 1000) + DEVICE_REQUEST_LIFE_MS
-        claim = self._directory.claim(approver.name)
-        if claim and self._owner(claim.key):  # else it would be offered again once it is removed
-            self._directory.claim_file(approver.name).unlink(missing_ok=True)
-            claim = None
-        owned = [(device, RemoveDevice(*about, device.key)) for device in approver.devices]
-        return HTMLResponse(self._render("devices.html", reader, owned=owned, new=claim and AddDevice(*about, claim)))
+        """Serve the page on which an approver removes enrolled devices or adds a pending device."""
+        self._require_user(request)
+        await self._cache.read_approvers()  # A device change must include the latest sequence number.
+        user = self._require_user(request)
+        if (approver := user.approver) is None:
+            raise HTTPException(403, "Sign in with an enrolled device to view this page.")
+        common_fields = (
+            self._cache.cluster,
+            approver.name,
+            approver.sequence,
+            int(time.time() * 1000) + DEVICE_REQUEST_TTL_MS,
+        )
+        device_request = self._directory.device_request(approver.name)
+        if device_request and self._device_owner(
+            device_request.key
+        ):  # Otherwise the device would be offered again after its removal.
+            self._directory.device_request_file(approver.name).unlink(missing_ok=True)
+            device_request = None
+        owned = [(device, RemoveDevice(*common_fields, device.key)) for device in approver.devices]
+        return HTMLResponse(
+            self._render(
+                "devices.html", user, owned=owned, new=device_request and AddDevice(*common_fields, device_request)
+            )
+        )
 
     def _challenge(self, age: int = 0) -> dict[str, str]:
-        """Derived from the time, so that strangers cannot fill a table of challenges."""
+        """Return the sign-in challenge from `age` periods ago.
+
+        Challenges are derived from the time, so there is no table of challenges that anonymous clients could fill.
+        """
         period = str(int(time.time()) // CHALLENGE_SECONDS - age).encode()
         return {"challenge": hmac.digest(self._secret, period, "sha256").hex(), "type": "signin"}
 
-    def _invited(self, secret: str) -> str:
-        if approver := self._directory.invitations.invited(secret):
+    def _invited_approver(self, secret: str) -> str:
+        if approver := self._directory.invitations.link_holder(secret):
             return approver
-        raise HTTPException(403, f"{USED_LINK} Ask for a new one: acp approvers invite.")
+        raise HTTPException(403, f"{USED_LINK} Ask an operator to create a new link with acp admin approvers invite.")
 
-    def _owner(self, key: bytes) -> ApproverInfo | None:
-        return next((one for one in self._board.approvers if any(own.key == key for own in one.devices)), None)
+    def _device_owner(self, key: bytes) -> ApproverInfo | None:
+        return next(
+            (approver for approver in self._cache.approvers if any(device.key == key for device in approver.devices)),
+            None,
+        )
 
     def _require_enrolled(self, key: bytes) -> None:
-        if self._owner(key) is None:
-            if self._board.trouble:
-                raise HTTPException(503, "The cluster does not answer, so this device cannot be looked up. Try again.")
-            raise HTTPException(403, f"This device (key {fingerprint(key)}) is not enrolled yet, or was taken off.")
+        if self._device_owner(key) is None:
+            if self._cache.read_error:
+                raise HTTPException(
+                    503, "The cluster is unreachable, so this device cannot be verified. Try again later."
+                )
+            raise HTTPException(403, f"This device (key {fingerprint(key)}) is not enrolled yet, or was removed.")
 
 
-def _signed(form: dict[str, str], kind: type[T]) -> T:
+def _decode_signed(form: dict[str, str], kind: type[T]) -> T:
     try:
         return decode(form.get("signed", "").encode(), kind)
     except MalformedError:
-        raise HTTPException(400, "Nothing was signed. This page needs JavaScript, and the device's key.") from None
+        raise HTTPException(
+            400, "The form was not signed. This page requires JavaScript and an enrolled device key."
+        ) from None

@@ -1,10 +1,11 @@
-"""The console's cache of the cluster's state, and of a voter's votes that were submitted here.
+"""The console's cache of the cluster state and of the votes submitted through the console.
 
-A voter's console believes that voter. The console of approvers believes what f + 1 voters say alike, since one alone
-could show a harmless proposal with the digest of a grave one. Only the nodes' health and policies are their own word.
+A voter console trusts its own node. The approver console trusts only responses on which f + 1 voters agree, because a
+single Byzantine voter could show a harmless proposal with the digest of a dangerous proposal. Node health and node
+policies are self-reported and cannot be verified.
 
-A voter's vote stays uncommitted while there is no quorum. So each is submitted by its own task, and the page shows
-whether it is pending, signed or refused.
+A vote stays uncommitted while the cluster has no quorum. Each vote is therefore submitted by its own task, and the page
+shows whether the vote is pending, signed or rejected.
 """
 
 from __future__ import annotations
@@ -19,42 +20,41 @@ from typing import Final, TypeVar
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterOverview, merge
-from replication.client.errors import UnavailableError
-from replication.errors import ReplicationError
+from replication.errors import ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
-from replication.schema.voting_rules import Rules
-from replication.ui.text.describe import Description, matter_of
-from replication.ui.text.status import SHOWN, followers
+from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.describe import Description, describe_proposal
+from replication.ui.text.status import MAX_LISTED_PROPOSALS, followers
 from replication.verify import EpochChain
 
 T = TypeVar("T")
 
-LATELY: Final = 8
-"""Number of recent decisions shown."""
+RECENT_DECISIONS: Final = 8
+"""The number of recent decisions that a page shows."""
 
 SURVEY_SECONDS: Final = 2.0
-PAUSE_SECONDS: Final = 0.1
-"""Minimum interval between refreshes; a busy cluster commits hundreds of entries a second."""
+MIN_REFRESH_SECONDS: Final = 0.1
+"""The minimum interval between cache refreshes. A busy cluster commits hundreds of entries per second."""
 
 RETRY_SECONDS: Final = 1.0
 
-AGAIN_SECONDS: Final = 0.2
+CANCEL_RETRY_SECONDS: Final = 0.2
 
-PATIENCE_SECONDS: Final = 2.0
-"""How long a form submission waits for the vote's outcome, which usually takes milliseconds."""
+VOTE_WAIT_SECONDS: Final = 2.0
+"""How long a form submission waits for the result of a vote, which usually takes milliseconds."""
 
-SIGNED: Final = frozenset({"NO_QUORUM_OF_NODES"})
-"""Error reasons which mean that the vote is signed, and will be ordered when possible."""
+SIGNED_REASONS: Final = frozenset({"NO_QUORUM_OF_NODES"})
+"""The error codes that mean the vote was signed and will be committed once the cluster has a quorum."""
 
-BARRED: Final = frozenset({"MAY_NOT_VOTE", "ROLE_NOT_ALLOWED"})
-"""Error reasons which mean that this certificate may never cast the voter's vote."""
+FORBIDDEN_REASONS: Final = frozenset({"VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED"})
+"""The error codes that mean the console's TLS certificate is not allowed to cast the voter's vote."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Handed:
-    """A submitted vote. `problem` says why it failed or its outcome is unknown."""
+class SubmittedVote:
+    """A vote submitted through the console. `problem` explains why it failed or why its result is unknown."""
 
     value: VoteValue
     is_signed: bool = False
@@ -62,63 +62,65 @@ class Handed:
 
 
 class ConsoleCache:
-    """The state of the cluster for all pages, up to date while it is `kept`; `changes` tells of updates. `voter` is
-    the one whose console this is; empty for that of approvers.
+    """The cluster state that all console pages share.
+
+    The cache stays current inside the `running` context, and `changes` yields after each update. `voter` is the voter
+    of a voter console, or empty for the approver console.
     """
 
     def __init__(self, client: AsyncClient, voter: str) -> None:
         self.client = client
         self.voter = voter
-        genesis = client.handle.genesis
+        genesis = client.config.genesis
         self.cluster = "" if genesis is None else genesis.cluster
-        self.known: EpochChain | None = None if genesis is None else client.succession()
+        self.epochs: EpochChain | None = None if genesis is None else client.epoch_chain()
         self.approvers: tuple[messages.ApproverInfo, ...] = ()
-        self.follows: dict[str, messages.FollowsInfo] = {}
-        """The voters that say that they vote as approvers do."""
+        self.follows: dict[str, messages.ApproverPolicyInfo] = {}
+        """The self-reported policy of each voter that uses the `approvers` policy."""
         self.open: tuple[ProposalInfo, ...] = ()
-        self.lately: tuple[ProposalInfo, ...] = ()
+        self.recent_decisions: tuple[ProposalInfo, ...] = ()
         self.unconfirmed = 0
         self.membership: Membership | None = None
-        self.picture: ClusterOverview | None = None
-        self.trouble = "It was not asked yet."
-        """Why the state could not be read; empty when it could."""
+        self.overview: ClusterOverview | None = None
+        self.read_error = "The console has not connected yet."
+        """The error from the latest refresh, or an empty string if the refresh succeeded."""
         self._total = 0
         self._is_stale = asyncio.Event()
-        self.bar = ""
-        """Why no vote is taken here at all, once the node has said so."""
-        self._handed: dict[str, Handed] = {}
+        self.forbidden_reason = ""
+        """The node's error message if this console is not allowed to vote, otherwise an empty string."""
+        self._submitted_votes: dict[str, SubmittedVote] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._news = asyncio.Event()
-        """Set at the next change, and then replaced by a new event."""
+        self._changed = asyncio.Event()
+        """An event that is set at the next change and then replaced."""
 
     @property
-    def rules(self) -> Rules:
-        """The current rules; the defaults if there is no genesis file to verify them with."""
-        return Rules() if self.known is None else self.known.latest.rules
+    def rules(self) -> ClusterRules:
+        """The current voting rules, or the default rules if there is no genesis file to verify them."""
+        return ClusterRules() if self.epochs is None else self.epochs.latest.rules
 
-    def matter(self, proposal: ProposalInfo) -> Description:
-        return matter_of(proposal, self.known)
+    def description(self, proposal: ProposalInfo) -> Description:
+        return describe_proposal(proposal, self.epochs)
 
     def followers(self, proposal: ProposalInfo) -> str:
-        """What the voters that follow approvers wait for."""
-        if self.known is None:
+        """Describe the approvals that nodes with the `approvers` policy are waiting for."""
+        if self.epochs is None:
             return ""
-        return followers(proposal, self.follows, self.approvers, self.known.latest.max_faulty)
+        return followers(proposal, self.follows, self.approvers, self.epochs.latest.max_faulty)
 
     async def ask(self, request: messages.Request[T]) -> T:
-        """The answer that this console may believe."""
-        answer: T = await (self.client.ask(request) if self.voter else self.client.agreed(request))
-        return answer
+        """Send a request to the voter's own node or, in the approver console, require f + 1 matching responses."""
+        response: T = await (self.client.call(request) if self.voter else self.client.call_confirmed(request))
+        return response
 
     async def decisions(self, search: str, count: int, before: int = 0) -> messages.ProposalPage:
-        """Decided proposals that contain `search`, backwards from the number `before`, or from the newest."""
+        """Return decided proposals that match `search`, newest first, with numbers below `before` if it is given."""
         return await self.ask(
             messages.ListProposalsRequest(page_size=count, before=before or self._total + 1, search=search)
         )
 
     async def certificate(self, proposal_id: str) -> str:
-        """A decision's certificate from the first voter that gives one that verifies."""
-        *others, last = (self.voter,) if self.voter or self.known is None else self.known.latest.ids
+        """Return a proposal's decision certificate from the first voter whose certificate passes verification."""
+        *others, last = (self.voter,) if self.voter or self.epochs is None else self.epochs.latest.ids
         for node in others:
             with contextlib.suppress(ReplicationError):
                 return (await self.client.certificate(proposal_id, node=node)).text
@@ -128,66 +130,72 @@ class ConsoleCache:
         self.approvers = (await self.ask(messages.ListApproversRequest())).items
 
     @contextlib.asynccontextmanager
-    async def kept(self) -> AsyncIterator[None]:
-        """Follow the record and the nodes' health while the context is open."""
-        tasks = {asyncio.create_task(work) for work in (self._follow(), self._read_again(), self._survey())}
+    async def running(self) -> AsyncIterator[None]:
+        """Keep the cache current with the audit log and node health while the context is open."""
+        tasks = {
+            asyncio.create_task(work) for work in (self._watch_audit_log(), self._refresh_forever(), self._survey())
+        }
         try:
             yield
         finally:
-            while tasks:  # again: what ends in the same moment swallows a cancellation (asyncio.wait_for before 3.12)
+            while tasks:  # Cancel repeatedly: before Python 3.12, `asyncio.wait_for` can swallow a cancellation.
                 for task in tasks:
                     task.cancel()
-                _, tasks = await asyncio.wait(tasks, timeout=AGAIN_SECONDS)
+                _, tasks = await asyncio.wait(tasks, timeout=CANCEL_RETRY_SECONDS)
 
-    async def changes(self, patience_seconds: float) -> AsyncIterator[None]:
-        """Yield at once, after each change, and after `patience_seconds` without one."""
+    async def changes(self, timeout_seconds: float) -> AsyncIterator[None]:
+        """Yield immediately, after every change to the cache, and after `timeout_seconds` without a change."""
         while True:
-            news = self._news
+            changed = self._changed
             yield
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(patience_seconds):
-                    await news.wait()
+                async with asyncio.timeout(timeout_seconds):
+                    await changed.wait()
 
-    def tell(self) -> None:
-        """Wake all readers of `changes`."""
-        self._news.set()
-        self._news = asyncio.Event()
+    def notify_changed(self) -> None:
+        """Wake every task that is iterating over `changes`."""
+        self._changed.set()
+        self._changed = asyncio.Event()
 
-    def shown(
-        self, waits: Callable[[ProposalInfo], bool], start: int
+    def open_page(
+        self, awaits_vote: Callable[[ProposalInfo], bool], start: int
     ) -> tuple[list[ProposalInfo], list[ProposalInfo], int]:
-        """One page of open proposals from index `start`, most urgent first: each that `waits` for the reader, the
-        others, and the total number of the former.
+        """Return one page of open proposals, most urgent first, starting at index `start`.
+
+        Returns:
+            The page's proposals that await the user's vote, the page's other proposals, and the total number of
+            proposals that await the user's vote.
         """
-        urgent = sorted(self.open, key=lambda one: (one.ends_ms, one.id))
-        mine = [one for one in urgent if waits(one)]
-        done = [one for one in urgent if not waits(one)]
-        end = start + SHOWN
-        return mine[start:end], done[max(start - len(mine), 0) : max(end - len(mine), 0)], len(mine)
+        urgent = sorted(self.open, key=lambda proposal: (proposal.ends_ms, proposal.id))
+        awaiting = [proposal for proposal in urgent if awaits_vote(proposal)]
+        others = [proposal for proposal in urgent if not awaits_vote(proposal)]
+        end = start + MAX_LISTED_PROPOSALS
+        return awaiting[start:end], others[max(start - len(awaiting), 0) : max(end - len(awaiting), 0)], len(awaiting)
 
-    def handed(self, proposal_id: str) -> Handed | None:
-        """The last vote submitted here on a proposal, or None."""
-        return self._handed.get(proposal_id)
+    def submitted_vote(self, proposal_id: str) -> SubmittedVote | None:
+        """Return the latest vote that was submitted through this console for a proposal, or None."""
+        return self._submitted_votes.get(proposal_id)
 
-    async def hand_in(self, proposal_id: str, value: VoteValue, reason: str) -> None:
-        """Submit a vote. Returns when its outcome is known, or after `PATIENCE_SECONDS`."""
-        vote = self._handed[proposal_id] = Handed(value)
+    async def submit_vote(self, proposal_id: str, value: VoteValue, reason: str) -> None:
+        """Submit a vote in the background, and wait up to `VOTE_WAIT_SECONDS` for the result."""
+        vote = SubmittedVote(value)
+        self._submitted_votes[proposal_id] = vote
         task = asyncio.create_task(self._cast(proposal_id, vote, reason))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        await asyncio.wait([task], timeout=PATIENCE_SECONDS)
+        await asyncio.wait([task], timeout=VOTE_WAIT_SECONDS)
 
-    async def _cast(self, proposal_id: str, vote: Handed, reason: str) -> None:
+    async def _cast(self, proposal_id: str, vote: SubmittedVote, reason: str) -> None:
         try:
             await self.client.vote(proposal_id, vote.value, reason)
             vote.is_signed = True
         except ReplicationError as error:
-            vote.is_signed = error.reason in SIGNED
+            vote.is_signed = error.reason in SIGNED_REASONS
             vote.problem = "" if vote.is_signed else _problem(error)
-            self.bar = str(error) if error.reason in BARRED else self.bar
-        self.tell()
+            self.forbidden_reason = str(error) if error.reason in FORBIDDEN_REASONS else self.forbidden_reason
+        self.notify_changed()
 
-    async def _follow(self) -> None:
+    async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry, reconnecting when the stream ends."""
         while True:
             try:
@@ -196,87 +204,102 @@ class ConsoleCache:
                 async for _ in self.client.watch(size):
                     self._is_stale.set()
             except ReplicationError as error:
-                _log.info("the record cannot be watched: %s", error)
+                _log.info("cannot watch the audit log: %s", error)
                 self._is_stale.set()
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _read_again(self) -> None:
+    async def _refresh_forever(self) -> None:
         while True:
             await self._is_stale.wait()
             self._is_stale.clear()
             try:
-                await self._read()
+                await self._refresh()
             except ReplicationError as error:
-                self._lost(error)
-            await asyncio.sleep(PAUSE_SECONDS)
+                self._set_read_error(error)
+            await asyncio.sleep(MIN_REFRESH_SECONDS)
 
-    async def _read(self) -> None:
+    async def _refresh(self) -> None:
         if self.follows or not self.voter:
-            await self.read_approvers()  # like every agreed answer, this brings `known` up to date
-        if self.voter and self.known is not None:
+            await self.read_approvers()  # Every agreed request also updates `epochs`.
+        if self.voter and self.epochs is not None:
             await self.client.epoch()
-        self.membership = await self.client.voters() if self.known is None else _membership(self.known.latest)
-        pages = [await self.ask(messages.ListProposalsRequest("open"))]
+        self.membership = await self.client.voters() if self.epochs is None else _membership(self.epochs.latest)
+        pages = [await self.ask(messages.ListProposalsRequest(messages.ProposalStatus.OPEN))]
         while pages[-1].next:
-            pages.append(await self.ask(messages.ListProposalsRequest("open", after=pages[-1].next)))
+            pages.append(
+                await self.ask(messages.ListProposalsRequest(messages.ProposalStatus.OPEN, after=pages[-1].next))
+            )
         self.open = tuple(item for page in pages for item in page.items)
         summary = await self.ask(messages.GetSummaryRequest())
         self.unconfirmed = summary.unconfirmed
         self._total = summary.total_proposals
-        self.lately = (await self.decisions("", LATELY)).items
-        self.trouble = ""
-        self.tell()
+        self.recent_decisions = (await self.decisions("", RECENT_DECISIONS)).items
+        self.read_error = ""
+        self.notify_changed()
 
-    def _lost(self, error: ReplicationError) -> None:
-        _log.info("%s does not answer: %s", self.voter or "the cluster", error)
-        if self.trouble != str(error):
-            self.trouble = str(error)
-            self.tell()
+    def _set_read_error(self, error: ReplicationError) -> None:
+        _log.info("%s is unreachable: %s", self.voter or "the cluster", error)
+        if self.read_error != str(error):
+            self.read_error = str(error)
+            self.notify_changed()
 
     async def _survey(self) -> None:
-        """Poll the status of all nodes; signal a change only if the pages would show it."""
+        """Poll the status of all nodes, and signal a change only if it affects what the pages show."""
         sizes: dict[str, int] = {}
         while True:
             try:
-                answers = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
-                if not self.voter and self.known is not None:
-                    answers = {node: one for node, one in answers.items() if _is_of(one, self.known.latest)}
-                before, self.picture = self.picture, merge(answers) if answers else None
-                policies = self.follows | {node: one.follows for node, one in answers.items()}
+                statuses = await self.client.survey(timeout_seconds=SURVEY_SECONDS)
+                if not self.voter and self.epochs is not None:
+                    statuses = {
+                        node: status for node, status in statuses.items() if _matches_epoch(status, self.epochs.latest)
+                    }
+                before = self.overview
+                self.overview = merge(statuses) if statuses else None
+                policies = self.follows | {node: status.approver_policy for node, status in statuses.items()}
                 self.follows = {node: policy for node, policy in policies.items() if policy}
-                sizes, seen = {node: getattr(one.voter(node), "audit_size", 0) for node, one in answers.items()}, sizes
-                if sizes != seen or self.trouble:  # the node that is watched may keep news to itself
+                previous_sizes = sizes
+                sizes = {node: getattr(status.voter(node), "audit_size", 0) for node, status in statuses.items()}
+                if sizes != previous_sizes or self.read_error:  # The watched node may withhold new entries.
                     self._is_stale.set()
-                if _shown(before) != _shown(self.picture):
-                    self.tell()
-            except ReplicationError as error:  # the certificate has expired, say
-                self._lost(error)
+                if _displayed_state(before) != _displayed_state(self.overview):
+                    self.notify_changed()
+            except ReplicationError as error:  # For example, the TLS certificate expired.
+                self._set_read_error(error)
             await asyncio.sleep(SURVEY_SECONDS)
 
 
 def _membership(epoch: Epoch) -> Membership:
-    voters = tuple(messages.VoterInfo(one.id, one.address, one.public_key, one.weight) for one in epoch.voters)
+    voters = tuple(
+        messages.VoterInfo(identity.id, identity.address, identity.public_key, identity.weight)
+        for identity in epoch.voters
+    )
     return Membership(
-        epoch.number, 0, voters, tuple(messages.ExecutorInfo(one.id, one.public_key) for one in epoch.executors)
+        epoch.number,
+        0,
+        voters,
+        tuple(messages.ExecutorInfo(identity.id, identity.public_key) for identity in epoch.executors),
     )
 
 
-def _is_of(status: messages.ClusterStatus, epoch: Epoch) -> bool:
-    """Whether a voter describes the verified epoch. With one of its own it could tell approvers that voting is futile."""
-    said = status.n, status.commit_quorum, sorted(voter.id for voter in status.voters)
-    return status.node_id in epoch and said == (epoch.n, epoch.quorum, sorted(epoch.ids))
+def _matches_epoch(status: messages.ClusterStatus, epoch: Epoch) -> bool:
+    """Return whether a node's status is consistent with the verified epoch.
+
+    A Byzantine node could otherwise report a false membership to convince approvers that voting is pointless.
+    """
+    reported = status.n, status.commit_quorum, sorted(voter.id for voter in status.voters)
+    return status.node_id in epoch and reported == (epoch.n, epoch.quorum, sorted(epoch.ids))
 
 
-def _shown(picture: ClusterOverview | None) -> object:
-    if picture is None:
+def _displayed_state(overview: ClusterOverview | None) -> object:
+    if overview is None:
         return None
     return (
-        picture.can_decide,
-        picture.signing_disabled_reason,
-        [(voter.id, voter.reachable) for voter in picture.voters],
+        overview.can_decide,
+        overview.signing_disabled_reason,
+        [(voter.id, voter.reachable) for voter in overview.voters],
     )
 
 
 def _problem(error: ReplicationError) -> str:
     unknown = isinstance(error, UnavailableError) or error.reason == "DEADLINE_EXCEEDED"
-    return f"{error} Vote the same again: nothing happens twice." if unknown else str(error)
+    return f"{error} It is safe to submit the same vote again." if unknown else str(error)

@@ -1,7 +1,8 @@
-"""Request checks and security headers of the console.
+"""Request checks and security headers for the console.
 
-A request must name the console's own host, against DNS rebinding. One that changes state must also come from the
-console's origin, against cross-site request forgery; forms also carry a token or a signature.
+Every request must have the console's own Host header, which prevents DNS rebinding. A request that changes state must
+also have the console's Origin header, which prevents cross-site request forgery. Forms additionally include a CSRF
+token or a signature.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 MAX_BODY_BYTES: Final = 16 * 1024
-"""A reason of 1,024 characters takes up to 12 bytes each in a form."""
+"""The maximum size of a request body. It fits a 1,024-character reason at 12 URL-encoded bytes per character."""
 
 HEADERS: Final = {
     # Same-origin resources only, and no inline scripts or styles.
@@ -23,43 +24,43 @@ HEADERS: Final = {
     "x-content-type-options": "nosniff",
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
-    # Not no-referrer: browsers would then send our own forms with the Origin "null".
+    # With no-referrer, browsers would submit the console's own forms with the Origin "null".
     "referrer-policy": "same-origin",
     "cache-control": "no-store",
 }
 
 
-class Guard:
-    """ASGI middleware that passes requests for addresses below `url` to `site`, and refuses others with 403."""
+class SecurityMiddleware:
+    """ASGI middleware that adds security headers and rejects requests for other URLs or from other origins."""
 
-    def __init__(self, site: ASGIApp, url: str) -> None:
-        self._site = site
+    def __init__(self, app: ASGIApp, url: str) -> None:
+        self._app = app
         self._url = url
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request."""
+        """Pass a valid request to the application, or respond with 403."""
         if scope["type"] != "http":
-            await self._site(scope, receive, send)
+            await self._app(scope, receive, send)
             return
-        answer = self._site
+        responder = self._app
         problem = self._problem(scope)
         if problem:
-            answer = PlainTextResponse(f"{problem}\n", 403)
-        await answer(scope, _limited(receive), _with_headers(send))
+            responder = PlainTextResponse(f"{problem}\n", 403)
+        await responder(scope, _limit_body(receive), _with_headers(send))
 
     def _problem(self, scope: Scope) -> str:
         headers = Headers(scope=scope)
-        # The scheme is that of the browser, which a proxy on a Unix socket does not speak.
+        # Use the configured scheme, because a proxy on a Unix socket connects with plain HTTP.
         origin = f"{self._url.partition(':')[0]}://{headers.get('host', '')}"
         if not f"{origin}{scope['path']}".startswith(f"{self._url}/"):
-            return "This console is not at that address. Use the one that acp console printed."
+            return "The console is not served at this URL. Use the URL that acp console printed."
         if scope["method"] not in ("GET", "HEAD") and headers.get("origin") != origin:
-            return "Another page has sent this. Use the forms of the console."
+            return "Cross-origin request rejected. Use the console's own forms."
         return ""
 
 
-def _limited(receive: Receive) -> Receive:
-    """Limit the request body to `MAX_BODY_BYTES`; a longer one looks like a disconnect."""
+def _limit_body(receive: Receive) -> Receive:
+    """Limit the request body to `MAX_BODY_BYTES`. The application sees a larger body as a client disconnect."""
     size = 0
 
     async def read() -> Message:

@@ -1,4 +1,4 @@
-"""The console as a process: listens, and keeps the board up to date."""
+"""The console's server, which opens the listening socket and keeps the cache current."""
 
 from __future__ import annotations
 
@@ -14,19 +14,27 @@ from replication._util.listener import listen_at
 from replication.admin.addresses import pick_free_ports
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
-from replication.ui.console.app import VoterSite
-from replication.ui.console.approver_app import ApproverSite, ConsoleDirectory
+from replication.ui.console.app import VoterApp
+from replication.ui.console.approver_app import ApproverApp, ConsoleDirectory
 from replication.ui.console.cache import ConsoleCache
-from replication.ui.console.middleware import Guard
+from replication.ui.console.middleware import SecurityMiddleware
 from replication.ui.console.sessions import SessionStore
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
-    """Where to listen, HOST:PORT or unix:PATH, and the URL under which browsers find it.
+class ConsoleAddress:
+    """The listen address, public URL and TLS settings of a console.
 
-    With a `certificate` it speaks HTTPS; with a `proxy_certificate` too, only to the client that has that one.
-    `proxy_header` is where a proxy names whom it has signed in. Raises CallerError if others could send that header.
+    Attributes:
+        listen: The address to listen on, as HOST:PORT or unix:PATH.
+        url: The URL at which browsers reach the console.
+        certificate: The TLS certificate. If it is set, the console serves HTTPS.
+        key: The private key of the TLS certificate.
+        proxy_header: The header in which a reverse proxy passes the name of the authenticated user.
+        proxy_certificate: The client TLS certificate of the proxy. If it is set, no other client can connect.
+
+    Raises:
+        CallerError: HTTPS has no certificate, or clients other than the proxy could set `proxy_header`.
     """
 
     listen: str
@@ -40,85 +48,100 @@ class Address:
         if not self.certificate and (
             self.proxy_certificate or (self.url.startswith("https:") and not self.socket_file)
         ):
-            raise CallerError("Give --tls-cert and --tls-key, or for a proxy on this host --listen unix:PATH.")
+            raise CallerError(
+                "HTTPS requires --tls-cert and --tls-key. For a reverse proxy on this host, use --listen "
+                "unix:PATH instead."
+            )
         if self.proxy_header and not (self.socket_file or self.proxy_certificate):
-            raise CallerError("Anybody could send that header. Give --proxy-cert, or --listen unix:PATH.")
+            raise CallerError(
+                "--proxy-header requires --proxy-cert or --listen unix:PATH. Otherwise any client could forge "
+                "the header."
+            )
 
     @property
     def socket_file(self) -> Path | None:
         return Path(self.listen.removeprefix("unix:")) if self.listen.startswith("unix:") else None
 
 
-def address_of_its_own(port: int = 0) -> Address:
-    """A random loopback address and secret path for one console, at a free port if none is given.
+def random_loopback_address(port: int = 0) -> ConsoleAddress:
+    """Return a console address with a random loopback IP address and a secret path, on a free port by default.
 
-    Browsers send cookies to all ports of a host, including any that an agent serves. A host of its own in 127.0.0.0/8
-    prevents that, except for servers bound to 0.0.0.0; scoping the cookie to a secret path covers those.
+    Browsers send cookies to every port of a host, including ports on which an agent listens. A dedicated address in
+    127.0.0.0/8 prevents this, except for servers bound to 0.0.0.0. Scoping the cookie to a secret path covers those
+    servers.
     """
     host = ".".join(("127", *(str(1 + secrets.randbelow(254)) for _ in range(3))))
     listen = f"{host}:{port or pick_free_ports(1)[0]}"
-    return Address(listen, f"http://{listen}/{secrets.token_urlsafe(16)}")
+    return ConsoleAddress(listen, f"http://{listen}/{secrets.token_urlsafe(16)}")
 
 
 async def serve(
-    handle: ClientConfig, access: SessionStore | ConsoleDirectory, address: Address, ready: Callable[[], object]
+    handle: ClientConfig, access: SessionStore | ConsoleDirectory, address: ConsoleAddress, ready: Callable[[], object]
 ) -> None:
-    """Serve a voter's console behind an `SessionStore`, or that of approvers, until cancelled. `ready` is called once it
-    listens. Raises `OperatorError` for a port or certificate that cannot be used.
+    """Serve a console until the task is canceled.
+
+    Args:
+        handle: The client configuration for the cluster.
+        access: A `SessionStore` for a voter console, or a `ConsoleDirectory` for the approver console.
+        address: The listen address and TLS settings.
+        ready: A function that is called once the console is listening.
+
+    Raises:
+        OperatorError: The port or a TLS certificate cannot be used.
     """
     tls = _tls(address)
     file = address.socket_file
-    with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as place:
-        # No retries: pages should show at once that the node is down or cannot order a vote.
+    with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as listener:
+        # Without retries, pages show immediately that the node is down or cannot commit a vote.
         async with AsyncClient(handle, rounds=1) as client:
-            site: VoterSite | ApproverSite
+            app: VoterApp | ApproverApp
             if isinstance(access, SessionStore):
-                board = ConsoleCache(client, handle.single().voter_id)
-                site = VoterSite(board, access, address.url)
+                cache = ConsoleCache(client, handle.single().voter_id)
+                app = VoterApp(cache, access, address.url)
             else:
-                access.settle(address.url)
-                board = ConsoleCache(client, "")
-                site = ApproverSite(board, access, address.url, address.proxy_header)
-            async with board.kept():
+                access.pin_origin(address.url)
+                cache = ConsoleCache(client, "")
+                app = ApproverApp(cache, access, address.url, address.proxy_header)
+            async with cache.running():
                 ready()
-                await serve_http(Guard(site.application(), address.url), place, tls=tls)
+                await serve_http(SecurityMiddleware(app.application(), address.url), listener, tls=tls)
 
 
 def _listen_at_file(file: Path) -> socket.socket:
-    """A Unix socket for this user and group alone."""
+    """Listen on a Unix socket that only the current user and group can access."""
     if file.is_socket():
         with socket.socket(socket.AF_UNIX) as probe:
-            if probe.connect_ex(str(file)):  # left by a console that has ended
+            if probe.connect_ex(str(file)):  # A stale socket from an earlier run.
                 file.unlink()
-    place = socket.socket(socket.AF_UNIX)
+    listener = socket.socket(socket.AF_UNIX)
     try:
-        place.bind(str(file))
-        file.chmod(0o660)  # nobody can connect before listen()
-        place.listen()
+        listener.bind(str(file))
+        file.chmod(0o660)  # Clients cannot connect before listen().
+        listener.listen()
     except OSError as error:
-        place.close()
-        raise OperatorError(f"Nobody can listen at {file}: {error}. Another address is set with --listen.") from error
-    return place
+        listener.close()
+        raise OperatorError(f"Cannot listen on {file}: {error}. Choose another address with --listen.") from error
+    return listener
 
 
-def _tls(address: Address) -> ssl.SSLContext | None:
+def _tls(address: ConsoleAddress) -> ssl.SSLContext | None:
     if address.certificate is None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(address.certificate, address.key)
         if address.proxy_certificate:
-            # The proxy's own certificate is the only trust anchor, whoever has issued it.
+            # The proxy's certificate is the only trust anchor, regardless of its issuer.
             context.load_verify_locations(address.proxy_certificate)
             context.verify_mode = ssl.CERT_REQUIRED
             context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
     except OSError as error:
         raise OperatorError(
-            f"A certificate or key cannot be used: {error}. Check --tls-cert and --proxy-cert."
+            f"Cannot load a TLS certificate or key: {error}. Check --tls-cert, --tls-key and --proxy-cert."
         ) from error
     if context.get_ca_certs():
         raise OperatorError(
-            f"{address.proxy_certificate} has an authority's certificate: all that it issues would pass for the proxy. "
-            "Give the proxy's own alone (basicConstraints CA:FALSE)."
+            f"{address.proxy_certificate} contains a CA certificate, so any certificate from that CA could "
+            "impersonate the proxy. Use only the proxy's own certificate (basicConstraints CA:FALSE)."
         )
     return context

@@ -1,9 +1,10 @@
-"""Which notifications are due, and their wording.
+"""Notification settings, the rules for when a notification is sent, and the text of notifications.
 
-Pure. What is due is derived from the current record and from what was already sent. Nothing is queued, so a delivery
-that failed is never retried with stale content.
+This module does no I/O. Notifications are derived from the current cluster state and from the events already sent.
+Nothing is queued, so a failed delivery is never retried with stale content.
 
-A notice carries a link and a command but no voting button: voting needs a key, which a chat service lacks.
+A notification contains a link and a command, but no voting button, because voting requires a key that a chat service
+does not have.
 """
 
 from __future__ import annotations
@@ -22,26 +23,26 @@ from msgspec import Meta, Struct
 from replication._util.escape import printable, printable_json
 from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
-from replication.ui.text.describe import matter_of
-from replication.ui.text.status import carried_out, is_overtaken, on_behalf, outlook, why
+from replication.ui.text.describe import describe_proposal
+from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook
 from replication.verify import EpochChain
 
-MAX_SHOWN: Final = 10
-"""Notices spelled out in one message; the rest are only counted."""
+MAX_NOTIFICATIONS_PER_MESSAGE: Final = 10
+"""The maximum number of notifications that one message shows in full. Further notifications are only counted."""
 
-MAX_MATTER: Final = 100
-"""Characters of a title before its verdict, which a long name must not push out of sight."""
+MAX_HEADLINE_CHARS: Final = 100
+"""The maximum length of a proposal's headline in a title, so that a long name cannot push the outcome out of view."""
 
-MAX_EVIDENCE: Final = 600
-"""Characters of evidence in a notice."""
+MAX_EVIDENCE_CHARS: Final = 600
+"""The maximum number of characters of evidence in a notification."""
 
 _AT = "@\N{FULLWIDTH COMMERCIAL AT}"
 _COLON = ":\N{FULLWIDTH COLON}"
 _SLASH = "/\N{FULLWIDTH SOLIDUS}"
 _DOT: Final = ".\N{FULLWIDTH FULL STOP}\N{IDEOGRAPHIC FULL STOP}\N{HALFWIDTH IDEOGRAPHIC FULL STOP}\N{ONE DOT LEADER}"
-"""Characters that separate host name labels (RFC 3490), and one that Unicode normalisation turns into a dot."""
+"""Characters that separate host name labels (RFC 3490), and one that Unicode normalization turns into a dot."""
 
-_OBEYED: Final = re.compile(
+_MENTION_OR_LINK: Final = re.compile(
     rf"[{_AT}<]|(?<=[\]{_AT}<])\(|[{_COLON}](?=[{_SLASH}]{{2}})|(?<=\w)[{_DOT}](?=[^\W\d]|\d+[{_DOT}])"
 )
 """Characters that start a mention or link in some chat service, including dots in host names and IP addresses."""
@@ -51,164 +52,220 @@ _Address = Annotated[str, Meta(pattern=r"\A(?:https?://[!-~]+)?\Z")]
 
 
 class EventType(StrEnum):
-    """The events that can be notified, least urgent first."""
+    """The events that trigger a notification, from least to most urgent."""
 
-    OVER = "over"
-    """The cause of an incident is gone. Only pagers are told, whatever the settings."""
+    RESOLVED = "resolved"
+    """The cause of a pager incident no longer exists. This event goes only to pagers, regardless of `events`."""
     DECIDED = "decided"
-    """A proposal that was notified as waiting is decided."""
-    WAITS = "waits"
-    """A proposal waits for a vote that no policy has cast."""
-    HALF_TIME = "half-time"
-    """Half of its time is gone, and the vote is still missing."""
-    NOT_CARRIED_OUT = "not-carried-out"
-    """It was approved, and no executor has reported success."""
-    CANNOT_DECIDE = "cannot-decide"
-    """The node does not answer, or hears no quorum."""
+    """A proposal that triggered a `vote-needed` or `vote-reminder` notification has been decided."""
+    VOTE_NEEDED = "vote-needed"
+    """A proposal still needs a vote after `vote_delay_seconds`."""
+    VOTE_REMINDER = "vote-reminder"
+    """A proposal still needs a vote when half of its voting time has passed."""
+    EXECUTION_OVERDUE = "execution-overdue"
+    """No executor has reported success for an approved proposal within `execution_timeout_seconds`."""
+    CLUSTER_UNAVAILABLE = "cluster-unavailable"
+    """The node has been unreachable, or unable to reach a quorum, for a minute."""
 
     @property
     def severity(self) -> str:
-        """Apprise's type of message. The type checker reports an event that is missing here."""
+        """The Apprise notification type for this event."""
         match self:
-            case EventType.DECIDED | EventType.OVER:
-                return "success"  # which resolves an incident
-            case EventType.WAITS | EventType.HALF_TIME:
+            case EventType.DECIDED | EventType.RESOLVED:
+                return "success"  # Pagers resolve the incident on "success".
+            case EventType.VOTE_NEEDED | EventType.VOTE_REMINDER:
                 return "warning"
-            case EventType.NOT_CARRIED_OUT | EventType.CANNOT_DECIDE:
+            case EventType.EXECUTION_OVERDUE | EventType.CLUSTER_UNAVAILABLE:
                 return "failure"
 
 
-class Settings(Struct, frozen=True):
-    """notify.toml: `urls` as apprise takes them, which are secrets; `console` is the address that links begin with,
-    or a list of them, since a phone's key works at its own console only.
-
-    A proposal waits for approvers once policies had `policy_seconds` for it. Executors have `executor_seconds`.
-    Deadlines are given in `timezone`, such as Europe/Berlin.
-    """
+class NotifySettings(Struct, frozen=True):
+    """The settings of `acp service notify`, read from notify.toml."""
 
     urls: Annotated[tuple[str, ...], Meta(min_length=1)]
+    """The Apprise URLs of the destinations, such as "slack://..." or "mailto://...".
+
+    At least one URL is required. The URLs contain credentials, so keep the file private. The placeholder `{incident}`
+    in a URL is replaced with a deduplication key for each proposal. PagerDuty URLs get this key automatically.
+    """
     console: _Address | tuple[_Address, ...] = ()
-    events: tuple[EventType, ...] = (EventType.WAITS, EventType.HALF_TIME, EventType.DECIDED, EventType.NOT_CARRIED_OUT)
-    evidence: bool = False
-    policy_seconds: Annotated[float, Meta(ge=0)] = 10
-    executor_seconds: Annotated[float, Meta(ge=0)] = 300
+    """The base URL of the web console, or a list of base URLs, used for links to proposals.
+
+    List every console, because a device key works only at the console where it was enrolled.
+    """
+    events: tuple[EventType, ...] = (
+        EventType.VOTE_NEEDED,
+        EventType.VOTE_REMINDER,
+        EventType.DECIDED,
+        EventType.EXECUTION_OVERDUE,
+    )
+    """The events that trigger a notification.
+
+    The choices are "vote-needed", "vote-reminder", "decided", "execution-overdue" and "cluster-unavailable". The
+    default is all of them except "cluster-unavailable".
+    """
+    include_evidence: bool = False
+    """Whether notifications include the first 600 characters of a proposal's evidence."""
+    vote_delay_seconds: Annotated[float, Meta(ge=0)] = 10
+    """The time in seconds that policies have to vote on a new proposal before approvers are notified."""
+    execution_timeout_seconds: Annotated[float, Meta(ge=0)] = 300
+    """The time in seconds that executors have to report success before "execution-overdue" is sent."""
     timezone: str = "UTC"
+    """The IANA time zone in which deadlines are shown, such as "Europe/Berlin"."""
 
     def __post_init__(self) -> None:
         try:
             self.local(0)
         except (KeyError, ValueError, OSError):
-            raise ValueError(f"timezone must be a name such as Europe/Berlin, not {self.timezone!r:.80}") from None
+            raise ValueError(
+                f"timezone must be an IANA name such as Europe/Berlin, not {self.timezone!r:.80}"
+            ) from None
 
     @property
     def consoles(self) -> list[str]:
-        """The addresses of `console`, without a slash at the end."""
-        return [one.rstrip("/") for one in ((self.console,) if isinstance(self.console, str) else self.console) if one]
+        """The console base URLs as a list, without trailing slashes."""
+        return [url.rstrip("/") for url in ((self.console,) if isinstance(self.console, str) else self.console) if url]
 
     def local(self, at_ms: int) -> dt.datetime:
-        """A time in `timezone`. UTC needs no zone database on the host."""
+        """Convert milliseconds since the Unix epoch to a time in `timezone`. UTC works without a time zone database."""
         return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC if self.timezone == "UTC" else ZoneInfo(self.timezone))
 
 
 @dataclass(frozen=True, slots=True)
 class Notification:
-    """One event to send. `problem` is set for CANNOT_DECIDE, `proposal` for others, `known` for a change.
-    `followers` is what the node waits for, if it follows approvers.
+    """An event to notify approvers about, with the data needed to describe it.
+
+    Attributes:
+        event: The type of the event.
+        proposal: The affected proposal, or None for an event about the whole cluster.
+        problem: The cause of a `CLUSTER_UNAVAILABLE` event.
+        epochs: The verified epochs, which are used to describe a governance change.
+        followers: The approvals that the node is waiting for, if it uses the `approvers` policy.
     """
 
     event: EventType
     proposal: ProposalInfo | None = None
     problem: str = ""
-    known: EpochChain | None = None
+    epochs: EpochChain | None = None
     followers: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class NotificationBuilder:
-    """Selects and words the notices about the vote of `voter`, or of all voters if that is empty. `options` are
-    appended to suggested commands.
+    """A builder that selects the notifications to send and formats them as messages.
+
+    Attributes:
+        settings: The settings from notify.toml.
+        voter: The voter whose missing vote triggers notifications. If empty, every open proposal triggers them.
+        options: Command-line options that are appended to suggested commands.
     """
 
-    settings: Settings
+    settings: NotifySettings
     voter: str = ""
     options: str = ""
 
-    def due(self, proposal: ProposalInfo, is_undone: bool, told: Collection[str], now_ms: int) -> EventType | None:
-        """The next event to send about a proposal, given those already `told`. `is_undone`: it awaits its receipt."""
+    def next_event(
+        self, proposal: ProposalInfo, awaits_receipt: bool, sent: Collection[str], now_ms: int
+    ) -> EventType | None:
+        """Return the next event to send about a proposal, or None if there is nothing to send now.
+
+        Args:
+            proposal: The current state of the proposal.
+            awaits_receipt: Whether the proposal is approved and has no successful receipt yet.
+            sent: The events that were already sent about the proposal.
+            now_ms: The current time in milliseconds since the Unix epoch.
+        """
         settings = self.settings
-        waited = {EventType.WAITS, EventType.HALF_TIME}.intersection(told)
+        waited = {EventType.VOTE_NEEDED, EventType.VOTE_REMINDER}.intersection(sent)
         if proposal.decided:
-            is_late = now_ms >= proposal.decided_ms + 1000 * settings.executor_seconds
-            possible = {EventType.DECIDED: bool(waited), EventType.NOT_CARRIED_OUT: is_undone and is_late}
+            is_late = now_ms >= proposal.decided_ms + 1000 * settings.execution_timeout_seconds
+            possible = {EventType.DECIDED: bool(waited), EventType.EXECUTION_OVERDUE: awaits_receipt and is_late}
         elif self.voter and proposal.vote_of(self.voter):
             possible = {}
         else:
-            is_theirs = now_ms >= proposal.created_ms + 1000 * settings.policy_seconds
-            is_half = 2 * now_ms >= proposal.created_ms + proposal.ends_ms
-            possible = {EventType.HALF_TIME: is_theirs and is_half, EventType.WAITS: is_theirs and not waited}
-        wanted = (event for event, is_so in possible.items() if is_so and event in settings.events)
-        return next((event for event in wanted if event not in told), None)
+            delay_elapsed = now_ms >= proposal.created_ms + 1000 * settings.vote_delay_seconds
+            half_elapsed = 2 * now_ms >= proposal.created_ms + proposal.ends_ms
+            possible = {
+                EventType.VOTE_REMINDER: delay_elapsed and half_elapsed,
+                EventType.VOTE_NEEDED: delay_elapsed and not waited,
+            }
+        wanted = (event for event, applies in possible.items() if applies and event in settings.events)
+        return next((event for event in wanted if event not in sent), None)
 
-    def message(self, notices: Sequence[Notification], membership: Membership | None, now_ms: int) -> tuple[str, str]:
-        """Title and body of one message."""
+    def message(
+        self, notifications: Sequence[Notification], membership: Membership | None, now_ms: int
+    ) -> tuple[str, str]:
+        """Return the title and body of a message that combines one or more notifications."""
         parts = [
-            (self._headline(notice, now_ms), self._details(notice, membership, now_ms))
-            for notice in notices[:MAX_SHOWN]
+            (self._headline(notification, now_ms), self._details(notification, membership, now_ms))
+            for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ]
-        if len(notices) == 1:
+        if len(notifications) == 1:
             return parts[0][0], "\n".join(parts[0][1])
         paragraphs = ["\n".join((headline, *details)) for headline, details in parts]
-        if len(notices) > MAX_SHOWN:
-            paragraphs.append(f"And {len(notices) - MAX_SHOWN} more: acp proposals{self.options}")
-        urgent = max(notices[:MAX_SHOWN], key=lambda notice: list(EventType).index(notice.event))
-        return f"{self._headline(urgent, now_ms)} (and {len(notices) - 1} more)", "\n\n".join(paragraphs)
+        if len(notifications) > MAX_NOTIFICATIONS_PER_MESSAGE:
+            paragraphs.append(
+                f"And {len(notifications) - MAX_NOTIFICATIONS_PER_MESSAGE} more: acp proposal list{self.options}"
+            )
+        urgent = max(
+            notifications[:MAX_NOTIFICATIONS_PER_MESSAGE],
+            key=lambda notification: list(EventType).index(notification.event),
+        )
+        return f"{self._headline(urgent, now_ms)} (and {len(notifications) - 1} more)", "\n\n".join(paragraphs)
 
-    def _headline(self, notice: Notification, now_ms: int) -> str:
-        proposal = notice.proposal
+    def _headline(self, notification: Notification, now_ms: int) -> str:
+        proposal = notification.proposal
         if proposal is None:
-            is_over = notice.event is EventType.OVER
-            return "Decisions are possible again" if is_over else "No decision is possible, as far as is known here"
-        matter = matter_of(proposal, notice.known).headline
-        matter = harmless(matter if len(matter) <= MAX_MATTER else f"{matter[:MAX_MATTER]}...")
+            is_resolved = notification.event is EventType.RESOLVED
+            return "The cluster is available again" if is_resolved else "The cluster is unreachable or has no quorum"
+        headline = describe_proposal(proposal, notification.epochs).headline
+        headline = defang(headline if len(headline) <= MAX_HEADLINE_CHARS else f"{headline[:MAX_HEADLINE_CHARS]}...")
         if proposal.decided:
             late = (
-                ", but not carried out" if notice.event is EventType.NOT_CARRIED_OUT or is_overtaken(proposal) else ""
+                ", but not executed"
+                if notification.event is EventType.EXECUTION_OVERDUE or is_superseded(proposal)
+                else ""
             )
-            return f"{matter}: {proposal.decision.replace('_', ' ')}{late}"
+            return f"{headline}: {proposal.decision.replace('_', ' ')}{late}"
         end = self.settings.local(proposal.ends_ms)
         day = "" if end.date() == self.settings.local(now_ms).date() else f" on {end.day} {end:%B}"
-        still = "still " if notice.event is EventType.HALF_TIME else ""
-        return f"{matter}: your vote is {still}needed by {end:%H:%M %Z}{day}"
+        still = "still " if notification.event is EventType.VOTE_REMINDER else ""
+        return f"{headline}: your vote is {still}needed by {end:%H:%M %Z}{day}"
 
-    def _details(self, notice: Notification, membership: Membership | None, now_ms: int) -> list[str]:
-        proposal = notice.proposal
+    def _details(self, notification: Notification, membership: Membership | None, now_ms: int) -> list[str]:
+        proposal = notification.proposal
         if proposal is None:
-            return [harmless(notice.problem), f"acp doctor{self.options}"]
-        changes = matter_of(proposal, notice.known).differences
+            return [defang(notification.problem), f"acp doctor{self.options}"]
+        changes = describe_proposal(proposal, notification.epochs).differences
         lines = [f"{proposal.id}, proposed by {on_behalf(proposal.proposer_id, proposal.requested_by)}"]
-        lines += [f"{name.replace('.', ' ')}: from {old} to {new}" for name, old, new in changes[:MAX_SHOWN]]
+        lines += [
+            f"{name.replace('.', ' ')}: from {old} to {new}"
+            for name, old, new in changes[:MAX_NOTIFICATIONS_PER_MESSAGE]
+        ]
         if proposal.approvals:
-            lines.append("signed: " + ", ".join(f"{one.approver} {one.value}s" for one in proposal.approvals))
+            lines.append(
+                "signed: " + ", ".join(f"{approval.approver} {approval.value}s" for approval in proposal.approvals)
+            )
         if not proposal.decided:
-            needs = outlook(proposal, now_ms, membership), notice.followers
-            lines += [line.replace("@", "") for line in needs]  # approvers, not mentions
+            requirements = outlook(proposal, now_ms, membership), notification.followers
+            lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
         elif proposal.approved:
-            lines.append(f"carried out: {carried_out(proposal, membership) or 'by the cluster itself'}")
+            lines.append(f"executed: {execution_status(proposal, membership) or 'by the cluster itself'}")
         elif proposal.tally is not None:
-            lines.append(why(proposal.tally))
-        shown = [harmless(line) for line in lines if line]
-        if self.settings.evidence and proposal.evidence is not None and not changes:
+            lines.append(no_quorum_reason(proposal.tally))
+        safe_lines = [defang(line) for line in lines if line]
+        if self.settings.include_evidence and proposal.evidence is not None and not changes:
             text = json.dumps(plain(proposal.evidence), ensure_ascii=False)
-            more = "..." if len(text) > MAX_EVIDENCE else ""
-            shown.append(f"evidence: {_disarmed(printable_json(text[:MAX_EVIDENCE]))}{more}")
-        shown.append(f"acp show {proposal.id}{self.options}")
-        return shown + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
+            more = "..." if len(text) > MAX_EVIDENCE_CHARS else ""
+            safe_lines.append(f"evidence: {_bracket_triggers(printable_json(text[:MAX_EVIDENCE_CHARS]))}{more}")
+        safe_lines.append(f"acp show {proposal.id}{self.options}")
+        return safe_lines + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
 
 
-def harmless(text: str) -> str:
-    """Defang untrusted text, so that it creates no line break, mention or link: ``evil[.]example``."""
-    return _disarmed(printable(text))
+def defang(text: str) -> str:
+    """Neutralize line breaks, mentions and links in untrusted text, as in ``evil[.]example``."""
+    return _bracket_triggers(printable(text))
 
 
-def _disarmed(text: str) -> str:
-    return _OBEYED.sub(r"[\g<0>]", text)
+def _bracket_triggers(text: str) -> str:
+    return _MENTION_OR_LINK.sub(r"[\g<0>]", text)

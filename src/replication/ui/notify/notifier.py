@@ -1,10 +1,14 @@
-"""Polls a node and sends the notices that are due, through apprise.
+"""The service that polls a node and delivers notifications through Apprise.
 
-    async with AsyncClient(handle) as client:
-        await Notifier(client, NotificationBuilder(settings, "node-2"), services(settings), Path("notify.state")).run()
+    async with AsyncClient(config) as client:
+        builder = NotificationBuilder(settings, "node-2")
+        await Notifier(client, builder, create_services(settings), Path("notify.state")).run()
 
-Services are independent: one that is down delays no other, and gets what is still relevant when it is back. A state
-file prevents repeats after a restart; only a crash between sending and saving causes a duplicate.
+Destinations are independent. A destination that is down does not delay the others, and receives the notifications that
+are still relevant when it recovers. A state file prevents duplicates after a restart, except after a crash between
+sending a message and saving the file.
+
+Apprise is an optional dependency, so it is imported only in `create_services`.
 """
 
 from __future__ import annotations
@@ -25,28 +29,34 @@ import msgspec
 from replication._util.files import write_private
 from replication.api.messages import Membership, ProposalInfo
 from replication.client.async_client import AsyncClient
-from replication.client.errors import UsageError
-from replication.errors import OperatorError, ReplicationError
-from replication.ui.notify.messages import MAX_SHOWN, EventType, Notification, NotificationBuilder, Settings
+from replication.errors import OperatorError, ReplicationError, UsageError
+from replication.ui.notify.messages import (
+    MAX_NOTIFICATIONS_PER_MESSAGE,
+    EventType,
+    Notification,
+    NotificationBuilder,
+    NotifySettings,
+)
 
-LOOK_SECONDS: Final = 1.0
-"""Polling interval. A poll costs O(open proposals), whatever the history."""
+POLL_INTERVAL_SECONDS: Final = 1.0
+"""The interval between polls of the node. The cost of a poll depends only on the number of open proposals."""
 
-PAUSE_SECONDS: Final = 5.0
-"""Minimum interval between messages to one service, which merges bursts; doubled after each failure."""
+SEND_INTERVAL_SECONDS: Final = 5.0
+"""The minimum interval between messages to one destination, so that bursts are merged. It doubles after each failure.
+"""
 
-MAX_PAUSE_SECONDS: Final = 300.0
+MAX_BACKOFF_SECONDS: Final = 300.0
 
-SEND_SECONDS: Final = 30.0
+SEND_TIMEOUT_SECONDS: Final = 30.0
 
-TROUBLE_SECONDS: Final = 60.0
-"""How long an outage must last to be notified; restarts and view changes are shorter."""
+OUTAGE_THRESHOLD_SECONDS: Final = 60.0
+"""How long an outage must last to trigger a notification. Restarts and view changes take less time."""
 
 CLUSTER: Final = "cluster"
-"""Key in `NotificationService.told` for events that concern no proposal."""
+"""The key in `NotificationService.sent` for events that are not about a proposal."""
 
 INCIDENT: Final = "{incident}"
-"""In a URL, stands for the key by which a pager ties the messages about one proposal into one incident."""
+"""The URL placeholder for the deduplication key with which a pager groups the messages about one proposal."""
 
 
 logger = logging.getLogger(__name__)
@@ -54,195 +64,240 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class NotificationService:
-    """One destination. Its URL is a secret, so logs use `name` and the state file uses the digest `key`."""
+    """A destination for notifications, such as a chat channel or a pager.
+
+    The destination's URL is a secret, so logs use `name` and the state file uses `key`, a digest of the URL.
+    """
 
     name: str
     key: str
     send: Callable[..., Awaitable[object]]
-    """Takes `title`, `body`, `notify_type` and the key of the `incident`; returns true if the message was delivered."""
+    """The function that delivers a message and returns a true value on success.
+
+    It takes the keyword arguments `title`, `body`, `notify_type` and `incident`.
+    """
     is_pager: bool = False
-    told: dict[str, list[str]] = field(default_factory=dict)
+    sent: dict[str, list[str]] = field(default_factory=dict)
     """The events already sent, by proposal id."""
 
-    def close(self, about: str, proposal: ProposalInfo | None = None) -> list[Notification]:
-        """Forget a subject that can cause no more notices, unless its incident has to be resolved first."""
-        if self.is_pager and about in self.told and EventType(self.told[about][-1]).severity != "success":
-            return [Notification(EventType.OVER, proposal)]
-        self.told.pop(about, None)
+    def close(self, subject: str, proposal: ProposalInfo | None = None) -> list[Notification]:
+        """Stop tracking a finished subject, or return the notification that must first resolve its pager incident."""
+        if self.is_pager and subject in self.sent and EventType(self.sent[subject][-1]).severity != "success":
+            return [Notification(EventType.RESOLVED, proposal)]
+        self.sent.pop(subject, None)
         return []
 
 
 @dataclass(frozen=True, slots=True)
-class _Situation:
-    """The result of one poll. `undone` holds the ids of approved proposals still to be carried out."""
+class _Snapshot:
+    """The cluster state from one poll. `unconfirmed` has the IDs of approved proposals that are not executed yet."""
 
     proposals: Mapping[str, ProposalInfo]
-    undone: frozenset[str]
+    unconfirmed: frozenset[str]
     membership: Membership
 
 
-def services(settings: Settings) -> list[NotificationService]:
-    """The services behind the addresses of the settings. Raises UsageError, without the address."""
-    import apprise
+def create_services(settings: NotifySettings) -> list[NotificationService]:
+    """Create a `NotificationService` for each URL in the settings.
 
-    for name in ("apprise", "urllib3"):  # they log addresses with their secrets
+    Raises:
+        OperatorError: Apprise is not installed.
+        UsageError: A URL is invalid. The message omits the URL, because it contains credentials.
+    """
+    try:
+        import apprise
+    except ModuleNotFoundError as error:
+        raise OperatorError(
+            f"Notifications require the package {error.name}, which is not installed. "
+            "Install it with: pip install 'agent-consensus[notify]'"
+        ) from error
+
+    for name in ("apprise", "urllib3"):  # These loggers would print URLs with credentials.
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
-    node_dir = next(iter(settings.consoles), "")
-    asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=node_dir)
+    console_url = next(iter(settings.consoles), "")
+    asset = apprise.AppriseAsset(app_id="Agent Consensus", app_desc="Agent Consensus", app_url=console_url)
 
     async def send(url: str, incident: str = "acp-test", **message: Any) -> object:
         service = apprise.Apprise(url.replace(INCIDENT, incident), asset=asset)
-        # As plain text, where the service has that; else apprise escapes what would be mark-up.
-        return await service.async_notify(body_format="text", timeout=SEND_SECONDS, **message)
+        # Send plain text if the destination supports it. Otherwise Apprise escapes any markup.
+        return await service.async_notify(body_format="text", timeout=SEND_TIMEOUT_SECONDS, **message)
 
-    found = []
+    services = []
     for number, url in enumerate(settings.urls, start=1):
         if url.startswith("pagerduty://") and "dedup=" not in url:
             url += f"{'&' if '?' in url else '?'}action=map&dedup={INCIDENT}"
         service = apprise.Apprise(asset=asset)
         if not service.add(url.replace(INCIDENT, "acp-test")):
-            raise UsageError(f"Address {number} of urls is none that apprise knows. Its documentation lists them.")
-        name = f"{service[0].service_name} (address {number})"
-        found.append(
+            raise UsageError(
+                f"Entry {number} of urls is not a valid Apprise URL. See the Apprise documentation for the "
+                "supported formats."
+            )
+        name = f"{service[0].service_name} (URL {number})"
+        services.append(
             NotificationService(name, sha256(url.encode()).hexdigest()[:16], partial(send, url), INCIDENT in url)
         )
-    return found
+    return services
 
 
 class Notifier:
-    """Sends the notices that `speaker` finds due to `services`. The file `state` records what was sent. Raises
-    OperatorError if it is damaged.
+    """A service that polls a node and sends the notifications that `builder` selects to each destination.
+
+    The file `state` records the events that were sent. The constructor raises `OperatorError` if the file is corrupt.
     """
 
     def __init__(
-        self, client: AsyncClient, speaker: NotificationBuilder, services: Sequence[NotificationService], state: Path
+        self,
+        client: AsyncClient,
+        builder: NotificationBuilder,
+        create_services: Sequence[NotificationService],
+        state: Path,
     ) -> None:
         self._client = client
-        self._speaker = speaker
-        self._services = services
+        self._builder = builder
+        self._services = create_services
         self._state = state
-        self._view: _Situation | None = None
-        """None while no node answers."""
-        self._trouble = ""
-        # Not from a node's answer: an incident's key has to be the same while none answers.
-        genesis = client.handle.genesis
-        self._cluster = (genesis.cluster if genesis else sha256(client.handle.authority).hexdigest())[:12]
-        self._well_at = time.monotonic()
-        """When the cluster was last seen able to decide, in monotonic seconds."""
+        self._snapshot: _Snapshot | None = None
+        """The result of the latest poll, or None while no node responds."""
+        self._outage = ""
+        # The cluster ID comes from local files, so that incident keys stay the same while no node responds.
+        genesis = client.config.genesis
+        self._cluster = (genesis.cluster if genesis else sha256(client.config.ca_certificate).hexdigest())[:12]
+        self._last_healthy_at = time.monotonic()
+        """The monotonic time, in seconds, at which the cluster last had a quorum."""
         if state.exists():
             try:
-                told = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str]]])
+                sent = msgspec.json.decode(state.read_bytes(), type=dict[str, dict[str, list[str]]])
             except msgspec.DecodeError as error:
-                raise OperatorError(f"{state} is damaged. Without it, approvers are told again: delete it.") from error
-            for service in services:
-                service.told = told.get(service.key, {})
+                raise OperatorError(
+                    f"The notification state file {state} is corrupt. Delete it to continue. Some notifications "
+                    "may then be sent again."
+                ) from error
+            for service in create_services:
+                service.sent = sent.get(service.key, {})
 
     async def run(self) -> None:
-        """Run until cancelled. Raises CertificateError when the certificate expires, so that a restart loads a new
-        one.
+        """Poll the node and deliver notifications until the task is canceled.
+
+        Raises:
+            CertificateError: The client's TLS certificate expired. A restart loads the renewed certificate.
         """
-        await asyncio.gather(self._look(), *map(self._serve, self._services))
+        await asyncio.gather(self._poll(), *map(self._deliver_forever, self._services))
 
     # ---------------------------------------------------------------------------------------------------------- polling
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         while True:
-            self._client.handle.check()
+            self._client.config.check()
             try:
                 status = await self._client.status()
-                problem = "" if status.can_progress else f"{status.node_id} hears no quorum of the voters"
-                self._view = await self._fetch_situation()
+                problem = "" if status.can_progress else f"{status.node_id} cannot reach a quorum"
+                self._snapshot = await self._fetch_snapshot()
             except ReplicationError as error:
-                self._view, problem = None, str(error)
-            if problem and not self._trouble:
-                logger.warning("no decision is possible: %s", problem)
+                self._snapshot = None
+                problem = str(error)
+            if problem and not self._outage:
+                logger.warning("the cluster is unavailable: %s", problem)
             if not problem:
-                self._well_at = time.monotonic()
-            self._trouble = problem
-            await asyncio.sleep(LOOK_SECONDS)
+                self._last_healthy_at = time.monotonic()
+            self._outage = problem
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
-    async def _fetch_situation(self) -> _Situation:
+    async def _fetch_snapshot(self) -> _Snapshot:
         membership = await self._client.voters()
-        found = {item.id: item async for item in self._client.list_proposals("open")}
-        undone = frozenset[str]()
-        if membership.executors:  # else an approver does it, and nobody can say by when
-            late = {item.id: item async for item in self._client.list_proposals(unconfirmed=True)}
-            undone = frozenset(late)
-            found = found | late
-        for about in {about for service in self._services for about in service.told} - {CLUSTER, *found}:
-            found[about] = await self._client.get_proposal(about)
-        return _Situation(found, undone, membership)
+        proposals = {item.id: item async for item in self._client.list_proposals("open")}
+        unconfirmed = frozenset[str]()
+        if membership.executors:  # Without executors, execution is manual and has no deadline.
+            unconfirmed_proposals = {item.id: item async for item in self._client.list_proposals(unconfirmed=True)}
+            unconfirmed = frozenset(unconfirmed_proposals)
+            proposals = proposals | unconfirmed_proposals
+        for subject in {subject for service in self._services for subject in service.sent} - {CLUSTER, *proposals}:
+            proposals[subject] = await self._client.get_proposal(subject)
+        return _Snapshot(proposals, unconfirmed, membership)
 
     # ---------------------------------------------------------------------------------------------------------- sending
 
-    async def _serve(self, service: NotificationService) -> None:
-        """Deliver notices to one service until cancelled, with exponential backoff."""
-        pause = PAUSE_SECONDS
+    async def _deliver_forever(self, service: NotificationService) -> None:
+        """Deliver notifications to one destination until canceled, with exponential backoff after failures."""
+        pause = SEND_INTERVAL_SECONDS
         while True:
-            notices = self._collect_due(service)
-            # A pager gets a message for each incident, and no more in one turn than others get in one message.
-            messages = [[notice] for notice in notices[:MAX_SHOWN]] if service.is_pager else [notices]
-            if not notices:
-                await asyncio.sleep(LOOK_SECONDS)
-            elif any([await self._tell(service, message) for message in messages]):
-                pause = PAUSE_SECONDS
+            notifications = self._collect_due(service)
+            # A pager needs a separate message for each incident. Each round is limited to the size of one combined
+            # message.
+            messages = (
+                [[notification] for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]]
+                if service.is_pager
+                else [notifications]
+            )
+            if not notifications:
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            elif any([await self._send(service, message) for message in messages]):
+                pause = SEND_INTERVAL_SECONDS
                 await asyncio.sleep(pause)
             else:
-                logger.warning("%s did not take a message; again in %g s", service.name, pause)
+                logger.warning("delivery to %s failed; retrying in %g s", service.name, pause)
                 await asyncio.sleep(pause)
-                pause = min(2 * pause, MAX_PAUSE_SECONDS)
+                pause = min(2 * pause, MAX_BACKOFF_SECONDS)
 
     def _collect_due(self, service: NotificationService) -> list[Notification]:
-        """The notices due for a service. Also prunes `told` of subjects that can cause no more."""
-        notices = []
-        if not self._trouble:
-            notices += [] if self._view is None else service.close(CLUSTER)  # None: no node was asked yet
+        """Return the notifications to send to a destination now, and stop tracking finished subjects."""
+        notifications = []
+        if not self._outage:
+            # The snapshot is None before the first poll.
+            notifications += [] if self._snapshot is None else service.close(CLUSTER)
         elif (
-            time.monotonic() >= self._well_at + TROUBLE_SECONDS
-            and service.told.get(CLUSTER, [""])[-1] != EventType.CANNOT_DECIDE
+            time.monotonic() >= self._last_healthy_at + OUTAGE_THRESHOLD_SECONDS
+            and service.sent.get(CLUSTER, [""])[-1] != EventType.CLUSTER_UNAVAILABLE
         ):
-            wanted = EventType.CANNOT_DECIDE in self._speaker.settings.events
-            notices += [Notification(EventType.CANNOT_DECIDE, problem=self._trouble)] * wanted
-        if (view := self._view) is None:
-            return notices
+            wanted = EventType.CLUSTER_UNAVAILABLE in self._builder.settings.events
+            notifications += [Notification(EventType.CLUSTER_UNAVAILABLE, problem=self._outage)] * wanted
+        if (snapshot := self._snapshot) is None:
+            return notifications
         now_ms = time.time_ns() // 1_000_000
-        for about, proposal in view.proposals.items():
-            event = self._speaker.due(proposal, about in view.undone, service.told.get(about, ()), now_ms)
+        for subject, proposal in snapshot.proposals.items():
+            event = self._builder.next_event(
+                proposal, subject in snapshot.unconfirmed, service.sent.get(subject, ()), now_ms
+            )
             if event is not None:
-                notices.append(Notification(event, proposal))
-            elif proposal.decided and about not in view.undone:
-                notices += service.close(about, proposal)
-        return notices
+                notifications.append(Notification(event, proposal))
+            elif proposal.decided and subject not in snapshot.unconfirmed:
+                notifications += service.close(subject, proposal)
+        return notifications
 
-    async def _tell(self, service: NotificationService, notices: list[Notification]) -> bool:
-        """Send `notices` as one message and record that; return whether it was delivered."""
-        severity = max((notice.event for notice in notices), key=list(EventType).index).severity
-        shown = [await self._detailed(notice) for notice in notices[:MAX_SHOWN]] + notices[MAX_SHOWN:]
-        membership = None if self._view is None else self._view.membership
-        title, text = self._speaker.message(shown, membership, time.time_ns() // 1_000_000)
-        subjects = [CLUSTER if notice.proposal is None else notice.proposal.id for notice in notices]
+    async def _send(self, service: NotificationService, notifications: list[Notification]) -> bool:
+        """Send notifications as one message, save them in the state file, and return whether delivery succeeded."""
+        severity = max((notification.event for notification in notifications), key=list(EventType).index).severity
+        detailed = [
+            await self._with_details(notification) for notification in notifications[:MAX_NOTIFICATIONS_PER_MESSAGE]
+        ] + notifications[MAX_NOTIFICATIONS_PER_MESSAGE:]
+        membership = None if self._snapshot is None else self._snapshot.membership
+        title, text = self._builder.message(detailed, membership, time.time_ns() // 1_000_000)
+        subjects = [
+            CLUSTER if notification.proposal is None else notification.proposal.id for notification in notifications
+        ]
         if severity == "success" and not service.is_pager:
-            severity = "info"  # chats would show a rejection with a green tick
+            severity = "info"  # Chat services would show a rejection with a green check mark.
         try:
             incident = f"acp-{self._cluster}-{subjects[0]}"
             if not await service.send(title=title, body=text, notify_type=severity, incident=incident):
                 return False
-        except Exception as error:  # whatever a service does must not stop the others
-            logger.warning("%s raised %s", service.name, type(error).__name__)  # its text may name the address
+        except Exception as error:  # A failure of one destination must not stop the others.
+            logger.warning("%s raised %s", service.name, type(error).__name__)  # The error text may contain the URL.
             return False
-        for about, notice in zip(subjects, notices, strict=True):
-            service.told.setdefault(about, []).append(notice.event)
-        write_private(self._state, msgspec.json.encode({each.key: each.told for each in self._services}))
-        logger.info("%s was told: %s", service.name, title)
+        for subject, notification in zip(subjects, notifications, strict=True):
+            service.sent.setdefault(subject, []).append(notification.event)
+        write_private(
+            self._state, msgspec.json.encode({destination.key: destination.sent for destination in self._services})
+        )
+        logger.info("sent notification to %s: %s", service.name, title)
         return True
 
-    async def _detailed(self, notice: Notification) -> Notification:
-        """The notice with its proposal's evidence and receipts, which lists omit."""
-        if notice.proposal is not None:
+    async def _with_details(self, notification: Notification) -> Notification:
+        """Return a notification with the proposal's evidence and receipts, which list responses omit."""
+        if notification.proposal is not None:
             with suppress(ReplicationError):
-                found = await self._client.get_proposal(notice.proposal.id)
-                if found.decided == notice.proposal.decided:  # otherwise the next poll reports the decision
-                    known = await self._client.epochs_for(found)
-                    behind = await self._client.followers(found)
-                    return Notification(notice.event, found, known=known, followers=behind)
-        return notice
+                proposal = await self._client.get_proposal(notification.proposal.id)
+                if proposal.decided == notification.proposal.decided:  # Otherwise the next poll reports the decision.
+                    epochs = await self._client.epochs_for(proposal)
+                    behind = await self._client.followers(proposal)
+                    return Notification(notification.event, proposal, epochs=epochs, followers=behind)
+        return notification

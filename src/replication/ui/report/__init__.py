@@ -1,9 +1,8 @@
-"""Self-contained HTML reports on a record.
+"""The self-contained HTML report that `acp audit report` writes.
 
-* `entries`: audit entries as typed values, and in a few words.
-* `story`: folds entries into the history of proposals, voters, coordinators and voters. Pure.
-* `page`: renders that history.
-* `html`: escaping and building blocks, shared with the console. Reports load nothing and run no scripts.
+* `summary`: computes the history of proposals, voters and coordinators from audit entries.
+* `page`: renders that history with `templates/report.html`.
 
-`cli.report` fetches and verifies the input; each report states where its facts come from.
+A report loads no external resources and runs no scripts. The CLI fetches and verifies the input, and each report states
+the source of its data.
 """

@@ -1,4 +1,4 @@
-"""The report on a cluster as one page: what `templates/report.html` needs to know."""
+"""Rendering of the cluster report with `templates/report.html`."""
 
 from __future__ import annotations
 
@@ -8,89 +8,103 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from replication.admin.doctor import Finding
-from replication.api.messages import MissingInfo, VoterState
+from replication.api.messages import UnmetCondition, VoterState
 from replication.client.status import ClusterOverview
-from replication.ui.html import OUTCOMES, Markup, document, milliseconds, moment, templates, titled, verdict
+from replication.ui.html import OUTCOME_CLASSES, Markup, document, milliseconds, moment, page_title, templates, verdict
 from replication.ui.report.summary import BLOC_THRESHOLD, ProposalHistory, ReportData
-from replication.ui.text.status import needs, on_behalf
+from replication.ui.text.status import describe_missing, on_behalf
 
 MAX_ROWS: Final = 500
-"""The number of newest proposals that are listed. The figures count all."""
+"""The maximum number of proposals or events that a section lists. Totals still include all of them."""
 
-ENOUGH_TO_DRAW: Final = 20
-"""Minimum number of decisions for a chart."""
+MIN_CHART_DECISIONS: Final = 20
+"""The minimum number of decisions for which the report draws a chart."""
 
-BARS: Final = 80
+HISTOGRAM_BARS: Final = 80
 
 
 @dataclass(frozen=True, slots=True)
-class Live:
-    """What the nodes say of themselves, and what is wrong."""
+class LiveStatus:
+    """The self-reported state of a running cluster, and the findings of `acp doctor` about it."""
 
-    picture: ClusterOverview
+    overview: ClusterOverview
     findings: Sequence[Finding]
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
-    """The input of a report. `source` says where the facts come from; `missing` is what open proposals lack, by id."""
+class ReportInput:
+    """The data from which a report is rendered.
+
+    Attributes:
+        name: The name of the cluster.
+        cluster_id: The ID of the cluster.
+        generated_ms: The creation time of the report, in milliseconds since the Unix epoch.
+        source: A sentence that states where the data comes from and whether it was verified.
+        data: The history computed from the audit log.
+        head: The head hash of the audit log.
+        live: The state of the running cluster, or None for a report on an export.
+        missing: The unmet requirements of each open proposal, by proposal ID.
+    """
 
     name: str
     cluster_id: str
-    made_ms: int
+    generated_ms: int
     source: str
-    story: ReportData
+    data: ReportData
     head: str = ""
-    live: Live | None = None
-    missing: Mapping[str, Sequence[MissingInfo]] = field(default_factory=dict)
+    live: LiveStatus | None = None
+    missing: Mapping[str, Sequence[UnmetCondition]] = field(default_factory=dict)
 
 
-def render(subject: Subject) -> str:
-    """The report as an HTML document."""
-    story = subject.story
-    late = {case.id for case in subject.story.unconfirmed}
-    settled = [case for case in story.cases if case.state != "open" and case.id not in late]
-    title = titled(subject.name)
+def render(report: ReportInput) -> str:
+    """Render a report as a self-contained HTML document."""
+    data = report.data
+    unconfirmed = {proposal.id for proposal in report.data.unconfirmed}
+    settled = [proposal for proposal in data.proposals if proposal.state != "open" and proposal.id not in unconfirmed]
+    title = page_title(report.name)
     body = (
         templates("replication.ui.report")
         .get_template("report.html")
         .render(
             title=title,
-            subject=subject,
-            story=story,
-            waiting=[case for case in story.cases if case.state == "open"],
-            late=story.unconfirmed,
-            settled=sorted(settled, key=lambda case: case.sequence),
-            bars=_bars([*settled, *story.unconfirmed]),
-            most=MAX_ROWS,
-            alike=f"{BLOC_THRESHOLD:.0%}",
+            report=report,
+            data=data,
+            waiting=[proposal for proposal in data.proposals if proposal.state == "open"],
+            unconfirmed=data.unconfirmed,
+            settled=sorted(settled, key=lambda proposal: proposal.sequence),
+            bars=_histogram([*settled, *data.unconfirmed]),
+            max_rows=MAX_ROWS,
+            bloc_threshold=f"{BLOC_THRESHOLD:.0%}",
             time=lambda at_ms: "earlier" if at_ms is None else moment(at_ms),
             milliseconds=milliseconds,
-            needs=needs,
+            describe_missing=describe_missing,
             on_behalf=on_behalf,
-            state_of=_state_of,
+            node_state_badge=_node_state_badge,
         )
     )
     return document(title, [Markup(body)])
 
 
-def _bars(decided: Sequence[ProposalHistory]) -> list[dict[str, float]]:
-    """A histogram of decisions over time: for each bar, the height in percent by CSS class. Empty for few decisions."""
-    times = [case.decided_ms or 0 for case in decided]
-    if len(times) < ENOUGH_TO_DRAW:
+def _histogram(decided: Sequence[ProposalHistory]) -> list[dict[str, float]]:
+    """Return a histogram of decisions over time, or an empty list if there are too few decisions.
+
+    Each bar maps the CSS class of an outcome to its height in percent.
+    """
+    times = [proposal.decided_ms or 0 for proposal in decided]
+    if len(times) < MIN_CHART_DECISIONS:
         return []
     begin = min(times)
     length = max(times) - min(times) + 1
-    bars = [Counter[str]() for _ in range(BARS)]
-    for case, at_ms in zip(decided, times, strict=True):
-        bars[(at_ms - begin) * BARS // length][OUTCOMES.get(case.state, "odd")] += 1
-    most = max(bar.total() for bar in bars)
-    return [{style: 100 * count / most for style, count in sorted(bar.items())} for bar in bars]
+    bars = [Counter[str]() for _ in range(HISTOGRAM_BARS)]
+    for proposal, at_ms in zip(decided, times, strict=True):
+        bars[(at_ms - begin) * HISTOGRAM_BARS // length][OUTCOME_CLASSES.get(proposal.state, "odd")] += 1
+    tallest = max(bar.total() for bar in bars)
+    return [{style: 100 * count / tallest for style, count in sorted(bar.items())} for bar in bars]
 
 
-def _state_of(voter: VoterState, picture: ClusterOverview) -> Markup:
-    if voter.id in picture.signing_disabled_reason:
-        return verdict(f"signs nothing: {picture.signing_disabled_reason[voter.id]}", "not run")
-    if voter.id in picture.answered:
-        return verdict("answers", "passed")
-    return verdict("heard by others only", "not run") if voter.reachable else verdict("silent", "failed")
+def _node_state_badge(voter: VoterState, overview: ClusterOverview) -> Markup:
+    if voter.id in overview.signing_disabled_reason:
+        return verdict(f"not signing: {overview.signing_disabled_reason[voter.id]}", "not run")
+    if voter.id in overview.answered:
+        return verdict("online", "passed")
+    return verdict("reachable only by peers", "not run") if voter.reachable else verdict("unreachable", "failed")

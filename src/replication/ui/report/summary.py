@@ -1,8 +1,8 @@
-"""What happened, from the entries of a record: proposals and what became of them, voters, coordinators, voters, liars.
+"""Computation of a report's data from audit entries: proposals, participation, view changes and equivocations.
 
-The entries of a live cluster's record come from one node, those of an exported record were verified before. Both give
-the same story. It may cover only the newest part of a record: then a proposal that was made before is shown without
-what is not known of it.
+The entries come either from one node of a running cluster or from a verified export, and both sources give the same
+result. A report may cover only the newest entries. A proposal from before that range then appears without the details
+that are in older entries.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from itertools import combinations
 from statistics import median_high
 from typing import Any, Final
 
-from replication._util.limits import number_of
+from replication._util.limits import parse_proposal_id
 from replication.api.messages import VoteValue
-from replication.client.errors import ResponseError
 from replication.consensus.analysis import AgreementCounts, find_blocs
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE, SELF_EXECUTING
+from replication.errors import ResponseError
 from replication.schema.epochs import MAX_VOTERS, Add, AddExecutor, Epoch, Remove, Replace, UpdateRules, Voter
 from replication.schema.records import (
     Approval,
-    Cast,
-    Change,
+    ApprovedChange,
+    CommittedBallot,
     DeviceSigned,
     Entry,
     Equivocation,
@@ -37,27 +37,28 @@ from replication.schema.records import (
     Relay,
     Signed,
     Tally,
+    TallyCause,
 )
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe, describe_change
-from replication.ui.text.entries import contradiction, read_change
+from replication.ui.text.entries import describe_equivocation, read_change
 
-STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
-"""What can become of a proposal, as it is shown."""
+PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
+"""The states that a proposal can have in a report."""
 
 MAX_PARTICIPANTS: Final = 10 * MAX_VOTERS
-"""Limit on present and past voters; comparing them costs O(n²)."""
+"""The maximum number of current and former voters in a report. Comparing their votes costs O(n²)."""
 
 BLOC_THRESHOLD: Final = 0.9
-"""Agreement rate from which two voters count as a bloc."""
+"""The agreement rate, from 0 to 1, at or above which two voters count as a voting bloc."""
 
 BLOC_PROPOSALS: Final = 10
-"""Minimum number of common proposals for a bloc; on fewer, agreement may be chance."""
+"""The minimum number of shared proposals for a voting bloc. With fewer proposals, agreement may be coincidence."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExecutionReport:
-    """A receipt. `by_executor` is False if a voter signed it on an operator's word."""
+    """An execution receipt in a report. `by_executor` is False if a voter signed the receipt for an operator."""
 
     executor: str
     outcome: str
@@ -68,11 +69,19 @@ class ExecutionReport:
 
 @dataclass(slots=True)
 class ProposalHistory:
-    """A proposal. What lies before the entries at hand is empty, or None where it is a time.
+    """The history of one proposal, from its creation to its execution.
 
-    `state` is one of `STATES`; `votes` are those that count, by voter, with their `reasons`; `is_made` says that it has
-    changed the epoch or the list. `is_overtaken`: it is a terminate that a release has ended, or that a terminate
-    with a higher number has replaced. `seen` is that of a release.
+    Data from entries before the report's range is empty, or None for times.
+
+    Attributes:
+        seen: For a release, the highest proposal number whose holds it ends.
+        state: One of `PROPOSAL_STATES`.
+        counts: The numbers of approvals, rejections and abstentions.
+        votes: The counted votes, by voter.
+        reasons: The reasons given with votes and approvals, by voter or "@approver".
+        requested_by: The client on whose behalf the proposer reportedly acted.
+        is_applied: Whether the cluster applied the proposal itself, by changing the epoch or the status list.
+        is_superseded: Whether the proposal is a terminate that was ended by a release or replaced by a newer terminate.
     """
 
     id: str
@@ -90,185 +99,201 @@ class ProposalHistory:
     votes: dict[str, VoteValue] = field(default_factory=dict)
     reasons: dict[str, str] = field(default_factory=dict)
     approvals: dict[str, str] = field(default_factory=dict)
-    """What approvers have signed, by "@name"; their reasons are in `reasons`."""
+    """The votes that approvers signed, by "@name"."""
     requested_by: str = ""
-    voted_for: dict[str, str] = field(default_factory=dict)
-    """On whose order each voter says that it voted; `requested_by` is the same for the proposer."""
+    votes_requested_by: dict[str, str] = field(default_factory=dict)
+    """The client on whose behalf each voter reportedly voted, by voter."""
     evidence: dict[str, Any] | None = field(default_factory=dict)
-    """None if it was erased, or left out."""
+    """The proposal's evidence, or None if it was erased or omitted."""
     receipts: list[ExecutionReport] = field(default_factory=list)
-    is_made: bool = False
-    is_overtaken: bool = False
+    is_applied: bool = False
+    is_superseded: bool = False
     sequence: int = -1
-    matter: Description = field(default_factory=lambda: Description(""))
+    description: Description = field(default_factory=lambda: Description(""))
 
     @property
-    def took_ms(self) -> int | None:
-        """From the block of the proposal to that of its tally."""
+    def duration_ms(self) -> int | None:
+        """The time between the proposal's block and the block of its tally, or None if either is unknown."""
         if self.proposed_ms is None or self.decided_ms is None:
             return None
         return self.decided_ms - self.proposed_ms
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether somebody reported success, or the cluster has carried it out itself."""
-        return self.is_made or any(receipt.outcome == "succeeded" for receipt in self.receipts)
+        """Whether a receipt reports successful execution, or the cluster applied the proposal itself."""
+        return self.is_applied or any(receipt.outcome == "succeeded" for receipt in self.receipts)
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether it was approved and is to be carried out, and nobody reported success. Nobody has to for a change of
-        the epoch.
-        """
+        """Whether the proposal was approved and still needs a successful receipt. Governance changes never do."""
         is_due = self.state == "approved" and self.decided_ms is not None and self.action != GOVERNANCE
-        return is_due and not self.is_overtaken and not self.is_confirmed
+        return is_due and not self.is_superseded and not self.is_confirmed
 
 
 @dataclass(slots=True)
 class Participation:
-    """How a voter took part in the decided proposals of the time in which it was one."""
+    """A voter's participation in the proposals that were decided while it was in the cluster.
+
+    Attributes:
+        is_voter: Whether the voter is still in the cluster.
+        eligible: The number of decided proposals on which the voter could vote.
+        votes: The number of counted votes, by value.
+        with_outcome: The number of votes that matched the decision.
+        delays_ms: The time from each proposal's block to the block of the voter's first vote on it.
+    """
 
     id: str
     is_voter: bool = True
-    asked: int = 0
+    eligible: int = 0
     votes: Counter[VoteValue] = field(default_factory=Counter)
-    prevailed: int = 0
+    with_outcome: int = 0
     delays_ms: list[int] = field(default_factory=list)
 
     @property
-    def sided(self) -> int:
-        """How often it approved or rejected."""
+    def decisive_votes(self) -> int:
+        """The number of proposals that the voter approved or rejected."""
         return self.votes[VoteValue.APPROVE] + self.votes[VoteValue.REJECT]
 
     @property
-    def silent(self) -> int:
-        """How often it gave no vote in time."""
-        return max(0, self.asked - self.votes.total())
+    def missed(self) -> int:
+        """The number of proposals that were decided without a vote from this voter."""
+        return max(0, self.eligible - self.votes.total())
 
     @property
     def median_delay_ms(self) -> int | None:
-        """Median time from a proposal's block to that of this voter's first vote."""
+        """The median time from a proposal's block to the block of this voter's first vote."""
         return median_high(self.delays_ms) if self.delays_ms else None
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A view change, an epoch change, or a proof of equivocation.
+    """A view change, an epoch change or an equivocation proof in the audit log.
 
-    `epoch` is the one that it belongs to or begins; `who` took over, asked for it or is accused; `what` says it in
-    words.
+    Attributes:
+        epoch: The epoch in which the event occurred, or the epoch that it started.
+        actor: The new coordinator, the voter that requested the change, or the voter that equivocated.
+        description: A human-readable description of the event.
     """
 
     sequence: int
     time_ms: int
     epoch: int
-    who: str
-    what: str
+    actor: str
+    description: str
     proposal_id: str = ""
 
 
-def tell(
+def build_report_data(
     entries: Iterable[Entry],
-    founders: Epoch | None,
+    genesis_epoch: Epoch | None,
     start: int = 0,
     evidence: Mapping[str, dict[str, Any] | None] | None = None,
 ) -> ReportData:
-    """The story of these entries, which are in order, in a cluster that began with these founders. Where they are not
-    known, voters are those that have voted.
+    """Compute the data of a report from audit entries.
 
-    Before the entry `start` only those in `entries.BACKGROUND` are given: who the voters are, and who lied, is known
-    from the beginning, everything else from `start` on. `evidence` is that of the proposals, by id.
+    Args:
+        entries: The audit entries in order. Before `start`, only entries of the `HISTORY_EVENT_TYPES` are needed, so
+            that membership and equivocations are known from the beginning.
+        genesis_epoch: The first epoch of the cluster. If None, the voters are inferred from the votes.
+        start: The sequence number of the first entry that the report covers.
+        evidence: The evidence of the proposals, by proposal ID.
 
-    Raises ResponseError for what cannot be in a record. A node can show anything.
+    Raises:
+        ResponseError: An entry cannot be part of a valid audit log. A Byzantine node can return anything.
     """
-    story = ReportData(founders, start)
+    data = ReportData(genesis_epoch, start)
     for entry in entries:
-        story.take(entry)
-    for case in story.cases:
-        case.evidence = (evidence or {}).get(case.id, {})
-        before = story.decided_under.get(case.id, (story.rules, story.membership))
-        case.matter = describe(case.action, case.target, case.evidence, *before)
-    return story
+        data.apply(entry)
+    for history in data.proposals:
+        history.evidence = (evidence or {}).get(history.id, {})
+        before = data.decided_under.get(history.id, (data.rules, data.membership))
+        history.description = describe(history.action, history.target, history.evidence, *before)
+    return data
 
 
 class ReportData:
-    """The history of the entries numbered `first` to `size` - 1."""
+    """The history of a cluster, computed from the audit entries numbered `first` to `size` - 1."""
 
-    def __init__(self, founders: Epoch | None, start: int) -> None:
+    def __init__(self, genesis_epoch: Epoch | None, start: int) -> None:
         self.first = start
-        self.rules: Rules | None = founders.rules if founders else None
-        self.membership: tuple[Voter, ...] = founders.voters if founders else ()
-        self.decided_under: dict[str, tuple[Rules | None, tuple[Voter, ...]]] = {}
-        self.size = self.begin_ms = self.end_ms = 0
-        self.turns: list[Event] = []
+        self.rules: ClusterRules | None = genesis_epoch.rules if genesis_epoch else None
+        self.membership: tuple[Voter, ...] = genesis_epoch.voters if genesis_epoch else ()
+        self.decided_under: dict[str, tuple[ClusterRules | None, tuple[Voter, ...]]] = {}
+        self.size = 0
+        self.begin_ms = 0
+        self.end_ms = 0
+        self.view_changes: list[Event] = []
         self.changes: list[Event] = []
-        self.accusations: list[Event] = []
-        self._executors = {one.id for one in founders.executors} if founders else set()
-        self._cases: dict[str, ProposalHistory] = {}
+        self.equivocations: list[Event] = []
+        self._executors = {executor.id for executor in genesis_epoch.executors} if genesis_epoch else set()
+        self._proposals: dict[str, ProposalHistory] = {}
         self._terminated: dict[str, ProposalHistory] = {}
-        """By target."""
-        self._voters = {voter: Participation(voter) for voter in founders.ids} if founders else {}
+        """The terminate proposal that is in force, by target."""
+        self._voters = {voter: Participation(voter) for voter in genesis_epoch.ids} if genesis_epoch else {}
         self._voted: set[tuple[str, str]] = set()
-        self._newcomers: set[str] = set()
+        self._pending_voters: set[str] = set()
         self._counts = AgreementCounts()
 
     @property
-    def cases(self) -> tuple[ProposalHistory, ...]:
-        """The proposals."""
-        return tuple(self._cases.values())
+    def proposals(self) -> tuple[ProposalHistory, ...]:
+        """The history of every proposal in the report."""
+        return tuple(self._proposals.values())
 
     @property
     def voters(self) -> tuple[Participation, ...]:
-        """The voters, and those who have left."""
+        """The participation of every current and former voter."""
         return tuple(self._voters.values())
 
     @cached_property
     def agreement(self) -> Mapping[str, Mapping[str, float]]:
-        """How often two voters said the same where both took a side, from 0 to 1."""
+        """The rate, from 0 to 1, at which each pair of voters agreed when both approved or rejected."""
         return self._counts.matrix(list(self._voters))
 
-    def common(self, one: str, other: str) -> int:
-        """On how many proposals both took a side."""
-        return self._counts.counts(one, other)[1]
+    def common(self, voter: str, other: str) -> int:
+        """Return the number of proposals on which both voters approved or rejected."""
+        return self._counts.counts(voter, other)[1]
 
     @property
     def has_pairs(self) -> bool:
-        """Whether any two have ever taken a side on one proposal."""
+        """Whether any two voters have both approved or rejected the same proposal."""
         return any(self.common(*pair) for pair in combinations(self._voters, 2))
 
     @cached_property
     def blocs(self) -> tuple[list[tuple[str, ...]], bool]:
         """The voting blocs, and whether the search for them was complete."""
-        alike = {
-            one: {other: rate if self.common(one, other) >= BLOC_PROPOSALS else 0.0 for other, rate in rates.items()}
-            for one, rates in self.agreement.items()
+        comparable_rates = {
+            voter: {
+                other: rate if self.common(voter, other) >= BLOC_PROPOSALS else 0.0 for other, rate in rates.items()
+            }
+            for voter, rates in self.agreement.items()
         }
-        blocs, complete = find_blocs(alike, BLOC_THRESHOLD)
+        blocs, complete = find_blocs(comparable_rates, BLOC_THRESHOLD)
         return [tuple(bloc) for bloc in blocs], complete
 
     def count(self, state: str) -> int:
-        """The number of proposals in this state."""
-        return sum(case.state == state for case in self.cases)
+        """Return the number of proposals in a given state."""
+        return sum(history.state == state for history in self.proposals)
 
     @property
     def unconfirmed(self) -> tuple[ProposalHistory, ...]:
-        """What was approved, and nobody has carried out with success."""
-        return tuple(case for case in self.cases if case.is_unconfirmed)
+        """The approved proposals that have no successful receipt."""
+        return tuple(history for history in self.proposals if history.is_unconfirmed)
 
     @property
     def median_ms(self) -> int | None:
-        """Median time from proposal to decision."""
-        times = [case.took_ms for case in self.cases if case.took_ms is not None]
+        """The median time from a proposal to its decision, or None if no such time is known."""
+        times = [history.duration_ms for history in self.proposals if history.duration_ms is not None]
         return median_high(times) if times else None
 
-    def take(self, entry: Entry) -> None:
-        """Apply the next entry."""
+    def apply(self, entry: Entry) -> None:
+        """Update the report data with the next audit entry."""
         self.size = entry.sequence + 1
         self.end_ms = entry.time_ms
         if entry.sequence >= self.first:
             self.begin_ms = self.begin_ms or entry.time_ms
         match entry.data:
             case InclusionProof(item=Proposal() as proposal):
-                self._cases[entry.proposal_id] = ProposalHistory(
+                self._proposals[entry.proposal_id] = ProposalHistory(
                     entry.proposal_id,
                     action=proposal.action,
                     target=proposal.target,
@@ -278,136 +303,144 @@ class ReportData:
                     proposed_ms=entry.time_ms,
                     sequence=entry.sequence,
                 )
-            case Cast() as cast:
-                self._vote(entry, cast)
+            case CommittedBallot() as cast:
+                self._apply_votes(entry, cast)
             case Tally() as tally:
-                self._decide(entry, tally)
+                self._apply_tally(entry, tally)
             case Signed(record=Receipt() as receipt) as signed:
-                self._report(entry, signed.signer, receipt)
-            case Signed(record=Relay(statement=DeviceSigned(record=Approval() as word))):
-                case = self._case(entry.proposal_id)
-                approver = f"@{word.approver}"
-                case.approvals[approver] = word.value
-                case.reasons[approver] = word.reason
+                self._apply_receipt(entry, signed.signer, receipt)
+            case Signed(record=Relay(statement=DeviceSigned(record=Approval() as approval))):
+                history = self._proposal(entry.proposal_id)
+                approver = f"@{approval.approver}"
+                history.approvals[approver] = approval.value
+                history.reasons[approver] = approval.reason
             case Signed(record=NewView() as opened) as signed:
-                self.turns.append(_event(entry, opened.epoch, signed.signer, f"view {opened.view}"))
+                self.view_changes.append(_event(entry, opened.epoch, signed.signer, f"view {opened.view}"))
             case Signed(record=Rejoin()) as signed:
-                self._rejoin(entry, signed.signer)
-            case Change() as change:
-                self._change(entry, change)
+                self._apply_rejoin(entry, signed.signer)
+            case ApprovedChange() as change:
+                self._apply_change(entry, change)
             case Equivocation(accused=accused) as evidence:
-                self.accusations.append(_event(entry, len(self.changes), accused, contradiction(evidence)))
+                self.equivocations.append(_event(entry, len(self.changes), accused, describe_equivocation(evidence)))
 
-    def _case(self, proposal_id: str) -> ProposalHistory:
-        return self._cases.setdefault(proposal_id, ProposalHistory(proposal_id))
+    def _proposal(self, proposal_id: str) -> ProposalHistory:
+        return self._proposals.setdefault(proposal_id, ProposalHistory(proposal_id))
 
     def _voter(self, voter: str) -> Participation:
         if voter not in self._voters and len(self._voters) >= MAX_PARTICIPANTS:
-            raise ResponseError(f"the record has more than {MAX_PARTICIPANTS} voters")
+            raise ResponseError(
+                f"the audit log has more than {MAX_PARTICIPANTS} voters, which is the limit for a report"
+            )
         return self._voters.setdefault(voter, Participation(voter))
 
-    def _vote(self, entry: Entry, cast: Cast) -> None:
+    def _apply_votes(self, entry: Entry, cast: CommittedBallot) -> None:
         voter = cast.ballot.signer
         for vote, proposal_id in zip(cast.ballot.votes, cast.proposals, strict=False):
             if not proposal_id:
                 continue
-            case = self._case(proposal_id)
-            case.votes[voter] = _value(entry, vote.value)
-            case.reasons[voter] = vote.reason
-            case.voted_for[voter] = vote.requested_by
-            proposed_ms = case.proposed_ms
+            history = self._proposal(proposal_id)
+            history.votes[voter] = _parse_vote(entry, vote.value)
+            history.reasons[voter] = vote.reason
+            history.votes_requested_by[voter] = vote.requested_by
+            proposed_ms = history.proposed_ms
             if (proposal_id, voter) not in self._voted and proposed_ms is not None:
                 self._voter(voter).delays_ms.append(entry.time_ms - proposed_ms)
             self._voted.add((proposal_id, voter))
 
-    def _decide(self, entry: Entry, tally: Tally) -> None:
-        case = self._case(entry.proposal_id)
-        case.state = "expired" if tally.cause == "expired" else tally.decision
-        case.decided_ms = entry.time_ms
-        case.cause = tally.cause
-        case.sequence = entry.sequence
-        case.counts = (tally.approve_count, tally.reject_count, tally.abstain_count)
-        self.decided_under[case.id] = self.rules, self.membership
-        case.is_critical = tally.is_critical
-        case.threshold = tally.threshold_used
+    def _apply_tally(self, entry: Entry, tally: Tally) -> None:
+        history = self._proposal(entry.proposal_id)
+        history.state = "expired" if tally.cause == TallyCause.EXPIRED else tally.decision
+        history.decided_ms = entry.time_ms
+        history.cause = tally.cause
+        history.sequence = entry.sequence
+        history.counts = (tally.approve_count, tally.reject_count, tally.abstain_count)
+        self.decided_under[history.id] = self.rules, self.membership
+        history.is_critical = tally.is_critical
+        history.threshold = tally.threshold_used
         for voter in self._voters.values():
-            voter.asked += voter.is_voter
-        case.votes.clear()
-        case.approvals = {f"@{name}": _value(entry, one.value) for name, one in tally.approvals.items()}
-        won = {"approved": VoteValue.APPROVE, "rejected": VoteValue.REJECT}.get(case.state)
+            voter.eligible += voter.is_voter
+        history.votes.clear()
+        history.approvals = {
+            f"@{name}": _parse_vote(entry, approval.value) for name, approval in tally.approvals.items()
+        }
+        winning_vote = {"approved": VoteValue.APPROVE, "rejected": VoteValue.REJECT}.get(history.state)
         for voter_id, counted in tally.votes.items():
-            value = VoteValue.ABSTAIN if voter_id in tally.excluded else _value(entry, counted.value)
-            case.votes[voter_id] = value
+            value = VoteValue.ABSTAIN if voter_id in tally.excluded else _parse_vote(entry, counted.value)
+            history.votes[voter_id] = value
             voter = self._voter(voter_id)
             voter.votes[value] += 1
-            voter.prevailed += value is won
-        self._counts.record(case.votes)
-        if case.state == "approved":
-            is_personal = case.action == GOVERNANCE and (case.evidence or {}).get("type") in (
+            voter.with_outcome += value is winning_vote
+        self._counts.record(history.votes)
+        if history.state == "approved":
+            is_approver_change = history.action == GOVERNANCE and (history.evidence or {}).get("type") in (
                 "enrollapprover",
                 "removeapprover",
             )
-            case.is_made = case.action in SELF_EXECUTING or is_personal
-            self._track_terminate(case)
+            history.is_applied = history.action in SELF_EXECUTING or is_approver_change
+            self._track_terminate(history)
 
     def _track_terminate(self, approved: ProposalHistory) -> None:
-        """Mark the terminate that an approved proposal takes out of force: executors no longer act on it."""
+        """Mark any terminate that an approved proposal supersedes, because executors no longer act on it."""
         current = self._terminated.get(approved.target)
-        if approved.action == RELEASE and current is not None and number_of(current.id) <= approved.seen:
-            self._terminated.pop(approved.target).is_overtaken = True
+        if approved.action == RELEASE and current is not None and parse_proposal_id(current.id) <= approved.seen:
+            self._terminated.pop(approved.target).is_superseded = True
         elif approved.action == "terminate":
-            *older, newest = sorted(filter(None, (current, approved)), key=lambda case: number_of(case.id))
+            *older, newest = sorted(
+                filter(None, (current, approved)), key=lambda history: parse_proposal_id(history.id)
+            )
             self._terminated[approved.target] = newest
-            for case in older:
-                case.is_overtaken = True
+            for history in older:
+                history.is_superseded = True
 
-    def _report(self, entry: Entry, who: str, receipt: Receipt) -> None:
-        case = self._case(entry.proposal_id)
-        by_executor = who in self._executors
-        case.state = "approved"  # or there would be no receipt, also where the tally lies before the entries at hand
-        case.receipts.append(ExecutionReport(who, receipt.outcome, receipt.detail, receipt.executed_ms, by_executor))
+    def _apply_receipt(self, entry: Entry, actor: str, receipt: Receipt) -> None:
+        history = self._proposal(entry.proposal_id)
+        by_executor = actor in self._executors
+        history.state = "approved"  # A receipt implies approval, even if the tally is before the report's range.
+        history.receipts.append(
+            ExecutionReport(actor, receipt.outcome, receipt.detail, receipt.executed_ms, by_executor)
+        )
 
-    def _rejoin(self, entry: Entry, who: str) -> None:
-        is_new = who in self._newcomers
-        self._newcomers.discard(who)
-        self._voter(who).is_voter = True
-        self._began(entry, who, f"{who} {'joins' if is_new else 'is back with a new disk'}")
+    def _apply_rejoin(self, entry: Entry, actor: str) -> None:
+        is_new = actor in self._pending_voters
+        self._pending_voters.discard(actor)
+        self._voter(actor).is_voter = True
+        self._begin_epoch(entry, actor, f"{actor} {'joins' if is_new else 'rejoins with a new database'}")
 
-    def _change(self, entry: Entry, made: Change) -> None:
-        self._case(entry.proposal_id).is_made = True
-        change = read_change(made)
-        self._began(entry, entry.actor_id, describe_change(change, self.rules, self.membership).headline)
+    def _apply_change(self, entry: Entry, entry_data: ApprovedChange) -> None:
+        self._proposal(entry.proposal_id).is_applied = True
+        change = read_change(entry_data)
+        self._begin_epoch(entry, entry.actor_id, describe_change(change, self.rules, self.membership).headline)
         if isinstance(change, Add | Replace):
-            self.membership = (change.voter, *(one for one in self.membership if one.id != change.voter.id))
+            self.membership = (change.voter, *(current for current in self.membership if current.id != change.voter.id))
         match change:
             case UpdateRules(rules):
                 self.rules = rules
             case Add(voter):
-                self._newcomers.add(voter.id)
+                self._pending_voters.add(voter.id)
             case AddExecutor(executor):
                 self._executors.add(executor.id)
-            case Remove(gone):
-                self._leave(gone)
+            case Remove(removed_id):
+                self._remove_participant(removed_id)
             case Replace(old, voter):
-                self._leave(old)
+                self._remove_participant(old)
                 self._voter(voter.id).is_voter = True
 
-    def _leave(self, gone: str) -> None:
-        self._executors.discard(gone)
-        self._newcomers.discard(gone)
-        if gone in self._voters:
-            self._voters[gone].is_voter = False
+    def _remove_participant(self, removed_id: str) -> None:
+        self._executors.discard(removed_id)
+        self._pending_voters.discard(removed_id)
+        if removed_id in self._voters:
+            self._voters[removed_id].is_voter = False
 
-    def _began(self, entry: Entry, who: str, what: str) -> None:
-        self.changes.append(_event(entry, len(self.changes) + 1, who, what))
+    def _begin_epoch(self, entry: Entry, actor: str, description: str) -> None:
+        self.changes.append(_event(entry, len(self.changes) + 1, actor, description))
 
 
-def _value(entry: Entry, value: str) -> VoteValue:
+def _parse_vote(entry: Entry, value: str) -> VoteValue:
     try:
         return VoteValue(value)
     except ValueError as error:
-        raise ResponseError(f"entry {entry.sequence} has a vote that is none: {value!r:.40}") from error
+        raise ResponseError(f"audit entry {entry.sequence} has an invalid vote value: {value!r:.40}") from error
 
 
-def _event(entry: Entry, epoch: int, who: str, what: str) -> Event:
-    return Event(entry.sequence, entry.time_ms, epoch, who, what, entry.proposal_id)
+def _event(entry: Entry, epoch: int, actor: str, description: str) -> Event:
+    return Event(entry.sequence, entry.time_ms, epoch, actor, description, entry.proposal_id)

@@ -1,6 +1,7 @@
-"""What a proposal asks for, in words that can be read aloud, and for a change of voters or rules what would differ.
+"""Plain-language descriptions of proposals.
 
-Pure. A change is worded from its evidence, which is what takes effect. Its target is only the proposer's label.
+A governance proposal is described from its evidence, because the evidence is the change that takes effect. Its target
+is only a label that the proposer chose.
 """
 
 from __future__ import annotations
@@ -15,31 +16,32 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from replication._util.codec import MalformedError, decode, encode
+from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.holds import RELEASE
 from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules, Voter
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.holds import summarize
 from replication.verify import EpochChain
 
 NOT_SET: Final = "not set"
 
-_REFUSALS: Final = {
-    # A rejection lifts nothing, so none of these promises that the agent runs.
+_DENY_LABELS: Final = {
+    # Rejecting a proposal does not end any hold, so no label promises that the agent will run.
     "quarantine": "Do not quarantine",
     "terminate": "Do not terminate",
     "restrict": "Do not restrict",
     "release": "Do not release",
     "escalate": "Do not escalate",
-    "permit": "Refuse the call",
-    GOVERNANCE: "Change nothing",
+    "permit": "Deny the call",
+    GOVERNANCE: "Deny the change",
 }
 
 
 class Difference(NamedTuple):
-    """One setting before and after a change."""
+    """The old and new value of a setting that a governance change modifies."""
 
     name: str
     old: str
@@ -48,96 +50,119 @@ class Difference(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """`deed` is what an approval does and `refusal` what a rejection does, each short enough for a button."""
+    """A short, human-readable description of a proposal.
 
-    deed: str
+    Attributes:
+        title: The effect of approving the proposal, short enough for a button.
+        detail: The most important detail, if any.
+        differences: The settings that a governance change modifies.
+        deny_label: The label of the button that rejects the proposal.
+    """
+
+    title: str
     detail: str = ""
     differences: tuple[Difference, ...] = ()
-    refusal: str = _REFUSALS[GOVERNANCE]
+    deny_label: str = _DENY_LABELS[GOVERNANCE]
 
     @property
     def headline(self) -> str:
-        return f"{self.deed}: {self.detail}" if self.detail else self.deed
+        """The title and the detail of the proposal on one line."""
+        return f"{self.title}: {self.detail}" if self.detail else self.title
 
 
-def matter_of(proposal: ProposalInfo, known: EpochChain | None = None) -> Description:
-    """A proposal in words. A change is compared with the epoch that decided it, or while it is open with the latest."""
-    asked = proposal.action, proposal.target, proposal.evidence
+def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) -> Description:
+    """Return a human-readable description of a proposal.
+
+    A governance change is compared with the epoch in which it was decided, or with the latest epoch while it is open.
+    """
+    parts = proposal.action, proposal.target, proposal.evidence
     if proposal.action == RELEASE and not proposal.decided:
-        return replace(describe(*asked), detail=f"ends {summarize(proposal.ends)}")
-    if known is None or proposal.action != GOVERNANCE:
-        return describe(*asked)
-    epoch = known.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in known.ends)]
-    return describe(*asked, epoch.rules, epoch.voters)
+        return replace(describe(*parts), detail=f"ends {summarize(proposal.ends)}")
+    if epochs is None or proposal.action != GOVERNANCE:
+        return describe(*parts)
+    epoch = epochs.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in epochs.ends)]
+    return describe(*parts, epoch.rules, epoch.voters)
 
 
 def describe(
     action: str,
     target: str,
     evidence: Mapping[str, Any] | None = None,
-    rules: Rules | None = None,
+    rules: ClusterRules | None = None,
     voters: Iterable[Voter] = (),
 ) -> Description:
-    """As `matter_of`, from the parts. `rules` and `voters` are those before a change, as far as they are known."""
+    """Return a human-readable description of a proposal from its action, target and evidence.
+
+    `rules` and `voters` are the values before a governance change, if they are known.
+    """
     if action == GOVERNANCE:
         try:
             change = decode(encode(evidence), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type]
             return describe_change(change, rules, voters)
         except MalformedError:
             return Description("change voters or rules")
-    whom = "every agent" if target == "*" else _name(target)
-    deed = f"{'end' if (action, target) == ('terminate', '*') else action} {whom}".strip()
+    subject = "every agent" if target == "*" else _quote_name(target)
+    title = f"{action} {subject}".strip()
     if action == "permit":
         tool = (evidence or {}).get("tool")
-        deed = f"let {whom} call {_name(tool) if isinstance(tool, str) else 'a tool'} once"
-    return Description(deed, refusal=_REFUSALS.get(action, "Do not do it"))
+        title = f"allow {subject} to call {_quote_name(tool) if isinstance(tool, str) else 'a tool'} once"
+    return Description(title, deny_label=_DENY_LABELS.get(action, "Deny"))
 
 
 def describe_change(
-    change: Approvable | EnrollApprover | RemoveApprover, rules: Rules | None = None, voters: Iterable[Voter] = ()
+    change: Approvable | EnrollApprover | RemoveApprover,
+    rules: ClusterRules | None = None,
+    voters: Iterable[Voter] = (),
 ) -> Description:
-    """A change in words, with every setting that differs from `rules` and `voters`."""
+    """Describe a governance change, including every setting that differs from the current `rules` and `voters`."""
     match change:
         case Add(voter):
-            return Description(f"add {voter.id} at {voter.address}", "", _differences({}, _seat(voter)))
-        case Remove(gone):
-            return Description(f"remove {gone}")
+            return Description(f"add {voter.id} at {voter.address}", "", _differences({}, _voter_settings(voter)))
+        case Remove(voter_id):
+            return Description(f"remove {voter_id}")
         case AddExecutor(executor):
             return Description(
                 f"add executor {executor.id}", "", _differences({}, {"key": fingerprint(executor.public_key)})
             )
         case Replace(old, voter):
-            before = next((_seat(one) for one in voters if one.id == old), dict.fromkeys(_seat(voter), "unknown"))
-            found = _differences(before, _seat(voter))
-            deed = f"change {old}" if old == voter.id else f"replace {old} by {voter.id}"
-            news = ("a new key" if name == "key" else f"{name} {new}" for name, _, new in found if name != "name")
-            return Description(deed, ", ".join(news), found)
+            before = next(
+                (_voter_settings(current) for current in voters if current.id == old),
+                dict.fromkeys(_voter_settings(voter), "unknown"),
+            )
+            differences = _differences(before, _voter_settings(voter))
+            title = f"change {old}" if old == voter.id else f"replace {old} with {voter.id}"
+            changes = (
+                "a new key" if name == "key" else f"{name} {new}" for name, _, new in differences if name != "name"
+            )
+            return Description(title, ", ".join(changes), differences)
         case EnrollApprover(device):
-            only = device_text(device)
-            found = (Difference("devices", "any that they have", only),)
-            return Description(f"enroll {change.approver}", f"their only device will be {only}", found)
+            device_description = device_text(device)
+            differences = (Difference("devices", "all existing devices", device_description),)
+            return Description(
+                f"enroll {change.approver}", f"their only device will be {device_description}", differences
+            )
         case RemoveApprover(approver):
-            return Description(f"dismiss {approver}")
-        case UpdateRules(wanted):
-            return Description("change the rules") if rules is None else _amendment(rules, wanted)
+            return Description(f"remove approver {approver}")
+        case UpdateRules(new_rules):
+            return Description("change the rules") if rules is None else _describe_rule_change(rules, new_rules)
 
 
 def fingerprint(key: bytes) -> str:
-    """The first 80 bits of a public key's SHA-256, grouped for comparing by eye."""
+    """Return the first 80 bits of a public key's SHA-256 hash, in groups that are easy to compare by eye."""
     return sha256(key).digest()[:10].hex("-", 2)
 
 
-def device_text(claim: DeviceSigned[Device]) -> str:
-    """A new device in words."""
-    return f"{claim.record.label} (key {fingerprint(claim.key)}, in {claim.record.place or 'a key file'})"
+def device_text(request: DeviceSigned[Device]) -> str:
+    """Describe a new device by its label, its key fingerprint and the location of its key."""
+    return f"{request.record.label} (key {fingerprint(request.key)}, in {request.record.origin or 'a key file'})"
 
 
-def _name(text: str) -> str:
-    """Quote a name that could pass for words of ours, such as "every agent" or "x: rejected"."""
+def _quote_name(text: str) -> str:
+    """Quote a name that could be mistaken for the surrounding text, such as "every agent" or "x: rejected"."""
     return text if re.fullmatch(r"[^\s\"]*", text) else f'"{text.replace(chr(34), chr(39))}"'
 
 
-def _seat(voter: Voter) -> dict[str, str]:
+def _voter_settings(voter: Voter) -> dict[str, str]:
     key = fingerprint(voter.public_key)
     return {"name": voter.id, "key": key, "address": voter.address, "weight": str(voter.weight)}
 
@@ -147,43 +172,62 @@ def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> tuple[Differ
     return tuple(row for row in rows if row.old != row.new)
 
 
-def _amendment(old: Rules, new: Rules) -> Description:
-    """The headline names one change, a dropped requirement before any other, and counts the settings that differ."""
-    found = _differences(*(_settings(msgspec.to_builtins(one, enc_hook=str, order="sorted")) for one in (old, new)))
-    if not found:
-        return Description("change the rules", "nothing differs")
-    first = _requirement(old, new) or "{} from {} to {}".format(*found[0])
-    return Description("change the rules", first + (f" ({len(found)} settings differ)" if found[1:] else ""), found)
+def _describe_rule_change(old: ClusterRules, new: ClusterRules) -> Description:
+    """Describe a change of the voting rules by its most important difference and the number of differences.
+
+    A dropped approval requirement is more important than any other difference.
+    """
+    differences = _differences(
+        *(_flatten_settings(msgspec.to_builtins(rules, enc_hook=str, order="sorted")) for rules in (old, new))
+    )
+    if not differences:
+        return Description("change the rules", "no changes")
+    first = _describe_requirement_change(old, new) or "{} from {} to {}".format(*differences[0])
+    return Description(
+        "change the rules", first + (f" ({len(differences)} settings differ)" if differences[1:] else ""), differences
+    )
 
 
-def _settings(table: Mapping[str, Any], path: str = "") -> dict[str, str]:
-    """Every value of the rules by its dotted TOML key. Generic, so that no future rule can change unseen."""
-    found: dict[str, str] = {}
+def _flatten_settings(table: Mapping[str, Any], path: str = "") -> dict[str, str]:
+    """Return every value of the voting rules by its dotted TOML key.
+
+    The traversal is generic, so that settings added in the future are always shown to approvers.
+    """
+    settings: dict[str, str] = {}
     for name, value in table.items():
-        key = path + (json.dumps(name) if "." in name else name)  # unquoted, a name could mask another key
+        key = path + (json.dumps(name) if "." in name else name)  # An unquoted dot could mask another key.
         if isinstance(value, dict):
-            found |= _settings(value, f"{key}.")
-            if path == "approval.actions.":  # merely naming an action makes the cluster accept it
-                found |= {} if name in Rules().actions else {key: "accepted"}
+            settings |= _flatten_settings(value, f"{key}.")
+            if path == "approval.actions.":  # Naming an action is enough to make the cluster accept it.
+                settings |= {} if name in ClusterRules().actions else {key: "accepted"}
         elif value is not None:
-            found[key] = value if isinstance(value, str) else json.dumps(value)
-    return found
+            settings[key] = value if isinstance(value, str) else json.dumps(value)
+    return settings
 
 
-def _requirement(old: Rules, new: Rules) -> str:
-    """The greatest change in whose approvals actions need, losses first; empty if there is none."""
+def _describe_requirement_change(old: ClusterRules, new: ClusterRules) -> str:
+    """Describe the most significant change in required approvals, or return "" if there is none.
+
+    Requirements that become weaker take priority over requirements that become stronger.
+    """
     changes: dict[tuple[int, str], list[str]] = {}
     for action in sorted(old.actions & new.actions):
-        before, after = ({rule.group: rule for rule in one.approval.group_rules(action)} for one in (old, new))
-        had, has = (any(name[:1] == "@" for rule in one.values() for name in rule.voters) for one in (before, after))
-        if had and not has:
-            changes.setdefault((0, "no approver any more"), []).append(action)
+        before, after = ({rule.group: rule for rule in rules.approval.group_rules(action)} for rules in (old, new))
+        had_approver, has_approver = (
+            any(name[:1] == "@" for rule in groups.values() for name in rule.voters) for groups in (before, after)
+        )
+        if had_approver and not has_approver:
+            changes.setdefault((0, "no human approver"), []).append(action)
         for group in before | after:
-            was, now = (one[group].approvals if group in one else 0 for one in (before, after))
-            if was != now:
-                words = f"{now} of group {group} instead of {was}" if now else f"nobody of group {group} any more"
-                changes.setdefault((1 if now < was else 2, words), []).append(action)
+            old_count, new_count = (groups[group].approvals if group in groups else 0 for groups in (before, after))
+            if old_count != new_count:
+                phrase = (
+                    f"{pluralize(new_count, 'approval')} from group {group} instead of {old_count}"
+                    if new_count
+                    else f"no approval from group {group}"
+                )
+                changes.setdefault((1 if new_count < old_count else 2, phrase), []).append(action)
     if not changes:
         return ""
-    (_, words), actions = min(changes.items())
-    return f"{actions[0]} needs {words}" if len(actions) == 1 else f"{len(actions)} actions need {words}"
+    (_, phrase), actions = min(changes.items())
+    return f"{actions[0]} would need {phrase}" if len(actions) == 1 else f"{len(actions)} actions would need {phrase}"

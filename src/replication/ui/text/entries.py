@@ -1,20 +1,22 @@
-"""Audit entries as typed values, and in a few words."""
+"""Parsing of audit entries, and one-line summaries of them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
-from replication._util.codec import MalformedError, decode, encode, name_of
+from replication._util.codec import MalformedError, decode, encode, type_tag
+from replication._util.plural import pluralize
 from replication.api.messages import EntryInfo
-from replication.client.errors import ResponseError
+from replication.errors import ResponseError
 from replication.schema.epochs import Approvable
 from replication.schema.records import (
     AddDevice,
     Approval,
-    Cast,
-    Change,
+    ApprovedChange,
+    CommittedBallot,
     Data,
+    DeviceStatement,
     Entry,
     Equivocation,
     InclusionProof,
@@ -24,7 +26,6 @@ from replication.schema.records import (
     Rejoin,
     Relay,
     Signed,
-    Statement,
     Tally,
     Timeout,
     VerdictRoot,
@@ -34,46 +35,49 @@ from replication.schema.records import (
 from replication.ui.text.describe import describe_change, device_text, fingerprint
 from replication.verify.export import Export, ExportedBlock
 
-BACKGROUND = ("governance", "evidence")
-"""Entry types that a story needs from the start of the record, even if it covers only the end."""
+HISTORY_EVENT_TYPES = ("governance", "equivocation")
+"""The entry types that a report needs from the whole audit log, even if it covers only the newest entries."""
 
 
-def read_entry(shown: EntryInfo) -> Entry:
-    """Convert a node's `EntryInfo` to a typed entry. Raises ResponseError if its data is malformed."""
+def read_entry(entry_info: EntryInfo) -> Entry:
+    """Convert a node's `EntryInfo` to a typed audit entry, or raise `ResponseError` if its data is malformed."""
     try:
-        data = cast("Data", decode(encode(shown.data), Data))  # type: ignore[arg-type]  # a union is no type
+        # mypy rejects a union as type[T].
+        data = cast("Data", decode(encode(entry_info.data), Data))  # type: ignore[arg-type]
     except MalformedError as error:
-        raise ResponseError(f"entry {shown.sequence} is none: {error}") from error
+        raise ResponseError(f"the node returned a malformed audit entry {entry_info.sequence}: {error}") from error
     return Entry(
-        shown.sequence,
-        shown.event_type,
-        shown.proposal_id,
-        shown.actor_id,
+        entry_info.sequence,
+        entry_info.event_type,
+        entry_info.proposal_id,
+        entry_info.actor_id,
         data,
-        seconds(shown.time_ms),
-        shown.prev_hash,
+        seconds(entry_info.time_ms),
+        entry_info.prev_hash,
     )
 
 
-def read_change(change: Change) -> Approvable:
-    """Parse the change in an entry. Raises MalformedError."""
-    return cast("Approvable", decode(bytes(change.change), Approvable))  # type: ignore[arg-type]  # a union is no type
+def read_change(change: ApprovedChange) -> Approvable:
+    """Parse the governance change in an audit entry, or raise `MalformedError` if it is invalid."""
+    # mypy rejects a union as type[T].
+    return cast("Approvable", decode(bytes(change.change), Approvable))  # type: ignore[arg-type]
 
 
 class ExportedEntries:
-    """Collects the newest `last` entries, and all of the `BACKGROUND` types, while an export is being verified.
+    """A collector of the audit entries that a report needs from an export that is being verified.
 
-    A line is parsed only after the verifier has accepted it. Use `found` only if the whole export verified.
+    It keeps the newest `last` entries and all entries of the `HISTORY_EVENT_TYPES`. A line is parsed only after the
+    verifier has accepted it. Use `entries` only if the whole export passed verification.
     """
 
     def __init__(self, last: int) -> None:
-        self.found: list[Entry] = []
+        self.entries: list[Entry] = []
         self.evidence: dict[str, dict[str, Any] | None] = {}
         self.start = 0
         self._last = last
 
     def watch(self, lines: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass `lines` through, collecting their entries."""
+        """Yield the lines of an export unchanged, and collect their audit entries."""
         for number, line in enumerate(lines):
             yield line
             raw = line.removesuffix(b"\n")
@@ -84,68 +88,76 @@ class ExportedEntries:
             entries = block.entries
             if entries and entries[-1].sequence >= self.start:
                 self.evidence |= block.disclosed()
-            self.found += [one for one in entries if one.sequence >= self.start or one.event_type in BACKGROUND]
+            self.entries += [
+                entry for entry in entries if entry.sequence >= self.start or entry.event_type in HISTORY_EVENT_TYPES
+            ]
 
 
-def gist(entry: Entry) -> str:
-    """An entry in a few words, with untrusted text last."""
+def summarize_entry(entry: Entry) -> str:
+    """Return a one-line summary of an audit entry. Untrusted text always comes last."""
     match entry.data:
         case InclusionProof(item=Proposal(action=action, target=target)):
             return f"{action} {target}".strip()
-        case Cast() as ballot:
-            return _votes(ballot)
+        case CommittedBallot() as ballot:
+            return _summarize_votes(ballot)
         case Tally(decision=decision, cause=cause):
             return f"{decision} ({cause})"
         case Signed(record=Receipt(outcome=outcome, detail=detail)):
             return f"{outcome} {detail}".strip()
         case Signed(record=Relay(statement=statement)):
-            return _statement(statement)
+            return _summarize_statement(statement)
         case Signed(record=NewView(view=view)):
             return f"view {view}"
         case Signed(record=VerdictRoot(size=size, interrupted=interrupted)):
-            return f"{size} about permits{', then it was interrupted' if interrupted else ''}"
+            return f"{pluralize(size, 'permit verdict')}{', then interrupted' if interrupted else ''}"
         case Signed(record=Rejoin()):
-            return "joins with a new disk"
+            return "joins with a new database"
         case Equivocation(accused=accused) as evidence:
-            return f"{accused} {contradiction(evidence)}"
-        case Change() as change:
+            return f"{accused} {describe_equivocation(evidence)}"
+        case ApprovedChange() as change:
             return describe_change(read_change(change)).headline
     return ""
 
 
-def _statement(statement: Statement) -> str:
-    said = statement.record
-    if isinstance(said, Approval):
-        return f"{said.value} {said.reason}".strip()
+def _summarize_statement(statement: DeviceStatement) -> str:
+    record = statement.record
+    if isinstance(record, Approval):
+        return f"{record.value} {record.reason}".strip()
     return (
-        f"adds the device {device_text(said.device)}"
-        if isinstance(said, AddDevice)
-        else f"removes the key {fingerprint(said.key)}"
+        f"adds the device {device_text(record.device)}"
+        if isinstance(record, AddDevice)
+        else f"removes the key {fingerprint(record.key)}"
     )
 
 
-def _votes(ballot: Cast) -> str:
-    """A single vote with its reason, or several with their proposal ids."""
-    votes = [(vote, about) for vote, about in zip(ballot.ballot.votes, ballot.proposals, strict=False) if about]
+def _summarize_votes(ballot: CommittedBallot) -> str:
+    """Summarize a ballot: a single vote with its reason, or several votes with their proposal IDs."""
+    votes = [
+        (vote, proposal_id)
+        for vote, proposal_id in zip(ballot.ballot.votes, ballot.proposals, strict=False)
+        if proposal_id
+    ]
     if len(votes) == 1:
         return f"{votes[0][0].value} {votes[0][0].reason}".strip()
-    return ", ".join(f"{about} {vote.value}" for vote, about in votes)
+    return ", ".join(f"{proposal_id} {vote.value}" for vote, proposal_id in votes)
 
 
-def contradiction(evidence: Equivocation) -> str:
-    """An equivocation in words."""
-    first = evidence.first
-    second = evidence.second
+def describe_equivocation(proof: Equivocation) -> str:
+    """Describe the two conflicting statements in an equivocation proof."""
+    first = proof.first
+    second = proof.second
     if isinstance(first, InclusionProof) or isinstance(second, InclusionProof):
         votes = [
-            one.item.value for one in (first, second) if isinstance(one, InclusionProof) and isinstance(one.item, Vote)
+            statement.item.value
+            for statement in (first, second)
+            if isinstance(statement, InclusionProof) and isinstance(statement.item, Vote)
         ]
         return f"voted {' and '.join(votes)}"
     record = first.record
     other = second.record
     view = getattr(record, "view", 0)
     if isinstance(record, Timeout) or isinstance(other, Timeout):
-        return f"has signed two statements about view {view} that exclude each other"
-    phase = name_of(type(record))
+        return f"signed two conflicting statements for view {view}"
+    phase = type_tag(type(record))
     height = getattr(record, "height", 0)
-    return f"has signed a {phase} for two blocks at height {height} in view {view}"
+    return f"signed a {phase} for two blocks at height {height} in view {view}"

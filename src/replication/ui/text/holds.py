@@ -1,4 +1,4 @@
-"""The wording of holds and releases, shared by the CLI, the console, notifications and the MCP server. Pure."""
+"""Human-readable descriptions of holds and releases."""
 
 from __future__ import annotations
 
@@ -6,25 +6,25 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from replication._util.escape import quoted
-from replication._util.limits import id_of, number_of
+from replication._util.escape import shell_quote
+from replication._util.limits import format_proposal_id, parse_proposal_id
 from replication.api.messages import HoldInfo, ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
 
 MAX_NAMED: Final = 3
-"""Holds that a one-line summary names. Larger numbers are summarized by action."""
+"""The maximum number of holds that a one-line summary lists individually. More holds are counted by action."""
 
 _STATUSES: Final = {"terminate": "terminated", "quarantine": "quarantined", "restrict": "restricted"}
 
 
 def hold_label(hold: HoldInfo, *, with_target: bool = False) -> str:
-    """Return a hold in a few words, such as "quarantine prop-0003 (pending)"."""
+    """Return a short label for a hold, such as "quarantine prop-0003 (pending)"."""
     label = f"{hold.action} {hold.proposal_id}{' (pending)' if hold.pending else ''}"
     return f"{label} on {hold.target}" if with_target else label
 
 
 def summarize(holds: Sequence[HoldInfo]) -> str:
-    """Return one line that names a few holds, or counts many, with the strictest first."""
+    """Summarize holds on one line, strictest first. A few holds are listed, and many are counted by action."""
     ordered = sorted(holds, key=lambda hold: HOLD_ACTIONS.index(hold.action))
     if len(ordered) <= MAX_NAMED:
         return ", ".join(map(hold_label, ordered)) or "no holds"
@@ -33,8 +33,8 @@ def summarize(holds: Sequence[HoldInfo]) -> str:
 
 
 def release_scope(seen: int) -> str:
-    """Return which holds a release with this `seen` ends, for a reader who has only the release itself."""
-    return f"the holds up to {id_of(seen)}" if seen else "no holds"
+    """Describe the holds that a release ends, using only the release's `seen` proposal number."""
+    return f"the holds up to {format_proposal_id(seen)}" if seen else "no holds"
 
 
 def ended_holds(proposal: ProposalInfo) -> list[str]:
@@ -57,11 +57,11 @@ def release_warnings(
         is_default: Whether the caller left `seen` to the default, which covers all holds.
         may_repeat: Whether the caller chose the request id, so that the release may be an earlier one.
     """
-    spared = [hold for hold in holds if number_of(hold.proposal_id) > release.seen]
+    spared = [hold for hold in holds if parse_proposal_id(hold.proposal_id) > release.seen]
     if is_default and spared:
         return [
             f"Warning: {release.proposer_id} proposed {release.id} earlier with this request id, and it does not end "
-            f"{summarize(spared)}. To end that, propose a release with a new request id."
+            f"{summarize(spared)}. To end the remaining holds, propose a release with a new request id."
         ]
     if len(spared) == len(holds) and not (may_repeat and release.approved and release.seen):
         return [f"Warning: this release ends no holds. {release.target} itself has {summarize(holds)}."]
@@ -69,11 +69,11 @@ def release_warnings(
 
 
 def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
-    """Return sentences about the status of the target of an approved release or restriction.
+    """Describe the status of an agent after a release or restriction was approved.
 
     Args:
-        approved: The release or restriction.
-        holds: The current holds on its target and on the target's parents.
+        approved: The approved release or restriction.
+        holds: The current holds on the proposal's target and on the target's parents.
     """
     target = approved.target
     in_force = [hold for hold in holds if not hold.pending]
@@ -83,19 +83,24 @@ def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
     if approved.action == strictest.action == "restrict":
         return [f"{target} has {len(in_force)} restrictions, which all apply."] if len(in_force) > 1 else []
     label = hold_label(strictest, with_target=strictest.target != target)
-    lines = [f"{target} is {_STATUSES[strictest.action]}, by {label}."]
+    lines = [f"{target} is {_STATUSES[strictest.action]} by {label}."]
     blocking = [hold for hold in in_force if hold.action != "restrict"]
-    is_older = all(hold.target == target and number_of(hold.proposal_id) < number_of(approved.id) for hold in blocking)
+    is_older = all(
+        hold.target == target and parse_proposal_id(hold.proposal_id) < parse_proposal_id(approved.id)
+        for hold in blocking
+    )
     if approved.action == "restrict" and is_older:
-        command = f"acp propose release {quoted(target)} --keep {approved.id}"
+        command = f"acp propose release {shell_quote(target)} --keep {approved.id}"
         older = [
-            hold for hold in holds if hold.target == target and number_of(hold.proposal_id) < number_of(approved.id)
+            hold
+            for hold in holds
+            if hold.target == target and parse_proposal_id(hold.proposal_id) < parse_proposal_id(approved.id)
         ]
-        lines.append(f"To end {summarize(older)} and let it run under this restriction: {command}")
+        lines.append(f"To end {summarize(older)} and let the agent run under this restriction: {command}")
     return lines
 
 
-def holds_ended_at_the_time(release: ProposalInfo, proposals: Sequence[ProposalInfo]) -> list[HoldInfo]:
+def holds_ended_when_proposed(release: ProposalInfo, proposals: Sequence[ProposalInfo]) -> list[HoldInfo]:
     """Reconstruct the holds that a release would have ended when it was committed.
 
     Args:
@@ -110,12 +115,12 @@ def holds_ended_at_the_time(release: ProposalInfo, proposals: Sequence[ProposalI
     released = max((other.seen for other in earlier if other.approved and was_decided(other)), default=0)
     holds: dict[str, HoldInfo] = {}
     for other in earlier:
-        if other.action not in HOLD_ACTIONS or number_of(other.id) <= released:
+        if other.action not in HOLD_ACTIONS or parse_proposal_id(other.id) <= released:
             continue
         is_pending = not was_decided(other)
         if is_pending or other.approved:
             # The status list keeps only the newest quarantine and the newest terminate.
             slot = other.id if is_pending or other.action == "restrict" else other.action
             holds[slot] = HoldInfo(other.id, other.action, other.target, is_pending)  # type: ignore[arg-type]  # checked above
-    ended = (hold for hold in holds.values() if number_of(hold.proposal_id) <= release.seen)
-    return sorted(ended, key=lambda hold: number_of(hold.proposal_id))
+    ended = (hold for hold in holds.values() if parse_proposal_id(hold.proposal_id) <= release.seen)
+    return sorted(ended, key=lambda hold: parse_proposal_id(hold.proposal_id))

@@ -1,7 +1,7 @@
-"""The wording of a proposal's state: what is missing, what may still change, whether it was carried out.
+"""Human-readable descriptions of a proposal's voting progress and execution status.
 
-Pure. Numbers of a tally alone mislead: three votes of three needed can still be no decision, and an approval is not yet
-done.
+Vote counts alone can mislead: a proposal can have enough votes and still be undecided, and an approved proposal may not
+have been executed yet.
 """
 
 from __future__ import annotations
@@ -9,205 +9,235 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from replication._util.plural import pluralize
 from replication.api.messages import (
     ApprovalInfo,
     ApproverInfo,
+    ApproverPolicyInfo,
     Decision,
     ExecutionOutcome,
-    FollowsInfo,
     Membership,
-    MissingInfo,
     ProposalInfo,
     ProposalStatus,
     TallyInfo,
+    UnmetCondition,
     VoteInfo,
 )
 from replication.consensus.approval import GOVERNANCE
-from replication.schema.status_list import count_places
+from replication.schema.records import TallyCause
+from replication.schema.status_list import count_trust_domains
 
-SHOWN: Final = 50
-"""Open proposals that approvers and models see at once, the most urgent first. There may be thousands."""
+MAX_LISTED_PROPOSALS: Final = 50
+"""The maximum number of open proposals that are listed at once, most urgent first. A cluster can have thousands."""
 
-ONE_PLACE: Final = "all phones of one console are one place"
+SAME_CONSOLE_NOTE: Final = "all devices of one console are one trust domain"
 
 
 def waiting_for(voter: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
-    """The open proposals on which a voter has not voted, the most urgent first."""
+    """Return the open proposals on which a voter has not voted, most urgent first."""
     waiting = [item for item in proposals if not item.decided and item.vote_of(voter) is None]
     return sorted(waiting, key=lambda item: (item.ends_ms, item.id))
 
 
-def word_of(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
-    """The vote of a voter, or of an approver written "@anna"."""
-    return next((one for one in proposal.approvals if f"@{one.approver}" == voter), None) or proposal.vote_of(voter)
+def find_vote(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
+    """Return the vote of a voter, or of an approver written as "@anna", or None if there is no such vote."""
+    return next(
+        (approval for approval in proposal.approvals if f"@{approval.approver}" == voter), None
+    ) or proposal.vote_of(voter)
 
 
 def on_behalf(voter: str, requested_by: str) -> str:
-    """A voter, and on whose order it acted. That name is only the voter's word."""
-    return f"{voter} (says: for {requested_by})" if requested_by else voter
+    """Format a voter's ID together with the client on whose behalf it acted.
+
+    The client's name is reported by the voter and cannot be verified.
+    """
+    return f"{voter} (reportedly for {requested_by})" if requested_by else voter
 
 
 def deadline(proposal: ProposalInfo) -> tuple[int, str]:
-    """A proposal's deadline in milliseconds, and what happens then, in words."""
+    """Return a proposal's deadline in milliseconds since the Unix epoch, and a phrase for what happens at that time."""
     return proposal.ends_ms, "it expires" if proposal.ends_ms == proposal.expires_ms else "the vote closes"
 
 
 def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None = None) -> str:
-    """What an open proposal needs, or what it would come to as it stands; empty for one that is decided."""
+    """Describe what an open proposal still needs, or its outcome with the current votes. Return "" if it is decided."""
     if proposal.decided:
         return ""
     if any(not item.is_possible for item in proposal.missing):
-        return f"can no longer be approved; {_end(proposal, now_ms)}"
+        return f"can no longer be approved; {_describe_deadline(proposal, now_ms)}"
     if proposal.missing:
-        return f"needs {_needed(proposal.missing)}; {_end(proposal, now_ms)}"
-    end = _end(proposal, now_ms)
-    change = f"{yet_to_vote(proposal, membership)} can still change that"
+        return f"needs {_describe_requirements(proposal.missing)}; {_describe_deadline(proposal, now_ms)}"
+    end = _describe_deadline(proposal, now_ms)
+    change = f"{pending_voters(proposal, membership)} can still change the outcome"
     if proposal.ends_ms == proposal.expires_ms:
-        return f"ends without an approval when {end}; {change}"
-    return f"would be approved as it stands when {end}; {change}"
+        return f"will not be approved when {end}; {change}"
+    return f"will be approved when {end}; {change}"
 
 
-def needs(missing: Sequence[MissingInfo]) -> str:
-    """What an open proposal lacks for an approval, and from whom; empty if nothing is missing."""
+def describe_missing(missing: Sequence[UnmetCondition]) -> str:
+    """Describe the votes that an open proposal needs for approval, or return "" if it needs none."""
     if any(not item.is_possible for item in missing):
-        return "It can no longer be approved."
-    return f"Needs {_needed(missing)}." if missing else ""
+        return "The proposal can no longer be approved."
+    return f"Needs {_describe_requirements(missing)}." if missing else ""
 
 
 def followers(
-    proposal: ProposalInfo, follows: Mapping[str, FollowsInfo], approvers: Sequence[ApproverInfo], max_faulty: int
+    proposal: ProposalInfo,
+    follows: Mapping[str, ApproverPolicyInfo],
+    approvers: Sequence[ApproverInfo],
+    max_faulty: int,
 ) -> str:
-    """Whose approvals the voters that follow approvers still wait for; empty if none does. `follows` is each voter's
-    own word, so each sentence names those whom it is about, and only groups that have enrolled approvers.
+    """Describe the approvals that nodes with the `approvers` policy are waiting for, or return "" if there are none.
+
+    Each node reports its own policy, which cannot be verified. Every sentence therefore names the nodes that it applies
+    to, and groups without enrolled approvers are omitted.
     """
-    nodes: dict[FollowsInfo, list[str]] = {}
+    nodes: dict[ApproverPolicyInfo, list[str]] = {}
     for node, policy in sorted(follows.items()):
         if not proposal.decided and policy.applies_to(proposal.action) and proposal.vote_of(node) is None:
             nodes.setdefault(policy, []).append(node)
-    said = []
+    sentences = []
     for policy, names in nodes.items():
         group = [approver for approver in approvers if policy.group in approver.groups]
-        if group and (lack := _lack_of(proposal, policy.approve, group, max_faulty + 1)):
-            said.append(f"The group {policy.group} decides for {', '.join(names)}: {lack}.")
-    return " ".join(said)
+        if group and (shortfall := _describe_group_shortfall(proposal, policy.approve, group, max_faulty + 1)):
+            sentences.append(f"Group {policy.group} decides for {', '.join(names)}: {shortfall}.")
+    return " ".join(sentences)
 
 
-def _lack_of(proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], places: int) -> str:
-    """What it takes until `needed` approvers of a group have approved by keys of so many places; empty if they have."""
-    keys = {(word.approver, word.key) for word in proposal.approvals if word.value == "approve"}
-    have = [one.places for who in group for one in who.devices if (who.name, one.key) in keys]
-    left = [who for who in group if word_of(proposal, f"@{who.name}") is None]
-    short = places - count_places(have)
-    count = max(needed - len(have), short)
-    why = f" ({ONE_PLACE})" if short > 0 else ""
+def _describe_group_shortfall(
+    proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
+) -> str:
+    """Describe the approvals that a group still needs, or return "" if it has enough approvals and trust domains."""
+    keys = {(approval.approver, approval.key) for approval in proposal.approvals if approval.value == "approve"}
+    approving = [
+        device.trust_domains for approver in group for device in approver.devices if (approver.name, device.key) in keys
+    ]
+    remaining = [approver for approver in group if find_vote(proposal, f"@{approver.name}") is None]
+    missing_domains = required_domains - count_trust_domains(approving)
+    count = max(needed - len(approving), missing_domains)
+    note = f" ({SAME_CONSOLE_NOTE})" if missing_domains > 0 else ""
     if count <= 0:
         return ""
-    if count == short:  # each has to bring a place
-        left = [who for who in left if any(count_places([*have, one.places]) > places - short for one in who.devices)]
-    devices = [one.places for who in left for one in who.devices]
-    if len(left) < count or count_places([*have, *devices]) < places:
-        return f"too few approvers{' or places' if why else ''} are left for an approval{why}"
-    where = f", so that keys of {places} places agree{why}" if why else ""
-    return f"it takes {count_of(count, 'more approval')} from {_either([f'@{who.name}' for who in left])}{where}"
+    if count == missing_domains:  # Every remaining approval must add a trust domain.
+        remaining = [
+            approver
+            for approver in remaining
+            if any(
+                count_trust_domains([*approving, device.trust_domains]) > required_domains - missing_domains
+                for device in approver.devices
+            )
+        ]
+    devices = [device.trust_domains for approver in remaining for device in approver.devices]
+    if len(remaining) < count or count_trust_domains([*approving, *devices]) < required_domains:
+        return f"too few approvers{' or trust domains' if note else ''} remain for approval{note}"
+    domain_clause = f", to cover {required_domains} trust domains{note}" if note else ""
+    candidates = _join_with_or([f"@{approver.name}" for approver in remaining])
+    return f"needs {pluralize(count, 'more approval')} from {candidates}{domain_clause}"
 
 
-def without_evidence(proposal: ProposalInfo) -> str:
-    """Why a node shows a proposal without its evidence."""
+def missing_evidence_reason(proposal: ProposalInfo) -> str:
+    """Explain why a node returned a proposal without its evidence."""
     if proposal.decided:
-        return "Erased by the rule evidence_days, or not yet fetched by this node. The record keeps a salted digest."
-    return "This node has not fetched it yet. It casts no vote until it has."
+        return (
+            "The evidence was erased after evidence_retention_days, or this node has not fetched it yet. The "
+            "audit log keeps a salted digest."
+        )
+    return "This node has not fetched the evidence yet, and does not vote without it."
 
 
-def at_deadline(proposal: ProposalInfo) -> str:
-    """What an open proposal comes to if nobody votes any more."""
-    _, what = deadline(proposal)
-    if proposal.missing or what == "it expires":
-        return "Without more votes it then ends without an approval, and authorizes nothing."
-    return "Without more votes it is then approved as it stands."
+def outcome_at_deadline(proposal: ProposalInfo) -> str:
+    """Describe the outcome of an open proposal at its deadline if no more votes are cast."""
+    _, event = deadline(proposal)
+    if proposal.missing or event == "it expires":
+        return "Without more votes, the proposal will not be approved."
+    return "Without more votes, the proposal will be approved."
 
 
-def why(tally: TallyInfo) -> str:
-    """Why a vote came to no decision, where the count alone would not tell; else empty."""
+def no_quorum_reason(tally: TallyInfo) -> str:
+    """Explain why a vote ended with `no_quorum`, or return "" for any other decision."""
     if tally.decision is not Decision.NO_QUORUM:
         return ""
-    if tally.cause == "expired":
-        return "it expired before it was decided, so it authorizes nothing"
-    if tally.cause == "released":
-        return "a release ended it before it was decided; propose it again if it is still needed"
-    if tally.cause == "superseded":
-        return "something else was decided about the same meanwhile; propose it anew if it is still needed"
+    if tally.cause == TallyCause.EXPIRED:
+        return "the proposal expired before it was decided, so it authorizes nothing"
+    if tally.cause == TallyCause.RELEASED:
+        return "a release ended the proposal before it was decided; propose it again if it is still needed"
+    if tally.cause == TallyCause.SUPERSEDED:
+        return "another proposal on the same subject was decided first; propose it again if it is still needed"
     if not tally.quorum_met:
-        return f"too few took a side: {count_of(tally.quorum_required, 'vote')} for or against were needed"
-    return "it was closed while missing votes could still have changed the result, so it authorizes nothing"
+        return f"too few votes were cast: the quorum is {pluralize(tally.quorum_required, 'vote')} for or against"
+    return "the vote was closed while missing votes could still have changed the result, so it authorizes nothing"
 
 
-def result(proposal: ProposalInfo) -> str:
-    """What a proposal came to, in a few words."""
+def result_label(proposal: ProposalInfo) -> str:
+    """Return a short label for a proposal's outcome, such as "pending", "rejected" or "executed"."""
     if not proposal.decided:
-        return "open"
-    done = is_carried_out(proposal)
-    if done is None:
+        return "pending"
+    executed = is_executed(proposal)
+    if executed is None:
         return proposal.decision.value.replace("_", " ")
-    return "carried out" if done else "approved, not carried out"
+    return "executed" if executed else "approved, not executed"
 
 
-def carried_out(proposal: ProposalInfo, membership: Membership | None = None) -> str:
-    """Whether an approved proposal was carried out, and who says so; empty for others. Without `governance` nothing is
-    said about who is an executor.
+def execution_status(proposal: ProposalInfo, membership: Membership | None = None) -> str:
+    """Describe whether an approved proposal was executed and who reported it. Return "" for other proposals.
+
+    Without `membership`, the text does not mention whether the reporter is an executor.
     """
-    is_done = is_carried_out(proposal)
-    if is_done is None:
+    executed = is_executed(proposal)
+    if executed is None:
         return ""
-    if is_overtaken(proposal):
-        return "no, another change came first; propose it again"
-    if is_done:
-        done = [item for item in proposal.receipts if item.outcome is ExecutionOutcome.SUCCEEDED]
-        return f"yes, said by {said_by(done[-1].executor_id, membership)}" if done else "yes"
+    if is_superseded(proposal):
+        return "no, another change was applied first; propose it again"
+    if executed:
+        successes = [item for item in proposal.receipts if item.outcome is ExecutionOutcome.SUCCEEDED]
+        return f"yes, reported by {receipt_signer(successes[-1].executor_id, membership)}" if successes else "yes"
     if proposal.receipts:
         last = proposal.receipts[-1]
-        claim = f"{last.outcome.value}, said by {said_by(last.executor_id, membership)}"
+        claim = f"{last.outcome.value}, reported by {receipt_signer(last.executor_id, membership)}"
         return f"not yet: {claim}{', does not count' if last.outcome == 'succeeded' else ''}"
     if membership is not None and not membership.executors:
         if proposal.action == "terminate":
-            return "its gates are closed; nobody ends its processes (the cluster has no executor)"
-        return "not yet, as far as the record says; the cluster has no executor"
+            return "gates deny the agent, but its processes were not stopped (the cluster has no executor)"
+        return "not according to the audit log; the cluster has no executor"
     return "not yet, no executor has reported"
 
 
-def is_carried_out(proposal: ProposalInfo) -> bool | None:
-    """Whether an approved proposal was carried out, as far as the record says; None for others, and for changes of
-    voters that the cluster has made itself.
+def is_executed(proposal: ProposalInfo) -> bool | None:
+    """Return whether the audit log shows that an approved proposal was executed.
+
+    The result is None if the proposal was not approved, or if it is a governance change that the cluster applied
+    itself.
     """
-    if not proposal.approved or (proposal.action == GOVERNANCE and not is_overtaken(proposal)):
+    if not proposal.approved or (proposal.action == GOVERNANCE and not is_superseded(proposal)):
         return None
     return proposal.status is ProposalStatus.EXECUTED
 
 
-def is_overtaken(proposal: ProposalInfo) -> bool:
-    """Whether a change of voters or rules was approved, but could not be made any more."""
+def is_superseded(proposal: ProposalInfo) -> bool:
+    """Return whether a governance change was approved but could not be applied, because another change came first."""
     return proposal.approved and proposal.action == GOVERNANCE and proposal.status is not ProposalStatus.EXECUTED
 
 
-def said_by(name: str, membership: Membership | None) -> str:
-    """The signer of a receipt, with a caveat if it is not a current executor."""
-    if membership is None or any(one.id == name for one in membership.executors):
+def receipt_signer(name: str, membership: Membership | None) -> str:
+    """Format the signer of a receipt, with a note if the signer is not a current executor."""
+    if membership is None or any(executor.id == name for executor in membership.executors):
         return name
     is_voter = any(voter.id == name for voter in membership.voters)
-    return f"{name}, {'not by an executor' if is_voter else 'who has left'}"
+    return f"{name} ({'not an executor' if is_voter else 'since removed'})"
 
 
 def ago(at_ms: int, now_ms: int) -> str:
-    """How long ago something was, such as "4 min ago". A future time, from clock skew, is "just now"."""
-    return f"{rough(now_ms - at_ms)} ago" if now_ms - at_ms >= 1000 else "just now"
+    """Format a past time relative to now, such as "4 min ago". A future time, caused by clock skew, is "just now"."""
+    return f"{rough_duration(now_ms - at_ms)} ago" if now_ms - at_ms >= 1000 else "just now"
 
 
-def rough(milliseconds: int) -> str:
-    """A duration in its largest unit."""
+def rough_duration(milliseconds: int) -> str:
+    """Format a duration using only its largest unit, such as "8 min"."""
     return " ".join(duration(milliseconds).split()[:2])
 
 
 def duration(milliseconds: int) -> str:
-    """A duration in its two largest units, such as "8 min 12 s"; "0 s" if it is negative."""
+    """Format a duration using its two largest units, such as "8 min 12 s". A negative duration is "0 s"."""
     seconds = max(0, milliseconds) // 1000
     units = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
     parts: list[str] = []
@@ -218,41 +248,36 @@ def duration(milliseconds: int) -> str:
     return " ".join(part for part in parts[:2] if not part.startswith("0 ") or len(parts) == 1)
 
 
-def count_of(count: int, thing: str) -> str:
-    """A number of things: "1 vote", "2 votes"."""
-    return f"{count} {thing}{'' if count == 1 else 's'}"
-
-
-def _needed(missing: Sequence[MissingInfo]) -> str:
+def _describe_requirements(missing: Sequence[UnmetCondition]) -> str:
     votes = sum(item.count for item in missing if item.condition == "quorum")
     approvals = sum(item.count for item in missing if item.condition == "approvals")
     general = next((item.voters for item in missing if not item.condition.startswith("group ")), ())
     parts = []
     if approvals >= votes > 0 or (approvals and not votes):
-        parts.append(f"{count_of(approvals, 'more approval')} from {_either(general)}")
+        parts.append(f"{pluralize(approvals, 'more approval')} from {_join_with_or(general)}")
     elif votes:
         among = f", {approvals} of them approving," if approvals else " for or against"
-        parts.append(f"{count_of(votes, 'more vote')}{among} from {_either(general)}")
+        parts.append(f"{pluralize(votes, 'more vote')}{among} from {_join_with_or(general)}")
     parts += [
-        f"{count_of(item.count, 'approval')} of {item.condition} from {_either(item.voters)}"
+        f"{pluralize(item.count, 'approval')} from {item.condition} ({_join_with_or(item.voters)})"
         for item in missing
         if item.condition.startswith("group ")
     ]
     return " and ".join(parts)
 
 
-def _end(proposal: ProposalInfo, now_ms: int) -> str:
-    at_ms, what = deadline(proposal)
-    return f"{what} in {duration(at_ms - now_ms)}"
+def _describe_deadline(proposal: ProposalInfo, now_ms: int) -> str:
+    at_ms, event = deadline(proposal)
+    return f"{event} in {duration(at_ms - now_ms)}"
 
 
-def yet_to_vote(proposal: ProposalInfo, membership: Membership | None) -> str:
-    """Who has not voted yet."""
+def pending_voters(proposal: ProposalInfo, membership: Membership | None) -> str:
+    """List the voters that have not voted on a proposal, such as "node-3 or node-4"."""
     if membership is None:
-        return "votes that are missing"
+        return "the remaining voters"
     voted = {vote.voter_id for vote in proposal.votes}
-    return _either([voter.id for voter in membership.voters if voter.id not in voted]) or "nobody"
+    return _join_with_or([voter.id for voter in membership.voters if voter.id not in voted]) or "no voter"
 
 
-def _either(names: Sequence[str]) -> str:
+def _join_with_or(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))

@@ -1,7 +1,7 @@
-// Keeps the page as the record is. Without this script it shows what was so when it was loaded, and works all the same.
+// Live updates. Without this script the page still works, but shows the state at the time it was loaded.
 "use strict";
 
-// The server's clock counts: those of approvers's devices are often wrong.
+// The offset to the server's clock, because device clocks are often wrong.
 let ahead = 0;
 
 function countDown() {
@@ -19,7 +19,7 @@ function readClock(page) {
   ahead = page.querySelector("main").dataset.now - Date.now();
 }
 
-// Put in the parts that have changed. What somebody has typed stays, and so does the focus.
+// Replace the parts of the page that changed, keeping typed text and the focus.
 function show(text) {
   const fresh = new DOMParser().parseFromString(text, "text/html");
   const focused = document.activeElement?.id;
@@ -37,26 +37,26 @@ function show(text) {
   countDown();
 }
 
-// A browser keeps only six lines to one host: pages that nobody sees give theirs back.
+// Browsers allow only six connections per host, so hidden pages close their event stream.
 let line = null;
 function listen() {
   line?.close();
   line = null;
   if (document.hidden || !document.querySelector("main [data-part]")) return;
-  line = new EventSource(`${document.getElementById("node_dir").href}live?page=${encodeURIComponent(location.pathname)}`);
+  line = new EventSource(`${document.getElementById("home-link").href}live?page=${encodeURIComponent(location.pathname)}`);
   line.onmessage = (event) => show(event.data);
   line.onopen = () => { document.getElementById("lost").hidden = true; };
   line.onerror = () => { document.getElementById("lost").hidden = false; };
 }
 
-// A question opens with the harmless answer in focus. Not by `autofocus`, which also competes when a page is loaded.
+// A confirmation dialog opens with Cancel in focus. `autofocus` would also take effect when the page loads.
 document.addEventListener("toggle", (event) => {
   if (event.newState === "open") event.target.querySelector("[popovertargetaction=hide]")?.focus();
 }, true);
 
-const door = document.getElementById("door");
-if (door) {
-  door.submit();
+const signInForm = document.getElementById("sign-in-form");
+if (signInForm) {
+  signInForm.submit();
 } else {
   readClock(document);
   countDown();

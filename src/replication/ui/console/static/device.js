@@ -46,9 +46,9 @@ async function send(form, button) {
     Object.assign(record, { value: button.value, reason, signed_ms: Date.now() });
   }
   const pair = await (record.type === "device" ? newKey() : storedKey());
-  if (!pair) throw new Error("This browser has no key. Use the one that you enrolled, or ask for: acp approvers invite.");
+  if (!pair) throw new Error("This browser has no key. Use your enrolled browser, or ask an operator to run: acp admin approvers invite.");
   form.elements.signed.value = await signed(pair, record);
-  if (!form.isConnected) throw new Error("The page has changed meanwhile. Look again.");
+  if (!form.isConnected) throw new Error("The page has changed. Review it and try again.");
   form.submit();
 }
 
@@ -62,7 +62,7 @@ document.addEventListener("submit", (event) => {
   send(event.target, event.submitter).catch((error) => {
     const alarm = document.getElementById("unsigned");
     const isOld = error.name === "NotSupportedError";
-    alarm.lastChild.textContent = isOld ? "It takes Chrome 137, Safari 17, Firefox 129, or later." : error.message;
+    alarm.lastChild.textContent = isOld ? "Signing requires Chrome 137, Safari 17, Firefox 129, or later." : error.message;
     alarm.hidden = isSending = false;
     event.submitter.closest("[popover]")?.hidePopover();
     alarm.scrollIntoView();
