@@ -1,9 +1,9 @@
 """Additional conditions for approval: required groups, required reasons, and exclusion of the proposer.
 
-They only ever add to what `rules` demands. For an action (or for all) they can ask for the supermajority or a higher
-share, for approvals of a group of voters, for a reason with each vote, and that the proposer does not count; and they
-can keep each proposer to one open proposal a target. A requirement that nobody can fulfil (all of a group have left) is
-not fulfilled: then nothing is approved, and `Poll.missing` says why.
+These conditions only add to the requirements in `rules`. For one action or for all, they can require a higher
+threshold, approvals from a group, or a reason with each vote. They can also exclude the proposer's vote, and limit each
+proposer to one open proposal per target. If a requirement cannot be met, for example because a whole group has left,
+nothing is approved and `Poll.missing` reports the reason.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Final
 
-from replication.consensus.errors import InvalidConfigError, shown
 from replication.consensus.model import ACTION_FORM, is_action
+from replication.errors import InvalidConfigError, short_repr
 
 GOVERNANCE: Final = "governance"
-"""The action of a proposal to change who votes, or by which rules."""
+"""The action of a proposal that changes the voters, executors, approvers or voting rules."""
 
 APPROVER: Final = "@"
-"""Marks an approver where members are named too, as in a group: ``@anna``. No member of a cluster has it in its name."""
+"""The prefix that distinguishes approvers from voters in a group, as in ``@anna``. No voter's name contains it."""
 
 PERMIT: Final = "permit"
-"""The action of a proposal to allow one tool call of an agent, for which the members' rules want approvers."""
+"""The action of a proposal to allow one tool call that the voters' policies deferred to approvers."""
 
 MAX_GROUPS: Final = 32
 MAX_ACTIONS: Final = 256
-"""Bounds on the size of the rules; every poll evaluates its groups."""
+"""The maximum number of actions with overrides. Together with `MAX_GROUPS`, it bounds the cost of a poll."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupRule:
-    """At least `approvals` of the voters in a group have to approve."""
+    """A requirement that at least `approvals` members of a group approve."""
 
     group: str
     voters: frozenset[str]
@@ -40,16 +40,17 @@ class GroupRule:
 
     @property
     def approvers(self) -> frozenset[str]:
-        """Those of the group who are approvers, with their mark."""
+        """The members of the group who are approvers, with their `@` prefix."""
         return frozenset(name for name in self.voters if name.startswith(APPROVER))
 
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """One condition of approval that the votes so far do not fulfil.
+    """One condition for approval that the votes so far do not meet.
 
-    `condition` is "quorum", "approvals" or "group NAME". `count` more votes (for "quorum") or approvals are
-    needed, at least, from among `voters`, who have not voted yet; fewer voters than that can not do it any more.
+    `condition` is "quorum", "approvals" or "group NAME". At least `count` more votes (for "quorum") or approvals are
+    needed from `voters`, who have not voted yet. If `voters` has fewer than `count` names, the condition can no longer
+    be met.
     """
 
     condition: str
@@ -59,58 +60,66 @@ class Missing:
 
 @dataclass(frozen=True, slots=True)
 class ActionRules:
-    """Overrides for one action; None keeps the general rule.
-
-    `threshold`: share of the non-abstaining weight that must approve, not below the one that the action
-    would have otherwise. `requires`: approvals by group, beside those that every action needs. `window_ms`
-    and `expiry_ms`: of proposals that do not say, in milliseconds, 0 for no end.
-    """
+    """The voting rule overrides for one action. A field that is None keeps the general rule."""
 
     threshold: Fraction | None = None
+    """The share of the non-abstaining weight that must approve the action, at least its usual threshold."""
     requires: Mapping[str, int] = field(default_factory=dict)
+    """The number of approvals that the action needs from each group, in addition to the general requirements."""
     reason_required: bool | None = None
+    """Whether an approving or rejecting vote on the action must include a reason."""
     window_ms: int | None = None
+    """The default voting window for the action in a cluster, in milliseconds. 0 means unlimited."""
     expiry_ms: int | None = None
+    """The default lifetime of a proposal for the action in a cluster, in milliseconds. 0 means the maximum, one week.
+    """
 
 
-_NOTHING_SPECIAL: Final = ActionRules()
+_NO_OVERRIDES: Final = ActionRules()
 
 
 @dataclass(frozen=True, slots=True)
 class ApprovalRules:
-    """The rules of a session or cluster. The default asks for nothing more.
+    """Additional approval requirements of a session or cluster. The defaults add none.
 
-    * `reason_required`: a vote that approves or rejects gives a reason.
-    * `proposer_counts`: whether the proposer's own vote counts; if not, the proposer abstains, whatever it
-      says for its proposal or against it.
-    * `lock_targets`: a proposer has one open proposal a target. It locks nobody else out: what one says
-      about a target must not keep the others from it.
-    * `critical_actions`: are critical, beside terminate, escalate and what is for every target.
-    * `groups`: voters by the name of a group; `requires`: approvals of a group that every action needs.
-    * `actions`: what is different for one action.
-
-    Raises InvalidConfigError for a name of an action or group that is not as `is_action` wants it, and for a
-    group that is not there or cannot give so many approvals.
+    Raises:
+        InvalidConfigError: An action or group name is invalid, or a required group is undefined or too small.
     """
 
     reason_required: bool = False
+    """Whether every approving or rejecting vote must include a reason."""
     proposer_counts: bool = True
+    """Whether the proposer's own vote counts. If false, the proposer always abstains, except on governance."""
     lock_targets: bool = False
+    """Whether each proposer is limited to one open proposal per target.
+
+    The limit does not affect other proposers, so one voter cannot block proposals about a target.
+    """
     critical_actions: frozenset[str] = frozenset()
+    """Further actions that need the supermajority and approvals from a commit quorum.
+
+    Terminate, escalate and any action on the target `*` are always critical. In a cluster, so are release, governance
+    and permit.
+    """
     groups: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    """The members of each named group, at most 32 groups. Write an approver as `@name`."""
     requires: Mapping[str, int] = field(default_factory=dict)
+    """The number of approvals that every action needs from each group."""
     actions: Mapping[str, ActionRules] = field(default_factory=dict)
+    """The overrides for individual actions, at most 256. Naming a custom action here lets a cluster accept it."""
 
     def __post_init__(self) -> None:
         if len(self.groups) > MAX_GROUPS or len(self.actions) > MAX_ACTIONS:
-            raise InvalidConfigError(f"there can be {MAX_GROUPS} groups and rules for {MAX_ACTIONS} actions")
+            raise InvalidConfigError(f"at most {MAX_GROUPS} groups and overrides for {MAX_ACTIONS} actions are allowed")
         for where in ("critical_actions", "actions", "groups"):
             for name in getattr(self, where):
                 if not is_action(name):
-                    raise InvalidConfigError(f"{where} has the name {shown(name)}, and a name has {ACTION_FORM}")
+                    raise InvalidConfigError(
+                        f"{where} contains the invalid name {short_repr(name)}; a name must have {ACTION_FORM}"
+                    )
         for name, voters in self.groups.items():
             if not voters:
-                raise InvalidConfigError(f"group {shown(name)} must have voters")
+                raise InvalidConfigError(f"group {short_repr(name)} must have voters")
         self._require_groups("requires", self.requires)
         for action, rules in self.actions.items():
             self._require_groups(f"actions.{action}.requires", rules.requires)
@@ -118,30 +127,30 @@ class ApprovalRules:
     def _require_groups(self, where: str, requires: Mapping[str, int]) -> None:
         for group, approvals in requires.items():
             if group not in self.groups:
-                raise InvalidConfigError(f"{where} names the group {shown(group)}, and groups does not")
+                raise InvalidConfigError(f"{where} names the group {short_repr(group)}, which is not defined in groups")
             size = len(self.groups[group])
             if type(approvals) is not int or not 1 <= approvals <= size:
                 raise InvalidConfigError(
-                    f"{where}.{group} must be a whole number from 1 to {size}, the voters of the group, got "
-                    f"{shown(approvals)}"
+                    f"{where}.{group} must be a whole number from 1 to {size} (the size of the group), got "
+                    f"{short_repr(approvals)}"
                 )
 
     def of(self, action: str) -> ActionRules:
-        """The overrides for an action; empty ones if it has none."""
-        return self.actions.get(action, _NOTHING_SPECIAL)
+        """Return the overrides for an action, which are empty if the action has none."""
+        return self.actions.get(action, _NO_OVERRIDES)
 
     def needs_reason(self, action: str) -> bool:
-        """Whether a vote on an action that approves or rejects has to give a reason."""
-        own = self.of(action).reason_required
-        return self.reason_required if own is None else own
+        """Return whether an approving or rejecting vote on the action must include a reason."""
+        override = self.of(action).reason_required
+        return self.reason_required if override is None else override
 
     def group_rules(self, action: str) -> tuple[GroupRule, ...]:
-        """Whose approvals an action needs, by the name of the group; the higher number if two rules ask."""
+        """Return the group requirements of an action, sorted by group. The higher number applies if two overlap."""
         needed = dict(self.requires)
         for group, approvals in self.of(action).requires.items():
             needed[group] = max(approvals, needed.get(group, 0))
         return tuple(GroupRule(group, self.groups[group], needed[group]) for group in sorted(needed))
 
 
-NOTHING_MORE: Final = ApprovalRules()
-"""No rules beside the arithmetic."""
+DEFAULT_APPROVAL_RULES: Final = ApprovalRules()
+"""The approval rules that add no requirement to the quorum and thresholds."""

@@ -1,7 +1,7 @@
-"""Canonical JSON (RFC 8785): the one byte form of a value, so that its hash is the same on every node.
+"""Canonical JSON (RFC 8785), which gives each value exactly one encoding and so the same hash on every node.
 
-For most values msgspec writes the same bytes, many times faster. Where it would not (whole numbers of type float and
-some others, keys beyond U+FFFF, subclasses), the `rfc8785` package does the work.
+For most values msgspec produces the same bytes, much faster. The `rfc8785` package handles the rest: integral floats,
+floats in certain ranges, keys beyond U+FFFF, and subclasses.
 """
 
 from __future__ import annotations
@@ -13,28 +13,33 @@ import msgspec
 import rfc8785
 
 from replication._util.limits import MAX_INTEGER
-from replication.consensus.errors import CanonicalJSONError, InvalidEvidenceError
+from replication.errors import CanonicalJSONError, InvalidEvidenceError
 
 MAX_DEPTH: Final = 64
-"""Deepest nesting of containers. Fixed, because Python's recursion limit depends on the caller's stack, and all nodes
-must accept the same values.
+"""The maximum nesting depth of a JSON value.
+
+The limit is fixed because Python's recursion limit depends on the caller's stack, and all nodes must accept the same
+values.
 """
 
 MAX_EVIDENCE_DEPTH: Final = 32
-"""Deepest nesting of evidence: well below `MAX_DEPTH`, since records wrap evidence in their own objects."""
+"""The maximum nesting depth of evidence, which leaves room for the records that wrap it."""
 
 
 _LONGEST_DOUBLE: Final = 22  # digits and a sign; from 1e21 on doubles are written with an exponent
 _CONTAINERS: Final = (dict, list, tuple)
 _PLAIN_FLOAT_MIN: Final = 1e-5
 _PLAIN_FLOAT_MAX: Final = 1e16
-"""In this range msgspec and RFC 8785 both write the shortest digits, without an exponent."""
+"""The end of the range in which msgspec and RFC 8785 both write a float without an exponent."""
 
 _TINY_FLOAT_MAX: Final = 1e-6
-"""Below this, both write an exponent."""
+"""The magnitude below which msgspec and RFC 8785 both write a float with an exponent."""
 
 _FIRST_BYTE_BEYOND_FFFF: Final = 0xF0
-"""Of a character in UTF-8. RFC 8785 sorts keys by UTF-16 code units, msgspec by code points: the same up to there."""
+"""The lowest first byte of a UTF-8 character beyond U+FFFF.
+
+RFC 8785 sorts keys by UTF-16 code units and msgspec by code points. The two orders agree up to U+FFFF.
+"""
 
 _encode_sorted: Final = msgspec.json.Encoder(order="sorted").encode
 
@@ -60,17 +65,20 @@ def canonical_json(value: object, max_depth: int = MAX_DEPTH) -> bytes:
 
 
 def parse_canonical(raw: bytes, max_depth: int = MAX_DEPTH) -> Any:
-    """The value that canonical JSON stands for. Raises `CanonicalJSONError` unless `raw` is exactly what
-    `canonical_json` makes of it.
+    """Decode canonical JSON.
 
-    Numbers are doubles there: an integer beyond 2**53 - 1 is read as one, and is legal only as a double is written.
+    JSON numbers are doubles: an integer beyond 2**53 - 1 is read as a float, and must be written in that float's
+    canonical form.
+
+    Raises:
+        CanonicalJSONError: `raw` is not exactly the canonical encoding of its value.
     """
     try:
         value = msgspec.json.decode(raw)
         if canonical_json(value, max_depth) == raw:
             return value
     except (msgspec.DecodeError, CanonicalJSONError, RecursionError):
-        pass  # a large integer, or invalid: the slow path below tells which
+        pass  # a large integer or invalid input; the slow path below distinguishes them
     try:
         value = json.loads(raw.decode("utf-8"), parse_int=read_integer)
         canonical = canonical_json(value, max_depth)
@@ -79,13 +87,15 @@ def parse_canonical(raw: bytes, max_depth: int = MAX_DEPTH) -> Any:
     except ValueError as error:
         raise CanonicalJSONError(str(error)) from error
     if canonical != raw:
-        raise CanonicalJSONError("the keys are not sorted, or there is spare white space")
+        raise CanonicalJSONError("the keys are not sorted, or there is extra white space")
     return value
 
 
 def read_integer(text: str) -> int | float:
-    """Parse a JSON integer. Beyond 2**53 - 1 it becomes a float if it is that float's canonical form; otherwise it
-    stays an int, which `canonical_json` refuses.
+    """Parse a JSON integer.
+
+    Beyond 2**53 - 1, the result is a float if `text` is that float's canonical form. Otherwise it stays an int, which
+    `canonical_json` rejects.
     """
     value = int(text)
     if abs(value) > MAX_INTEGER and len(text) <= _LONGEST_DOUBLE and canonical_json(float(text)) == text.encode():
@@ -94,13 +104,13 @@ def read_integer(text: str) -> int | float:
 
 
 def _is_plain(container: Any, depth: int) -> bool:
-    """Return whether msgspec writes the values in a container as RFC 8785 does.
+    """Return whether msgspec encodes the values in a container as RFC 8785 does.
 
-    Exact types only: msgspec also writes what is no JSON, such as bytes. Visits everything, so that the depth is
-    checked for either encoder.
+    Only exact types qualify, because msgspec also encodes non-JSON types such as bytes. The function visits every
+    value, so that the depth is checked for both encoders.
     """
     if depth <= 0:
-        raise CanonicalJSONError("nested too deeply, or a container that holds itself")
+        raise CanonicalJSONError("nested too deeply, or a container that contains itself")
     plain = type(container) in _CONTAINERS
     for child in container.values() if isinstance(container, dict) else container:
         kind = type(child)

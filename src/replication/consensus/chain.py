@@ -1,7 +1,7 @@
-"""The audit chain: every entry carries the hash of the one before, so that an edit shows in all that follow.
+"""The audit log of a voting session, in which every entry contains the hash of the previous entry.
 
-A chain of hashes alone cannot show that its end was cut off, or that someone rewrote it from some entry on. So the
-length and the last hash are kept apart from the entries, and compared with them.
+A hash chain alone cannot reveal that its end was truncated or rewritten. The length and the last hash are therefore
+stored separately and compared with the entries.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.model import AuditEntry
+from replication.errors import CanonicalJSONError
 
 
 def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str = "") -> bool:
@@ -25,7 +25,7 @@ def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str
             is_linked = isinstance(entry, AuditEntry) and (entry.sequence, entry.prev_hash) == (sequence, prev_hash)
             if not is_linked or entry.hash != entry.compute_hash(prev_hash):
                 return False
-        except (AttributeError, CanonicalJSONError):  # a field was deleted, or is nothing that can be hashed
+        except (AttributeError, CanonicalJSONError):  # a field was deleted or cannot be hashed
             return False
         prev_hash = entry.hash
     return True
@@ -38,13 +38,17 @@ class AuditChain:
 
     def __init__(self) -> None:
         self.entries: list[AuditEntry] = []
-        self._end = (0, "")  # how many entries were written, and the hash of the last
-        self._checked = (0, "")  # the same of those that `verify_new` has found right
+        self._end = (0, "")  # the number of entries written, and the last hash
+        self._checked = (0, "")  # likewise for the entries that `verify_new` has verified
 
     def append(
         self, timestamp: float, event_type: str, proposal_id: str | None, actor_id: str | None, /, **data: Any
     ) -> None:
-        """Write an event. Raises `CanonicalJSONError`, with nothing written, if it has no hash."""
+        """Append an event to the audit log.
+
+        Raises:
+            CanonicalJSONError: The event cannot be hashed. Nothing is appended.
+        """
         sequence, prev_hash = self._end
         entry = AuditEntry(sequence, event_type, proposal_id, actor_id, data, timestamp, prev_hash)
         entry.hash = entry.compute_hash(prev_hash)
@@ -52,19 +56,19 @@ class AuditChain:
         self._end = (sequence + 1, entry.hash)
 
     def verify(self) -> bool:
-        """Return whether the entries are what was written: every hash, every link, length and end."""
-        return self._ends_right() and verify_entries(self.entries)
+        """Return whether the audit log is intact: every hash, every link, its length and its last hash."""
+        return self._has_expected_end() and verify_entries(self.entries)
 
     def verify_new(self) -> bool:
-        """Return the same, trusting the entries that an earlier call found right. Costs O(new entries).
+        """Return whether the audit log is intact, checking only the entries added since the last successful call.
 
-        Entries that are found broken are checked again next time, so one broken entry is not forgotten.
+        Broken entries are checked again on the next call, so a failure is never forgotten.
         """
-        if not self._ends_right() or not verify_entries(self.entries, *self._checked):
+        if not self._has_expected_end() or not verify_entries(self.entries, *self._checked):
             return False
         self._checked = self._end
         return True
 
-    def _ends_right(self) -> bool:
+    def _has_expected_end(self) -> bool:
         count, last = self._end
         return len(self.entries) == count and (count == 0 or getattr(self.entries[-1], "hash", None) == last)

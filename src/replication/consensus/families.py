@@ -1,8 +1,8 @@
-"""Names of agents, and who is above whom.
+"""The hierarchy of agent names.
 
-An agent that another has started is named after it: `crew-7/researcher/2` is below `crew-7/researcher`, which is below
-`crew-7`, and every agent is below `*`. A family is a name with all names below it. What is decided about a name holds
-for its family, so whoever enforces decisions looks at each name of `lineage(agent)`.
+An agent that another agent starts is named after its parent: `crew-7/researcher/2` is below `crew-7/researcher`, which
+is below `crew-7`, and every agent is below `*`. A family is a name together with all names below it. A decision about a
+name applies to its whole family, so an enforcement point checks every name in `lineage(agent)`.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from typing import Final
 from replication.consensus.model import EVERY_TARGET, is_target
 
 MAX_PARTS: Final = 8
-"""Bounds the look-ups of one check at a gate."""
+"""The maximum number of parts in an agent name, which bounds the lookups of one gate check."""
 
 AGENT_FORM: Final = (
     f"1 to {MAX_PARTS} parts joined by / (crew-7/researcher), at most 256 printable ASCII characters in all; "
     "no part is empty, . or .. or *, or has a blank at either end"
 )
-"""For messages: what `is_agent` asks for."""
+"""The description of a valid agent name, for error messages."""
 
 # Proxies and file systems rewrite `a//b`, `a/./b` and `a/../b`, which would move an agent into another family.
-# `crew-7/*` looks like a pattern, and a decision about it would stop nobody.
+# `crew-7/*` looks like a pattern, but a decision about it would match no agent.
 _RESERVED_PARTS: Final = frozenset({"", ".", "..", EVERY_TARGET})
 
 _UNSAFE: Final = re.compile(r"[^A-Za-z0-9 _.:@-]+")
@@ -32,23 +32,26 @@ _MAX_LABEL_LENGTH: Final = 64
 
 
 def is_agent(name: str) -> bool:
-    """Whether `name` may name one agent. If so, every name above it but `*` may too."""
+    """Return whether `name` is a valid agent name. If it is, so is every ancestor except `*`."""
     return is_target(name) and _has_legal_parts(name)
 
 
-@lru_cache(maxsize=1024)  # each call of an agent is checked, several times
+@lru_cache(maxsize=1024)  # every tool call checks the name several times
 def _has_legal_parts(name: str) -> bool:
     parts = name.split("/")
     return len(parts) <= MAX_PARTS and all(part == part.strip() and part not in _RESERVED_PARTS for part in parts)
 
 
 def is_family(name: str) -> bool:
-    """Whether `name` may be quarantined, terminated, restricted or released: an agent's name, or `*`."""
+    """Return whether `name` is a valid target for a hold or release: an agent name or `*`."""
     return name == EVERY_TARGET or is_agent(name)
 
 
 def lineage(name: str) -> tuple[str, ...]:
-    """`name` and every name above it, nearest first: `("a/b", "a", "*")`. The caller checks `is_family`."""
+    """Return `name` and all of its ancestors, nearest first, such as `("a/b", "a", "*")`.
+
+    The caller must check `is_family` first.
+    """
     names = []
     while name and name != EVERY_TARGET:
         names.append(name)
@@ -57,15 +60,19 @@ def lineage(name: str) -> tuple[str, ...]:
 
 
 def covers(family: str, name: str) -> bool:
-    """Whether a decision about `family` holds for `name`. `crew-7` covers itself and `crew-7/2`, but not `crew-70`."""
+    """Return whether a decision about `family` applies to `name`.
+
+    For example, `crew-7` covers itself and `crew-7/2`, but not `crew-70`.
+    """
     return family in lineage(name)
 
 
 def descendant(parent: str, *labels: str) -> str:
-    """The name of an agent below `parent`, from what a framework calls each generation. Labels may be any text.
+    """Build the name of an agent below `parent` from a framework's label for each generation.
 
-    A label that is no plain part is made one, with a digest that keeps different labels apart. Generations for which
-    a name has no room share the name of their nearest ancestor that has, and so are stopped with that ancestor.
+    Labels may be any text. An invalid label is sanitized, with a digest appended to keep different labels distinct.
+    Generations that do not fit in a name share the name of their nearest ancestor that does, and are stopped with that
+    ancestor.
     """
     for label in labels:
         part = _UNSAFE.sub("-", label)[:_MAX_LABEL_LENGTH].strip()

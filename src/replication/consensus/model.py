@@ -1,8 +1,7 @@
-"""The vocabulary of a voting session: its enumerations and its records.
+"""The enumerations and data types of a voting session.
 
-Times are seconds since the epoch, as numbers; which clock they come from is the caller's choice. The records
-are plain dataclasses. `Vote` and `TallyResult` never change once made; a `Proposal` is the live record of its
-session, and an `AuditEntry` may be edited, which the chain's verification then finds.
+Times are seconds since the Unix epoch, from a clock that the caller chooses. `Vote` and `TallyResult` are immutable. A
+`Proposal` is updated by its session. An `AuditEntry` is mutable, but verification of the audit log detects any edit.
 """
 
 from __future__ import annotations
@@ -16,57 +15,72 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from replication.consensus.canonical import canonical_json
 
 EVERY_TARGET: Final = "*"
-"""The target that means every agent there is."""
+"""The target that stands for all agents."""
 
 ACTION_FORM: Final = "1 to 64 characters of a-z 0-9 _ . -, the first a letter or digit"
+"""The description of a valid action name, for error messages."""
 TARGET_FORM: Final = "1 to 256 printable ASCII characters, without blanks at either end"
-"""For messages: what `is_action` and `is_target` ask for."""
+"""The description of a valid target, for error messages."""
 
 _ACTION: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _TARGET: Final = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
 
 
 def is_action(text: object) -> bool:
-    """Whether `text` may name an action.
+    """Return whether `text` is a valid action name.
 
-    Rules go by names, so a name has one spelling: if "Terminate" or "terminate " were actions of their own,
-    they would evade the rules for terminate.
+    Voting rules match actions by name, so each name has one spelling. If "Terminate" or "terminate " were valid
+    actions, they would evade the rules for terminate.
     """
     return isinstance(text, str) and _ACTION.fullmatch(text) is not None
 
 
 def is_target(text: object) -> bool:
-    """Whether `text` may name a target: one spelling as well, which looks the same wherever it is shown. The
-    empty text names none; where a target may be left out, the caller allows it.
+    """Return whether `text` is a valid target, which must look the same wherever it is displayed.
+
+    The empty string is not a valid target. Callers check separately whether a target may be omitted.
     """
     return isinstance(text, str) and _TARGET.fullmatch(text) is not None
 
 
 class _AbstainByDefault(EnumType):
-    """Lets `VoteValue()` mean ABSTAIN; an enumeration has no other way to be called without a value."""
+    """A metaclass that makes `VoteValue()` return ABSTAIN, since an enumeration otherwise requires a value."""
 
     def __call__(cls, value: Any = "abstain", *names: Any, **options: Any) -> Any:
         return super().__call__(value, *names, **options)
 
 
 class VoteValue(StrEnum, metaclass=_AbstainByDefault):
-    """What a voter says. `VoteValue()` is ABSTAIN: a vote that says nothing abstains."""
+    """A voter's choice on a proposal. Calling `VoteValue()` without an argument returns ABSTAIN.
+
+    Attributes:
+        APPROVE: A vote for the proposal.
+        REJECT: A vote against the proposal.
+        ABSTAIN: A vote that counts toward neither the quorum nor the threshold.
+    """
 
     APPROVE = "approve"
     REJECT = "reject"
     ABSTAIN = "abstain"
 
-    if TYPE_CHECKING:  # type checkers look here, and not at the metaclass, for what a call may leave out
+    if TYPE_CHECKING:  # type checkers read the default from here, not from the metaclass
 
         def __new__(cls, value: object = "abstain") -> Self: ...
 
 
 VOTE_VALUES: Final = {str(value): value for value in VoteValue}
-"""Vote values by their text. A look-up is many times faster than calling the enumeration."""
+"""The vote values by their text. A lookup is much faster than calling the enumeration."""
 
 
 class Decision(StrEnum):
-    """The outcome of a proposal. PENDING: it has not been tallied. NO_QUORUM is not a rejection."""
+    """The outcome of a proposal.
+
+    Attributes:
+        APPROVED: The proposal was approved. No other outcome authorizes an action.
+        REJECTED: The quorum was met, but the proposal was not approved.
+        NO_QUORUM: Too few voters approved or rejected, or the proposal expired. This is not a rejection.
+        PENDING: The proposal has not been tallied yet.
+    """
 
     APPROVED = "approved"
     REJECTED = "rejected"
@@ -75,7 +89,14 @@ class Decision(StrEnum):
 
 
 class ProposalStatus(StrEnum):
-    """Where a proposal stands: OPEN, then DECIDED (by a tally) or EXPIRED; if approved, EXECUTED last."""
+    """The stage of a proposal in its life cycle.
+
+    Attributes:
+        OPEN: The proposal accepts votes.
+        DECIDED: The proposal has been tallied.
+        EXECUTED: The proposal was approved and has been marked as executed.
+        EXPIRED: The proposal expired before it was tallied.
+    """
 
     OPEN = "open"
     DECIDED = "decided"
@@ -84,7 +105,17 @@ class ProposalStatus(StrEnum):
 
 
 class ProposalAction(StrEnum):
-    """The well-known actions. Any other name (`is_action`) is a legal, and not critical, action."""
+    """The predefined actions of a proposal.
+
+    A session also accepts custom action names, which are not critical by default.
+
+    Attributes:
+        QUARANTINE: Suspend an agent until it is released.
+        TERMINATE: Shut an agent down. This action is critical.
+        ESCALATE: Refer an incident for further review. This action is critical.
+        RELEASE: End the holds on an agent.
+        RESTRICT: Limit what an agent may do.
+    """
 
     QUARANTINE = "quarantine"
     TERMINATE = "terminate"
@@ -93,8 +124,15 @@ class ProposalAction(StrEnum):
     RESTRICT = "restrict"
 
     def is_critical(self: str, target: str | None = None) -> bool:
-        """Return whether the action is critical: terminate and escalate are, and whatever is to be done to
-        `EVERY_TARGET`. On the class, `is_critical("any-action")`.
+        """Return whether the action needs a supermajority.
+
+        For a custom action, call the method on the class: `ProposalAction.is_critical("throttle", target)`.
+
+        Args:
+            target: The target of the action, if any.
+
+        Returns:
+            True for terminate, for escalate, and for any action on the target "*".
         """
         return self in _CRITICAL_ACTIONS or target == EVERY_TARGET
 
@@ -104,10 +142,14 @@ _CRITICAL_ACTIONS = frozenset({"terminate", "escalate"})
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """One voter's vote.
+    """One voter's vote on a proposal.
 
-    `timestamp` is in seconds. `hash` is the SHA-256, full hex, over the canonical JSON of the other fields;
-    it is filled in when left out.
+    Attributes:
+        voter_id: The ID of the voter.
+        value: The voter's choice.
+        timestamp: The time of the vote, in seconds since the Unix epoch.
+        reason: The voter's explanation, if any.
+        hash: The hex SHA-256 of the canonical JSON of the other fields. It is computed if omitted.
     """
 
     voter_id: str
@@ -133,12 +175,24 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class TallyResult:
-    """The count of a proposal's votes, and the decision that follows.
+    """The vote count and the decision on a proposal.
 
-    Counts are voters; weights are the sums of voters' weights and `threshold_used` is a share in (0, 1], as
-    floats for readers (the decision is taken on the exact values). `quorum_required` is a number of voters,
-    and `quorum_met` compares it with approvals plus rejections. `hash_chain_valid` says whether the audit
-    entries since the previous tally were intact.
+    Weights and the threshold are floats for display; the decision is made on exact values.
+
+    Attributes:
+        proposal_id: The ID of the proposal.
+        decision: The outcome of the vote.
+        approve_count: The number of voters that approved.
+        reject_count: The number of voters that rejected.
+        abstain_count: The number of voters that abstained.
+        total_voters: The number of voters in the session.
+        quorum_required: The number of voters that had to approve or reject.
+        quorum_met: Whether approvals plus rejections reached `quorum_required`.
+        approve_weight: The total weight of the approving voters.
+        reject_weight: The total weight of the rejecting voters.
+        threshold_used: The share of the non-abstaining weight that had to approve, in (0, 1].
+        is_critical: Whether the proposal needed the supermajority.
+        hash_chain_valid: Whether the audit entries since the previous tally were intact.
     """
 
     proposal_id: str
@@ -168,10 +222,22 @@ class TallyResult:
 
 @dataclass(slots=True)
 class Proposal:
-    """A proposed action and what became of it.
+    """A proposed action, with its votes and its outcome.
 
-    `created_at`, `decided_at` and `expires_at` are in seconds; `expires_at` None is never. `votes` holds the last vote
-    of each voter, in the order of their first. `evidence` is a JSON object (None if none was given).
+    All times are in seconds since the Unix epoch.
+
+    Attributes:
+        id: The ID of the proposal, such as `prop-0001`.
+        proposer_id: The ID of the voter that made the proposal.
+        action: The name of the proposed action.
+        target: The target of the action, or None.
+        evidence: The JSON object attached to the proposal, or None.
+        status: The proposal's stage in its life cycle.
+        created_at: The time at which the proposal was opened.
+        decided_at: The time of the tally or expiry, or None while the proposal is open.
+        expires_at: The time after which the proposal expires, or None for never.
+        votes: Each voter's latest vote, in the order of the voters' first votes.
+        result: The tally, or None while the proposal is open.
     """
 
     id: str
@@ -188,16 +254,23 @@ class Proposal:
 
     @property
     def is_critical(self) -> bool:
-        """Whether the proposal is critical, whatever the rules of its session add."""
+        """Whether the action or target is always critical. The session's `critical_actions` are not considered."""
         return ProposalAction.is_critical(self.action, self.target)
 
 
 @dataclass(slots=True)
 class AuditEntry:
-    """One event in the hash chain.
+    """One event in the hash-chained audit log of a voting session.
 
-    `sequence` counts from 0; `timestamp` is in seconds; `proposal_id` and `actor_id` are None where the event has none;
-    `data` is a JSON object. `hash` covers every other field, and `prev_hash` is the hash of the entry before.
+    Attributes:
+        sequence: The position in the audit log, starting at 0.
+        event_type: The kind of event: "propose", "vote", "tally", "expired" or "execute".
+        proposal_id: The ID of the affected proposal, or None.
+        actor_id: The ID of the voter that caused the event, or None.
+        data: The details of the event, as a JSON object.
+        timestamp: The time of the event, in seconds since the Unix epoch.
+        prev_hash: The hash of the previous entry, or "" for the first entry.
+        hash: The hex SHA-256 of the canonical JSON of all other fields.
     """
 
     sequence: int
@@ -210,10 +283,17 @@ class AuditEntry:
     hash: str = ""
 
     def compute_hash(self, prev_hash: str = "") -> str:
-        """Return the hash this entry must have behind an entry with hash `prev_hash` ("" for the first).
+        """Compute the hash that this entry must have.
 
-        The entry's own `prev_hash` is not used: whoever checks a chain supplies the link it has verified.
-        Raises `CanonicalJSONError` if a field has no canonical form.
+        Args:
+            prev_hash: The verified hash of the previous entry, or "" for the first entry. The entry's own `prev_hash`
+                field is ignored.
+
+        Returns:
+            The SHA-256 in hex.
+
+        Raises:
+            CanonicalJSONError: A field has no canonical JSON form.
         """
         fields = {name: getattr(self, name) for name in AuditEntry.__slots__ if name != "hash"}
         return sha256(canonical_json({**fields, "prev_hash": prev_hash})).hexdigest()

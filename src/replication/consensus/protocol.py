@@ -11,23 +11,11 @@ from enum import StrEnum
 from fractions import Fraction
 from typing import Any, TypeVar
 
-from replication._util.limits import MAX_INTEGER, id_of
+from replication._util.limits import MAX_INTEGER, format_proposal_id
 from replication.consensus.analysis import AgreementCounts
 from replication.consensus.canonical import copy_evidence, is_text
 from replication.consensus.chain import AuditChain
 from replication.consensus.config import ConsensusConfig, require_seconds
-from replication.consensus.errors import (
-    AlreadyVotedError,
-    InvalidConfigError,
-    InvalidRequestError,
-    ProposalExpiredError,
-    ProposalLimitError,
-    ProposalNotOpenError,
-    ReasonRequiredError,
-    TargetLockedError,
-    UnknownProposalError,
-    shown,
-)
 from replication.consensus.model import (
     ACTION_FORM,
     TARGET_FORM,
@@ -43,28 +31,43 @@ from replication.consensus.model import (
 )
 from replication.consensus.rules import Electorate, Poll
 from replication.consensus.session import VotingSession
+from replication.errors import (
+    AlreadyVotedError,
+    InvalidConfigError,
+    InvalidRequestError,
+    ProposalExpiredError,
+    ProposalLimitError,
+    ProposalNotOpenError,
+    ReasonRequiredError,
+    TargetLockedError,
+    UnknownProposalError,
+    short_repr,
+)
 
 E = TypeVar("E", bound=StrEnum)
 
 
 class ConsensusProtocol(VotingSession):
-    """Runs proposals, votes and tallies of a fixed set of voters, and keeps an audit chain of everything.
+    """A voting session that runs proposals, votes and tallies among a fixed set of voters in one process.
 
-    * `voter_ids`: the voters, distinct non-empty strings, in any order.
-    * `weights`: positive weight by voter id; voters left out weigh 1. A float means the simplest fraction that rounds
-      to it.
-    * `config`: the rules; `ConsensusConfig()` if left out.
-    * `clock`: returns the time in seconds. It is read once a call. This is the package's only clock; pass your own to
-      replay a session or to test it.
+    Every event is recorded in a hash-chained audit log. A proposal expires when the clock is later than its
+    `expires_at`; a vote at exactly that time still counts. Every method that involves proposals first records any
+    expiries, so an expired proposal never appears open or counts toward `max_active_proposals`. A rejected request
+    changes nothing else.
 
-    Raises `InvalidConfigError` (a `ValueError`) for no voters, duplicates and illegal weights.
+    `propose`, `vote`, `tally` and `execute` take constant time, regardless of the number of past proposals. A session
+    is not thread-safe.
 
-    A proposal is past its expiry when the clock is later than `expires_at` (a vote at exactly that time counts). Every
-    call that concerns proposals first records what has expired by then, so that nothing past its time is ever seen as
-    open or takes up one of the places for open proposals. A request that is refused changes nothing else.
+    Args:
+        voter_ids: The IDs of the voters, as distinct non-empty strings.
+        weights: Positive weights by voter ID. Omitted voters have weight 1. A float stands for the simplest fraction
+            that rounds to it.
+        config: The quorum, thresholds and limits. Defaults to `ConsensusConfig()`.
+        clock: A function that returns the time in seconds, read once per call. Pass your own to replay or test a
+            session.
 
-    propose, vote, tally and execute take the same time however many proposals there have been. One object is not safe
-    for use by several threads at once.
+    Raises:
+        InvalidConfigError: There are no voters, a voter is duplicated, or a weight is invalid. This is a `ValueError`.
     """
 
     def __init__(
@@ -77,32 +80,32 @@ class ConsensusProtocol(VotingSession):
     ) -> None:
         config = ConsensusConfig() if config is None else config
         if not isinstance(config, ConsensusConfig):
-            raise InvalidConfigError(f"config must be a ConsensusConfig or None, got {shown(config)}")
+            raise InvalidConfigError(f"config must be a ConsensusConfig or None, got {short_repr(config)}")
         self._config = config
         self._electorate = Electorate(voter_ids, weights)
         self._rules = config.rules()
         self._clock = clock
         self._proposals: dict[str, Proposal] = {}
-        self._polls: dict[str, Poll] = {}  # of the open proposals only
-        self._locks: dict[tuple[str, str | None], str] = {}  # their ids by proposer and target, if the rules lock
-        self._expiries: dict[str, float] = {}  # of those among them that expire
-        self._next_expiry = math.inf  # none of them comes earlier
+        self._polls: dict[str, Poll] = {}  # open proposals only
+        self._locks: dict[tuple[str, str | None], str] = {}  # open proposal IDs, if lock_targets is set
+        self._expiries: dict[str, float] = {}  # open proposals that have an expiry
+        self._next_expiry = math.inf  # a lower bound on the earliest expiry
         self._chain = AuditChain()
-        self._agreement = AgreementCounts()  # of the proposals that are no longer open
+        self._agreement = AgreementCounts()  # finished proposals only
 
     # -- the voters
 
     @property
     def voter_ids(self) -> list[str]:
-        """The voters, in the order given; a copy."""
+        """A copy of the list of voter IDs, in the order given."""
         return list(self._electorate.ids)
 
     @property
     def audit_log(self) -> list[AuditEntry]:
-        """The audit entries, oldest first: a new list of the live entries."""
+        """The audit entries, oldest first. The list is a copy, but the entries are the session's own."""
         return list(self._chain.entries)
 
-    # -- the life of a proposal
+    # -- proposal life cycle
 
     def propose(
         self,
@@ -112,22 +115,32 @@ class ConsensusProtocol(VotingSession):
         evidence: dict[str, Any] | None = None,
         expiry_seconds: float | None = None,
     ) -> str:
-        """Open a proposal and return its id: `prop-0001`, `prop-0002`, …
+        """Open a proposal.
 
-        `action` is a name of a-z 0-9 _ . - (`ProposalAction` lists the well-known ones); `target` printable ASCII, "*"
-        for every agent there is, which makes the proposal critical; `evidence` a JSON object, which is copied;
-        `expiry_seconds` the time until it expires (None: the configuration's default; 0: never).
+        Args:
+            proposer_id: The ID of the proposing voter.
+            action: A `ProposalAction`, or a custom name of up to 64 characters from `a-z 0-9 _ . -`.
+            target: The target, in printable ASCII. "*" stands for all agents and makes the proposal critical.
+            evidence: A JSON object that supports the proposal. It is copied.
+            expiry_seconds: The time until the proposal expires. None uses the configured default, and 0 means never.
 
-        Raises `UnknownVoterError` if the proposer is not a voter, `InvalidRequestError` for an illegal argument, and
-        `ProposalLimitError` when too many proposals are open; all are `ValueError`.
+        Returns:
+            The ID of the proposal: `prop-0001`, `prop-0002` and so on.
+
+        Raises:
+            UnknownVoterError: The proposer is not a voter. Like the errors below, this is a `ValueError`.
+            InvalidRequestError: The action, target or evidence is invalid.
+            InvalidConfigError: `expiry_seconds` is negative or not finite.
+            ProposalLimitError: Too many proposals are open.
+            TargetLockedError: `lock_targets` is set, and the proposer has an open proposal on this target.
         """
         self._electorate.require(proposer_id)
         action = _text("action", action)
         if not is_action(action):
-            raise InvalidRequestError(f"action must be {ACTION_FORM}, got {shown(action)}")
+            raise InvalidRequestError(f"action must be {ACTION_FORM}, got {short_repr(action)}")
         target = None if target is None else _text("target", target)
         if target and not is_target(target):
-            raise InvalidRequestError(f"target must be {TARGET_FORM}, got {shown(target)}")
+            raise InvalidRequestError(f"target must be {TARGET_FORM}, got {short_repr(target)}")
         evidence = None if evidence is None else copy_evidence(evidence)
         lifetime = self._config.default_expiry_seconds if expiry_seconds is None else expiry_seconds
         require_seconds("expiry_seconds", lifetime)
@@ -135,16 +148,16 @@ class ConsensusProtocol(VotingSession):
         expires_at = _deadline(now, lifetime)
         if len(self._polls) >= self._config.max_active_proposals:
             raise ProposalLimitError(
-                f"There are {len(self._polls)} active proposals, and max_active_proposals allows no more: "
-                "tally one, or wait until one expires"
+                f"There are already {len(self._polls)} active proposals, the limit set by "
+                "max_active_proposals: tally a proposal, or wait until one expires"
             )
         if taken := self._locks.get((proposer_id, target)):
             raise TargetLockedError(
-                f"{taken} of {shown(proposer_id)} on the target {shown(target)} is open, and the "
-                "rules allow a proposer one at a time: tally it first"
+                f"{taken} by {short_repr(proposer_id)} on the target {short_repr(target)} is still open, and "
+                "lock_targets allows only one at a time: tally it first"
             )
         proposal = Proposal(
-            id=id_of(len(self._proposals) + 1),
+            id=format_proposal_id(len(self._proposals) + 1),
             proposer_id=proposer_id,
             action=action,
             target=target,
@@ -174,12 +187,25 @@ class ConsensusProtocol(VotingSession):
         return proposal.id
 
     def vote(self, proposal_id: str, voter_id: str, value: VoteValue | str, reason: str | None = None) -> Vote:
-        """Cast a vote on an open proposal and return its record.
+        """Cast a vote on an open proposal.
 
-        `value` may be text: "approve", "reject" or "abstain". Raises `UnknownProposalError` (a `KeyError`);
-        and as `ValueError`: `UnknownVoterError`, `InvalidRequestError` for an illegal value or reason,
-        `ProposalExpiredError`, `ProposalNotOpenError` when it is decided, and `AlreadyVotedError` unless the
-        configuration allows a vote to be changed.
+        Args:
+            proposal_id: The ID of the proposal.
+            voter_id: The ID of the voter.
+            value: A `VoteValue`, or one of "approve", "reject" and "abstain".
+            reason: An explanation to store with the vote.
+
+        Returns:
+            The recorded vote.
+
+        Raises:
+            UnknownProposalError: The proposal does not exist. This is a `KeyError`; the errors below are `ValueError`.
+            UnknownVoterError: `voter_id` is not a voter.
+            InvalidRequestError: The value or reason is invalid.
+            ProposalExpiredError: The proposal has expired.
+            ProposalNotOpenError: The proposal is already decided.
+            AlreadyVotedError: The voter has already voted, and `allow_vote_change` is off.
+            ReasonRequiredError: The configuration requires a reason, and none is given.
         """
         proposal = self._require_proposal(proposal_id)
         self._electorate.require(voter_id)
@@ -193,12 +219,13 @@ class ConsensusProtocol(VotingSession):
         replaced = proposal.votes.get(voter_id)
         if replaced is not None and not self._config.allow_vote_change:
             raise AlreadyVotedError(
-                f"Voter {shown(voter_id)} has already voted {replaced.value} on {proposal_id}, "
+                f"Voter {short_repr(voter_id)} has already voted {replaced.value} on {proposal_id}, "
                 "and allow_vote_change is off"
             )
         if poll.terms.needs_reason and not reason and value is not VoteValue.ABSTAIN:
             raise ReasonRequiredError(
-                f"a vote on {proposal_id} needs a reason: the rules ask for one with {shown(proposal.action)}"
+                f"a vote on {proposal_id} needs a reason: the voting rules require one for "
+                f"{short_repr(proposal.action)}"
             )
         vote = Vote(voter_id, value, now, reason)
         self._chain.append(
@@ -216,12 +243,19 @@ class ConsensusProtocol(VotingSession):
         return vote
 
     def tally(self, proposal_id: str) -> TallyResult:
-        """Close the vote and return the decision: APPROVED, REJECTED or NO_QUORUM.
+        """Close voting on a proposal and count its votes.
 
-        Of a proposal that is decided, executed or expired, returns the result it already has, the same
-        object. A proposal past its expiry is EXPIRED with decision NO_QUORUM, whatever the votes.
+        For a proposal that is already decided, executed or expired, the method returns the existing result object.
 
-        Raises `UnknownProposalError` (a `KeyError`).
+        Args:
+            proposal_id: The ID of the proposal.
+
+        Returns:
+            The count, with the decision APPROVED, REJECTED or NO_QUORUM. An expired proposal has the decision
+            NO_QUORUM, whatever its votes.
+
+        Raises:
+            UnknownProposalError: The proposal does not exist. This is a `KeyError`.
         """
         proposal = self._require_proposal(proposal_id)
         now = self._catch_up()
@@ -230,10 +264,17 @@ class ConsensusProtocol(VotingSession):
         return self._close(proposal, now, ProposalStatus.DECIDED)
 
     def execute(self, proposal_id: str) -> bool:
-        """Mark an approved proposal as executed, and return whether this call did so.
+        """Mark an approved proposal as executed.
 
-        False, with nothing changed, unless it is DECIDED and APPROVED: a proposal is executed once. Raises
-        `UnknownProposalError` (a `KeyError`).
+        Args:
+            proposal_id: The ID of the proposal.
+
+        Returns:
+            True if this call marked the proposal. False, with nothing changed, if the proposal is not approved or is
+            already executed.
+
+        Raises:
+            UnknownProposalError: The proposal does not exist. This is a `KeyError`.
         """
         proposal = self._require_proposal(proposal_id)
         now = self._catch_up()
@@ -247,18 +288,42 @@ class ConsensusProtocol(VotingSession):
     # ---------------------------------------------------------------------------------------------------------- queries
 
     def get_proposal(self, proposal_id: str) -> Proposal | None:
-        """Return the live record of a proposal, or None if there is none with this id."""
+        """Look up a proposal.
+
+        Args:
+            proposal_id: The ID of the proposal.
+
+        Returns:
+            The session's own `Proposal` object, which later calls update, or None if the ID is unknown.
+        """
         self._catch_up()
         return self._proposals.get(proposal_id) if isinstance(proposal_id, str) else None
 
     def list_proposals(self, status: ProposalStatus | str | None = None) -> list[Proposal]:
-        """Return the proposals, oldest first; with `status`, only those (`ValueError` for a bad one)."""
+        """List the session's proposals, oldest first.
+
+        Args:
+            status: If given, only proposals with this status are returned.
+
+        Raises:
+            InvalidRequestError: `status` is not a valid status. This is a `ValueError`.
+        """
         wanted = None if status is None else _member(ProposalStatus, "status", status)
         self._catch_up()
         return [proposal for proposal in self._proposals.values() if wanted is None or proposal.status is wanted]
 
     def get_voter_history(self, voter_id: str) -> list[tuple[str, Vote]]:
-        """Return the voter's (proposal id, vote) pairs, oldest proposal first. Raises `UnknownVoterError`."""
+        """List a voter's votes.
+
+        Args:
+            voter_id: The ID of the voter.
+
+        Returns:
+            Pairs of proposal ID and vote, oldest proposal first.
+
+        Raises:
+            UnknownVoterError: `voter_id` is not a voter.
+        """
         self._electorate.require(voter_id)
         return [
             (proposal.id, proposal.votes[voter_id])
@@ -267,10 +332,13 @@ class ConsensusProtocol(VotingSession):
         ]
 
     def voter_agreement_matrix(self) -> dict[str, dict[str, float]]:
-        """Return {a: {b: rate}}: on which share of the proposals where both took a side they took the same.
+        """Compute how often each pair of voters voted the same way.
 
-        Every proposal with votes counts, open ones too, each with its latest votes. The rate is 1.0 with
-        oneself and 0.0 with nothing in common.
+        Every proposal counts with its latest votes, including open proposals.
+
+        Returns:
+            A mapping `{a: {b: rate}}`. The rate is the share of agreements among the proposals on which both voters
+            approved or rejected. It is 1.0 for a voter with itself, and 0.0 for voters with no such proposal.
         """
         counts = self._agreement.copy()
         for poll in self._polls.values():
@@ -278,7 +346,7 @@ class ConsensusProtocol(VotingSession):
         return counts.matrix(self._electorate.ids)
 
     def verify_audit_chain(self) -> bool:
-        """Return whether the audit log is what was written: every hash, every link, and its length."""
+        """Return whether the audit log is intact, checking every hash, every link and the log's length."""
         return self._chain.verify()
 
     def _counts(self) -> dict[str, int]:
@@ -310,7 +378,7 @@ class ConsensusProtocol(VotingSession):
         return now
 
     def _close(self, proposal: Proposal, now: float, status: ProposalStatus) -> TallyResult:
-        """End the vote on an open proposal: the only way out of OPEN."""
+        """End voting on an open proposal. No other method moves a proposal out of OPEN."""
         poll = self._polls[proposal.id]
         is_expired = status is ProposalStatus.EXPIRED
         result = poll.result(proposal.id, self._chain.verify_new(), Decision.NO_QUORUM if is_expired else None)
@@ -352,42 +420,42 @@ class ConsensusProtocol(VotingSession):
 def _not_open(proposal: Proposal) -> ProposalNotOpenError:
     if proposal.status is ProposalStatus.EXPIRED:
         return ProposalExpiredError(
-            f"Proposal {proposal.id} expired at {proposal.expires_at} s, it takes no more votes"
+            f"Proposal {proposal.id} expired at {proposal.expires_at} s and accepts no more votes"
         )
     return ProposalNotOpenError(f"Proposal {proposal.id} is not open for votes: it is {proposal.status}")
 
 
 def _text(name: str, value: object) -> str:
-    """Return `value` as a plain string (a member of a string enumeration as its value)."""
+    """Return `value` as a plain string, converting a string enumeration member to its value."""
     if isinstance(value, str) and is_text(value):
         return str.__str__(value)
-    raise InvalidRequestError(f"{name} must be text that UTF-8 can encode, got {shown(value)}")
+    raise InvalidRequestError(f"{name} must be text that UTF-8 can encode, got {short_repr(value)}")
 
 
 def _member(kind: type[E], name: str, value: object) -> E:
-    """Return the member of an enumeration that `value` is, or whose text it is."""
+    """Return the enumeration member that equals `value`, or raise `InvalidRequestError`."""
     for known in kind:
         if value == known:
             return known
-    raise InvalidRequestError(f"{name} must be one of {', '.join(kind)}, got {shown(value)}")
+    raise InvalidRequestError(f"{name} must be one of {', '.join(kind)}, got {short_repr(value)}")
 
 
 def _clock_reading(now: object) -> float:
     if isinstance(now, bool) or not isinstance(now, int | float) or not abs(now) <= sys.float_info.max:
-        raise InvalidRequestError(f"clock must return a finite number of seconds, got {shown(now)}")
+        raise InvalidRequestError(f"clock must return a finite number of seconds, got {short_repr(now)}")
     return _recordable(now)
 
 
 def _deadline(now: float, lifetime: float) -> float | None:
-    """Return when a proposal made now expires, in seconds; None for a lifetime of 0, which is for ever."""
+    """Return the expiry time in seconds of a proposal made now, or None if its lifetime is 0 (unlimited)."""
     if lifetime == 0:
         return None
     expires_at = now + lifetime
     if expires_at > sys.float_info.max:
-        raise InvalidRequestError(f"expiry_seconds must end at a finite time, got {shown(lifetime)}")
+        raise InvalidRequestError(f"expiry_seconds must end at a finite time, got {short_repr(lifetime)}")
     return _recordable(expires_at)
 
 
 def _recordable(seconds: float) -> float:
-    """Return a time as a number that canonical JSON can hold; it takes no integers beyond 2**53 - 1."""
+    """Convert a time to a number that canonical JSON can represent, which excludes integers beyond 2**53 - 1."""
     return float(seconds) if abs(seconds) > MAX_INTEGER else seconds

@@ -1,9 +1,9 @@
-"""The arithmetic of a vote: who counts, what a quorum is, and when a proposal is approved.
+"""The arithmetic of a vote: voter weights, quorums, and the conditions for approval.
 
-Everything is exact. Weights are scaled to integers once, thresholds are fractions, and shares are compared by
-cross-multiplication, so that no two nodes can round differently. With n voters, f = floor((n - 1) / 3) of
-them may be faulty (the bound of Lamport, Shostak and Pease, "The Byzantine Generals Problem", 1982), and 2f +
-1 is the smallest number of participants in which the honest are sure to outnumber the faulty.
+All arithmetic is exact, so that no two nodes can round differently. Weights are scaled to integers once, thresholds are
+fractions, and shares are compared by cross-multiplication. Of n voters, f = floor((n - 1) / 3) may be faulty (Lamport,
+Shostak and Pease, "The Byzantine Generals Problem", 1982). 2f + 1 is the smallest number of participants among whom the
+correct voters always outnumber the faulty ones.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import NamedTuple
 
-from replication.consensus.approval import APPROVER, NOTHING_MORE, ApprovalRules, GroupRule, Missing
+from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, ApprovalRules, GroupRule, Missing
 from replication.consensus.canonical import is_text
-from replication.consensus.errors import InvalidConfigError, InvalidRequestError, UnknownVoterError, shown
 from replication.consensus.model import EVERY_TARGET, Decision, ProposalAction, TallyResult, VoteValue
+from replication.errors import InvalidConfigError, InvalidRequestError, UnknownVoterError, short_repr
 
 _APPROVE, _REJECT, _ABSTAIN = VoteValue
 
@@ -29,20 +29,20 @@ def max_byzantine_faults(voter_count: int) -> int:
 
 
 def bft_quorum(voter_count: int) -> int:
-    """Return 2f + 1, the least number of voters who must take part, whatever the configuration says."""
+    """Return 2f + 1, the minimum number of voters that must approve or reject under any configuration."""
     return 2 * max_byzantine_faults(voter_count) + 1
 
 
 def commit_quorum(voter_count: int) -> int:
-    """Return Q = floor((n + f) / 2) + 1, the least number of voters of which any two sets share an honest one.
+    """Return Q = floor((n + f) / 2) + 1, the smallest size at which any two sets of voters share a correct voter.
 
-    It is 2f + 1 exactly where n = 3f + 1: of 6 voters two sets of 3 need not meet.
+    Q equals 2f + 1 only if n = 3f + 1. For example, two sets of 3 among 6 voters need not overlap.
     """
     return (voter_count + max_byzantine_faults(voter_count)) // 2 + 1
 
 
 def approvals_required(is_critical: bool, voter_count: int) -> int:
-    """Return how many voters must approve, whatever they weigh: f + 1, or Q for what is critical."""
+    """Return the number of voters that must approve regardless of weight: f + 1, or Q for a critical action."""
     return commit_quorum(voter_count) if is_critical else max_byzantine_faults(voter_count) + 1
 
 
@@ -57,9 +57,9 @@ def exact_fraction(value: object) -> Fraction:
     if isinstance(value, int | Fraction) and not isinstance(value, bool):
         return Fraction(value)
     if not isinstance(value, float) or not math.isfinite(value):
-        raise InvalidRequestError(f"must be a finite number, got {shown(value)}")
-    # With a larger bound on the denominator, the closest fraction is closer: so the least bound at which it rounds to
-    # the value can be searched by halving.
+        raise InvalidRequestError(f"must be a finite number, got {short_repr(value)}")
+    # The closest fraction only gets closer as the bound on the denominator grows, so a binary search finds the smallest
+    # bound at which it rounds to the value.
     exact = Fraction(value)
     too_small = 0
     enough = 1
@@ -82,35 +82,36 @@ def require_share(name: str, value: object) -> Fraction:
     except InvalidRequestError:
         share = Fraction(0)
     if not 0 < share <= 1:
-        raise InvalidConfigError(f"{name} must be greater than 0 and at most 1, got {shown(value)}")
+        raise InvalidConfigError(f"{name} must be greater than 0 and at most 1, got {short_repr(value)}")
     return share
 
 
 @dataclass(frozen=True, eq=False)
 class VotingRules:
-    """The three shares, each in (0, 1], that decide a vote, and what approval needs beside them.
+    """The quorum, thresholds and additional requirements that decide a vote.
 
-    `always_critical` are actions that are critical whatever `approval` says, beside terminate and escalate.
+    Each share is in (0, 1]. `always_critical` lists actions that are critical regardless of `approval`, in addition to
+    terminate and escalate.
 
-    Raises `InvalidConfigError` if a share is out of range, or an action's own threshold is below the one it would have
-    otherwise.
+    Raises:
+        InvalidConfigError: A share is out of range, or an action's threshold is below its usual threshold.
     """
 
     quorum_fraction: Fraction
     majority_threshold: Fraction
     supermajority_threshold: Fraction
-    approval: ApprovalRules = NOTHING_MORE
+    approval: ApprovalRules = DEFAULT_APPROVAL_RULES
     always_critical: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         for name in ("quorum_fraction", "majority_threshold", "supermajority_threshold"):
             require_share(name, getattr(self, name))
-        for action, own in self.approval.actions.items():
+        for action, overrides in self.approval.actions.items():
             least = self.threshold(self.is_critical(action))
-            if own.threshold is not None and not least <= own.threshold <= 1:
+            if overrides.threshold is not None and not least <= overrides.threshold <= 1:
                 raise InvalidConfigError(
-                    f"actions.{action}.threshold must be from {least}, which the action needs anyway, to 1, "
-                    f"got {shown(own.threshold)}"
+                    f"actions.{action}.threshold must be from {least} (the action's usual threshold) to 1, "
+                    f"got {short_repr(overrides.threshold)}"
                 )
 
     def quorum_required(self, voter_count: int) -> int:
@@ -118,7 +119,7 @@ class VotingRules:
         return max(math.ceil(voter_count * self.quorum_fraction), bft_quorum(voter_count))
 
     def is_critical(self, action: str, target: str | None = None) -> bool:
-        """Whether an action against a target needs the supermajority, and the approval of Q voters."""
+        """Return whether an action on a target needs the supermajority and the approval of Q voters."""
         is_named = action in self.always_critical or action in self.approval.critical_actions
         return is_named or ProposalAction.is_critical(action, target)
 
@@ -128,38 +129,42 @@ class VotingRules:
 
 
 class Electorate:
-    """The voters of a session and their weights. Never changes; shared by all its polls.
+    """The immutable set of voters and weights that all polls of a session share.
 
-    `weights` are positive; voters left out weigh 1. A float means the simplest fraction that rounds to it.
+    Weights must be positive, and omitted voters have weight 1. A float stands for the simplest fraction that rounds to
+    it.
 
-    Raises `InvalidConfigError` for no voters, duplicates, ids that are not non-empty text, and weights that are not
-    positive or whose sum no float can hold.
+    Raises:
+        InvalidConfigError: There are no voters, an ID is duplicated or not non-empty text, a weight is not positive, or
+            the total weight overflows a float.
     """
 
     __slots__ = ("ids", "n", "scale", "scaled", "scaled_total")
 
     def __init__(self, voter_ids: Iterable[str], weights: Mapping[str, float | Fraction] | None = None) -> None:
         if isinstance(voter_ids, str) or not isinstance(voter_ids, Iterable):
-            raise InvalidConfigError(f"voter_ids must be a collection of voter ids, got {shown(voter_ids)}")
+            raise InvalidConfigError(f"voter_ids must be a collection of voter ids, got {short_repr(voter_ids)}")
         if not isinstance(weights, Mapping | None):
-            raise InvalidConfigError(f"weights must map voter ids to numbers, got {shown(weights)}")
+            raise InvalidConfigError(f"weights must map voter ids to numbers, got {short_repr(weights)}")
         exact: dict[str, Fraction] = {}
         for voter_id in voter_ids:
             if not is_text(voter_id) or not voter_id:
-                raise InvalidConfigError(f"voter_ids must be non-empty text, got {shown(voter_id)}")
+                raise InvalidConfigError(f"voter_ids must be non-empty text, got {short_repr(voter_id)}")
             if voter_id in exact:
-                raise InvalidConfigError(f"Duplicate voter {shown(voter_id)} in voter_ids: every voter counts once")
+                raise InvalidConfigError(
+                    f"Duplicate voter {short_repr(voter_id)} in voter_ids: every voter counts once"
+                )
             exact[voter_id] = Fraction(1)
         if not exact:
             raise InvalidConfigError("At least one voter is needed, got none")
         for voter_id, weight in (weights or {}).items():
             if voter_id not in exact:
-                raise InvalidConfigError(f"Unknown voter {shown(voter_id)} in weights: not in voter_ids")
+                raise InvalidConfigError(f"Unknown voter {short_repr(voter_id)} in weights: not in voter_ids")
             exact[voter_id] = _weight(voter_id, weight)
         try:
             float(sum(exact.values()))
         except OverflowError:
-            raise InvalidConfigError("weights must be finite, also their sum: it is beyond any float") from None
+            raise InvalidConfigError("weights must be finite, and their sum must fit in a float") from None
         self.ids = tuple(exact)
         self.n = len(exact)
         # Integers are many times faster than fractions: every weight is an integer multiple of 1 / scale.
@@ -168,7 +173,7 @@ class Electorate:
         self.scaled_total = sum(self.scaled.values())
 
     def require(self, voter_id: object) -> None:
-        """Raise `UnknownVoterError` unless this is one of the voters."""
+        """Raise `UnknownVoterError` unless `voter_id` is a voter."""
         if not isinstance(voter_id, str) or voter_id not in self.scaled:
             raise UnknownVoterError(voter_id)
 
@@ -180,7 +185,8 @@ def _weight(voter_id: str, weight: object) -> Fraction:
         exact = Fraction(0)
     if exact <= 0:
         raise InvalidConfigError(
-            f"weights[{shown(voter_id)}] must be a positive, finite number (legal range: > 0), got {shown(weight)}"
+            f"weights[{short_repr(voter_id)}] must be a positive, finite number (legal range: > 0), got "
+            f"{short_repr(weight)}"
         )
     return exact
 
@@ -189,11 +195,11 @@ class Terms(NamedTuple):
     """The conditions for approval, shared by all proposals of one action."""
 
     is_critical: bool
-    """Whether the supermajority threshold applies, and a quorum of heads has to approve."""
+    """Whether the supermajority threshold applies and a commit quorum of voters must approve."""
     quorum_required: int
-    """How many voters must approve or reject."""
+    """The number of voters that must approve or reject."""
     approvals_required: int
-    """How many voters must approve, whatever they weigh."""
+    """The number of voters that must approve, regardless of their weights."""
     threshold: Fraction
     """The share of the non-abstaining weight that must approve."""
     numerator: int
@@ -231,11 +237,11 @@ class VoteCounts(NamedTuple):
 
 
 class Poll:
-    """The running tally of a voter's proposal of an action against a target, under all rules for it.
+    """The running vote count of one proposal, under all rules that apply to its action and target.
 
-    Every operation is O(1), except a copy, which is O(votes). A poll knows nothing of time, identity checks or closing:
-    it counts what it is given, and says what would be decided now and whether the missing votes could still change
-    that.
+    A poll does not handle time, authentication or closing. It counts the votes that it is given, and reports the
+    current decision and whether outstanding votes could change it. Every operation is O(1), except `copy`, which is
+    O(votes).
     """
 
     __slots__ = ("_abstaining", "_electorate", "_heads", "_weights", "approvers", "terms", "votes")
@@ -247,7 +253,10 @@ class Poll:
         self.votes: dict[str, VoteValue] = {}
         """The latest vote by voter, in the order of first votes. Change it only through `cast`."""
         self.approvers: Mapping[str, VoteValue] = {}
-        """What approvers have said, by marked name. It counts in groups only. Copies share it: replace it as a whole."""
+        """The approvers' votes by `@name`, which count only toward groups.
+
+        Copies of the poll share this mapping, so replace it instead of modifying it.
+        """
         self._electorate = electorate
         self._heads = {_APPROVE: 0, _REJECT: 0, _ABSTAIN: 0}
         self._weights = self._heads.copy()  # in units of 1 / electorate.scale
@@ -265,8 +274,8 @@ class Poll:
         weight = self._electorate.scaled.get(voter_id)
         if weight is None:
             raise UnknownVoterError(voter_id)
-        if type(value) is not VoteValue:  # plain text would compare equal, but is not what a poll may store
-            raise InvalidRequestError(f"a vote's value must be a VoteValue, got {shown(value)}")
+        if type(value) is not VoteValue:  # a plain string would compare equal, but must not be stored
+            raise InvalidRequestError(f"a vote's value must be a VoteValue, got {short_repr(value)}")
         if voter_id == self._abstaining:
             value = _ABSTAIN
         replaced = self.votes.get(voter_id)
@@ -279,11 +288,11 @@ class Poll:
 
     @property
     def counts(self) -> VoteCounts:
-        """How many voters approve, reject and abstain."""
+        """The numbers of approving, rejecting and abstaining voters."""
         return VoteCounts(*self._heads.values())
 
     def weight(self, value: VoteValue) -> Fraction | int:
-        """The exact total weight of the votes with this value."""
+        """Return the exact total weight of the votes with this value."""
         scaled = self._weights[value]
         scale = self._electorate.scale
         return scaled if scale == 1 else Fraction(scaled, scale)
@@ -300,11 +309,11 @@ class Poll:
         return Decision.APPROVED if self._approves() and self._groups_agree() else Decision.REJECTED
 
     def settled(self) -> bool:
-        """Return whether no completion of the outstanding votes could change the decision.
+        """Return whether no outstanding vote could change the decision.
 
-        Votes already cast are taken as they are. With the quorum met, approval is monotone: an approving vote more can
-        only help it and a rejecting one only hurt, so the two extremes bound every other completion. Without, the
-        outcome is only certain (NO_QUORUM) when even all outstanding votes together cannot reach the quorum.
+        Votes already cast are treated as final. Once the quorum is met, approval is monotone: another approval can only
+        help and another rejection only hurt, so the two extremes bound every other outcome. Before that, the only
+        certain outcome is NO_QUORUM, when even all outstanding votes cannot reach the quorum.
         """
         if not self.quorum_met:
             return self._electorate.n - self._heads[_ABSTAIN] < self.terms.quorum_required
@@ -314,27 +323,29 @@ class Poll:
         return at_worst or not (self._approves(outstanding, missing) and self._groups_agree(outstanding=_APPROVE))
 
     def missing(self) -> tuple[Missing, ...]:
-        """Return what the votes so far lack for an approval, and who could still give it."""
+        """Return the unmet conditions for approval, each with the voters that could still meet it."""
         outstanding = tuple(voter for voter in self._electorate.ids if voter not in self.votes)
         terms = self.terms
-        found = []
+        unmet = []
         votes = max(0, terms.quorum_required - self._heads[_APPROVE] - self._heads[_REJECT])
         if votes:
-            found.append(Missing("quorum", votes, outstanding))
+            unmet.append(Missing("quorum", votes, outstanding))
         approvals = self._approvals_to_come(outstanding, votes)
         if approvals:
-            found.append(Missing("approvals", approvals, outstanding))
+            unmet.append(Missing("approvals", approvals, outstanding))
         for rule in terms.groups:
             lacking = rule.approvals - self._approvals_of(rule)
             if lacking > 0:
-                there = tuple(voter for voter in outstanding if voter in rule.voters)
-                there += tuple(sorted(rule.approvers.difference(self.approvers, self._electorate.ids)))
-                found.append(Missing(f"group {rule.group}", lacking, there))
-        return tuple(found)
+                candidates = tuple(voter for voter in outstanding if voter in rule.voters)
+                candidates += tuple(sorted(rule.approvers.difference(self.approvers, self._electorate.ids)))
+                unmet.append(Missing(f"group {rule.group}", lacking, candidates))
+        return tuple(unmet)
 
     def _approvals_to_come(self, outstanding: tuple[str, ...], votes: int) -> int:
-        """How many of the heaviest outstanding voters would have to approve, if the others among the `votes` that the
-        quorum lacks reject; one more than all if they cannot.
+        """Return how many of the heaviest outstanding voters must approve for the proposal to pass.
+
+        The rest of the `votes` that the quorum lacks are assumed to reject. If approval is impossible, the result is
+        one more than the number of outstanding voters.
         """
         weights = sorted((self._electorate.scaled[voter] for voter in outstanding), reverse=True)
         for count in range(len(weights) + 1):
@@ -343,12 +354,13 @@ class Poll:
                 return count
         return len(weights) + 1
 
-    def _approves(self, heads: int = 0, in_favour: int = 0, against: int = 0) -> bool:
-        """Whether threshold, strict majority and head count are met, after adding `heads` approvals and the scaled
-        weights `in_favour` and `against`.
+    def _approves(self, heads: int = 0, in_favor: int = 0, against: int = 0) -> bool:
+        """Return whether the threshold, the strict majority and the approval count are all met.
+
+        The check first adds `heads` approvals and the scaled weights `in_favor` and `against`.
         """
         terms = self.terms
-        approve = self._weights[_APPROVE] + in_favour
+        approve = self._weights[_APPROVE] + in_favor
         reject = self._weights[_REJECT] + against
         return (
             approve * terms.denominator >= terms.numerator * (approve + reject)
@@ -357,27 +369,29 @@ class Poll:
         )
 
     def _groups_agree(self, outstanding: VoteValue | None = None) -> bool:
-        """Whether every group requirement is met, counting missing votes as `outstanding`."""
+        """Return whether every group requirement is met, counting missing votes as `outstanding`."""
         return all(self._approvals_of(rule, outstanding) >= rule.approvals for rule in self.terms.groups)
 
     def _approvals_of(self, rule: GroupRule, outstanding: VoteValue | None = None) -> int:
-        """The approvals in a group; former members do not count."""
+        """Return the number of approvals in a group, ignoring former voters."""
         # An approver who is not enrolled is outstanding too: they may be enrolled before the window closes.
-        there = (name for name in rule.voters if name in self._electorate.scaled or name.startswith(APPROVER))
-        return sum((self.votes.get(name) or self.approvers.get(name, outstanding)) is _APPROVE for name in there)
+        eligible = (name for name in rule.voters if name in self._electorate.scaled or name.startswith(APPROVER))
+        return sum((self.votes.get(name) or self.approvers.get(name, outstanding)) is _APPROVE for name in eligible)
 
     def copy(self) -> Poll:
         """Return an independent poll with the same votes."""
-        twin = Poll.__new__(Poll)
-        twin.terms = self.terms
-        twin._electorate = self._electorate
-        twin._abstaining = self._abstaining
-        twin.votes, twin._heads, twin._weights = self.votes.copy(), self._heads.copy(), self._weights.copy()
-        twin.approvers = self.approvers
-        return twin
+        clone = Poll.__new__(Poll)
+        clone.terms = self.terms
+        clone._electorate = self._electorate
+        clone._abstaining = self._abstaining
+        clone.votes = self.votes.copy()
+        clone._heads = self._heads.copy()
+        clone._weights = self._weights.copy()
+        clone.approvers = self.approvers
+        return clone
 
     def result(self, proposal_id: str, hash_chain_valid: bool = True, decision: Decision | None = None) -> TallyResult:
-        """Return the count as a record, with the decision as of now, or the one given (for an expiry)."""
+        """Return the count as a `TallyResult`, with the current decision unless `decision` overrides it."""
         terms = self.terms
         scale = self._electorate.scale
         return TallyResult(

@@ -1,11 +1,47 @@
-"""Policies: code that votes for a voter.
+"""Policies: the code that decides how one voter votes.
 
-* `rules`: what a policy sees (`PolicyInput`) and answers (`PolicyResult`); CEL rule files and Python functions.
-* `expression`: one compiled CEL condition.
-* `process`: runs a policy in a child process, so that a slow or crashing one cannot stop the node.
-* `permits`: turns choices into answers to requests for permits, and remembers refusals.
-* `trial`: compares a policy's votes with known or expected ones, for `acp policy`.
-* `settings`: the `[policy]` table of config.toml.
+A Python policy is a function that takes a `PolicyInput` and returns a `PolicyResult`, or None to cast no vote:
 
-A policy never sees the voter's key: `node.voter` signs. `node.policy_queue` schedules the incidents.
+```python
+from replication.consensus import VoteValue
+from replication.policy import PolicyInput, PolicyResult
+
+
+def decide(proposal: PolicyInput) -> PolicyResult | None:
+    if proposal.action == "quarantine" and proposal.evidence.get("score", 0) >= 0.9:
+        return PolicyResult(VoteValue.APPROVE, "high anomaly score")
+    return None
+```
+
+A policy never has access to the voter's key. The node schedules the evaluations and signs the votes.
+
+The modules of this package are internal:
+
+* `engine`: the input and result types, and the evaluation of CEL and Python policies.
+* `cel`: the compilation of one CEL condition, and the variables that conditions can use.
+* `worker`: the child process that keeps a slow or crashing policy from stopping the node.
+* `approvers`: the policy that follows the votes of a group of approvers.
+* `dry_run`: the comparison of a policy's votes with expected or past votes, for `acp policy test`.
+* `settings`: the `[policy]` table of `config.toml`.
 """
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from replication.policy.engine import PolicyInput, PolicyResult
+
+__all__ = ["PolicyInput", "PolicyResult"]
+
+
+def _load(name: str) -> object:
+    """Import a public name on first use, so that reading a node's settings does not load the CEL engine."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.engine"), name)
+
+
+if not TYPE_CHECKING:  # A type checker that sees `__getattr__` accepts every misspelled name.
+    __getattr__ = _load

@@ -1,26 +1,66 @@
-"""One rule's condition, compiled from the Common Expression Language (CEL).
+"""The compilation and evaluation of one rule's condition in the Common Expression Language (CEL).
 
-Names and functions are checked at load time. The text bounds the cost only of a condition that `is_linear`; for all
-others `process` enforces a time limit.
+Variable and function names are checked at load time. The length of a condition bounds its cost only if it `is_linear`;
+for all other conditions, `worker` enforces a time limit.
 """
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final, NoReturn
 
-from replication._util.limits import shortened
+from replication._util.limits import truncate_text
 from replication._util.toml import did_you_mean
 
 if TYPE_CHECKING:
     import cel
 
 _MAX_EXPRESSION_LENGTH: Final = 4096
-VARIABLES: Final = ("action", "target", "evidence", "proposer", "critical", "voter", "ends")
-"""The fields of an incident that expressions can use. All are plain data; none is callable."""
 
+
+@dataclass(frozen=True, slots=True)
+class Variable:
+    """A variable that CEL conditions can read. Its value is the `PolicyInput` field of the same name."""
+
+    name: str
+    """The name of the variable in a condition."""
+    type: str
+    """The CEL type of the value."""
+    description: str
+    """The description of the variable in the policy reference."""
+
+
+VARIABLES: Final = (
+    Variable("action", "string", "The proposed action, such as `quarantine`, or `permit` for a tool call."),
+    Variable("target", "string", "The target of the action, usually an agent's name. Empty if there is none."),
+    Variable(
+        "evidence",
+        "map(string, dyn)",
+        "The data attached to the proposal, which is untrusted. For a tool call, it has the keys `tool`, "
+        "`arguments`, `context`, `enforcer`, `call_id` and `audience`, and in `refusals` the number of the agent's "
+        "recent calls that this voter denied.",
+    ),
+    Variable(
+        "proposer",
+        "string",
+        "The name of the voter that made the proposal, or of the enforcement point that requests a permit.",
+    ),
+    Variable("critical", "bool", "Whether the action needs a supermajority and approvals from a commit quorum."),
+    Variable("voter", "string", "The name of the voter whose policy is being evaluated."),
+    Variable(
+        "released_holds",
+        "list(map(string, dyn))",
+        "The holds that a `release` would end, each with the keys `proposal_id`, `action` and `pending`. Empty for "
+        "other actions. The list comes from the audit log, not from the proposer.",
+    ),
+)
+"""The variables that CEL conditions can read. All are plain data; none is callable."""
+
+
+_VARIABLE_NAMES: Final = tuple(variable.name for variable in VARIABLES)
 _TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")
 _MACROS: Final = ("all", "exists", "exists_one", "map", "filter")
 """The macros that bind a loop variable."""
@@ -34,17 +74,18 @@ _LINEAR: Final = frozenset((
     "_&&_", "_||_", "!_", "_?_:_", "_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "@in", "_[_]",
     "-_", "_-_", "_*_", "_/_", "_%_", "contains", "double", "endsWith", "int", "size", "startsWith", "type",
 ))  # fmt: skip
-"""Operations that look at their operands once, and make nothing larger. `+` joins lists, and so is not among them; nor
-is any macro that loops, since each is expanded into `+` or `@not_strictly_false`.
+"""The operations that read their operands once and produce nothing larger.
+
+`+` is excluded because it concatenates lists. So are the looping macros, which expand to `+` or `@not_strictly_false`.
 """
 
 _SELECTION: Final = re.compile(r"evidence(?:\.(\w+)\b(?!\s*[(/]))?", re.ASCII)
-"""Each mention of the evidence, with its key if one is selected: neither a call follows, nor a comment before one."""
+"""A pattern for each use of `evidence`, which captures the selected key unless a call or comment follows it."""
 
 _LOOP: Final = rf"\. (?:{'|'.join(_MACROS)}) \("
-_HIDING: Final = re.compile(rf"[|&]|{_LOOP}")
+_MAY_HIDE_ERRORS: Final = re.compile(rf"[|&]|{_LOOP}")
 _FIRST_LOOP: Final = re.compile(rf"(?:! |size \( )*(evidence(?: \. \w+)*) {_LOOP}")
-"""On tokens with blanks between them: what may meet several errors, and the list of a loop that is evaluated first."""
+"""A pattern on space-separated tokens that captures the evidence list of a loop that is evaluated first."""
 
 _UNDEFINED: Final = re.compile(r"Undefined variable or function: '(\w+)'")
 _TOKEN: Final = re.compile(
@@ -62,50 +103,64 @@ _MAX_LOGGED: Final = 200
 
 
 class ExpressionError(ValueError):
-    """An expression does not compile, or cannot be evaluated on this evidence."""
+    """A CEL expression does not compile, or cannot be evaluated on the given input."""
 
 
 class Expression:
-    """One compiled CEL expression. `source` is its text. Raises ExpressionError: CEL does not accept it, or it uses a
-    name, function or form that cannot work here.
+    """One compiled CEL expression.
 
-    `variables` are those that it reads, `keys` the keys of the evidence (None: it may read any). If it `is_linear`, it
-    takes no longer than in proportion to its length times the size of the incident.
+    Attributes:
+        source: The text of the expression.
+        variables: The names of the variables that the expression reads.
+        keys: The evidence keys that the expression reads, or None if it may read any key.
+        is_linear: Whether the evaluation time is at most proportional to the expression's length times the input's
+            size.
+
+    Raises:
+        ExpressionError: The text is not valid CEL, or uses an unsupported variable, function or construct.
     """
 
     def __init__(self, source: str) -> None:
         if len(source) > _MAX_EXPRESSION_LENGTH:
-            raise ExpressionError(f"it is longer than {_MAX_EXPRESSION_LENGTH} characters")
+            raise ExpressionError(f"the expression is longer than {_MAX_EXPRESSION_LENGTH} characters")
         self.source = source
         try:
-            import cel  # a fifth of the start of a node, which may have no rules
+            import cel  # imported lazily: it takes a fifth of a node's startup time
 
             self._program = cel.compile(source)
         except BaseException as error:
             _translate(error)
-        bound = _bound(_tokens(source))
+        bound = _loop_variables(_tokens(source))
         for name in self._program.variables():
-            if name not in VARIABLES and name not in _TYPES and name not in bound:
-                raise ExpressionError(f"there is no {name!r:.80}; {did_you_mean(name, VARIABLES)}")
+            if name not in _VARIABLE_NAMES and name not in _TYPES and name not in bound:
+                raise ExpressionError(f"unknown variable {name!r:.80}; {did_you_mean(name, _VARIABLE_NAMES)}")
         for name in self._program.functions():
             if name[0].isalpha() and name not in _FUNCTIONS:
-                raise ExpressionError(f"there is no function {name!r:.80}; {did_you_mean(name, _FUNCTIONS)}")
+                raise ExpressionError(f"unknown function {name!r:.80}; {did_you_mean(name, _FUNCTIONS)}")
         self.is_linear = _LINEAR.issuperset(self._program.functions())
-        # From the bare text, strings and comments included: a name too many costs time, one too few would skip a rule.
-        self.variables = frozenset(name for name in VARIABLES if name in source)
+        # Search the raw text, including strings and comments. An extra name only costs time, whereas a missed name
+        # would skip a rule.
+        self.variables = frozenset(name for name in _VARIABLE_NAMES if name in source)
         keys = frozenset(_SELECTION.findall(source))
         self.keys = None if "" in keys else keys
 
     def evaluate(self, context: cel.Context) -> object:
-        """The value; `LookupError` if the evidence has no such key, `ExpressionError` on other failures."""
+        """Return the value of the expression.
+
+        Raises:
+            LookupError: The evidence lacks a key that the expression reads.
+            ExpressionError: The evaluation failed for another reason.
+        """
         try:
             return self._program.execute(context)
         except BaseException as error:
             _translate(error)
 
     def is_broken(self, context: cel.Context) -> bool:
-        """Whether anything but a missing key may keep this from being true or false. Of several errors in ``A || B`` or
-        in a loop the engine reports one, so a `LookupError` of `evaluate` can hide a value of the wrong type.
+        """Return whether an error other than a missing key may keep the expression from yielding a boolean.
+
+        The engine reports only one of several errors in ``A || B`` or in a loop, so a `LookupError` from `evaluate` can
+        hide a type error.
         """
         try:
             return not isinstance(self.evaluate(context), bool)
@@ -116,36 +171,39 @@ class Expression:
 
     @cached_property
     def _parts(self) -> list[Expression] | None:
-        """Conditions of which one is broken if this hides an error; None if there are none to tell."""
+        """The subexpressions to check for a hidden error, or None if hidden errors cannot be ruled out."""
         tokens = [match for match in _TOKEN.finditer(self.source) if match.lastgroup is not None]
         if spans := _operands([token.group() for token in tokens]):
             return [Expression(self.source[tokens[first].start() : tokens[last].end()]) for first, last in spans]
         text = " ".join(_tokens(self.source))
-        if _HIDING.search(text) is None:
+        if _MAY_HIDE_ERRORS.search(text) is None:
             return []
-        # The passes of a loop cannot be evaluated apart. It hides nothing if its list is missing; if the list is there,
-        # this part is no truth value, and so counts as broken.
+        # Loop iterations cannot be evaluated separately. If the loop's list is missing, the loop hides no error. If the
+        # list exists, this subexpression is not a boolean and therefore counts as broken.
         loop = _FIRST_LOOP.match(text)
         return None if loop is None else [Expression(f"[{loop[1]}]")]
 
 
 def _operands(tokens: list[str]) -> list[tuple[int, int]]:
-    """The first and last token of each operand, if these are ``A || B``, ``A && B``, ``(A)`` or ``!(A)``."""
-    depths = accumulate((one in "([{") - (one in ")]}") for one in tokens)
-    outer = {place: tokens[place] for place, depth in enumerate(depths) if not depth}
-    if "?" in outer.values():  # binds least, and evaluates only one of its branches
+    """Return the first and last token index of each operand of ``A || B``, ``A && B``, ``(A)`` or ``!(A)``."""
+    depths = accumulate((symbol in "([{") - (symbol in ")]}") for symbol in tokens)
+    outer = {index: tokens[index] for index, depth in enumerate(depths) if not depth}
+    if "?" in outer.values():  # lowest precedence, and only one branch is evaluated
         return []
     for sign in "|&":  # each operator is two tokens
-        if places := [place for place, token in outer.items() if token == sign][::2]:
-            firsts = (0, *(place + 2 for place in places))
-            ends = (*places, len(tokens))
+        if positions := [index for index, token in outer.items() if token == sign][::2]:
+            firsts = (0, *(index + 2 for index in positions))
+            ends = (*positions, len(tokens))
             return [(first, end - 1) for first, end in zip(firsts, ends, strict=True)]
     is_group = list(outer.values()) in ([")"], ["!", ")"])
     return [(len(outer), len(tokens) - 2)] if is_group else []
 
 
 def _translate(error: BaseException) -> NoReturn:
-    """Raise an error of the CEL engine as `ExpressionError`. That includes Rust's panics, which are no `Exception`."""
+    """Re-raise an error of the CEL engine as `ExpressionError`.
+
+    This includes Rust panics, which do not derive from `Exception`.
+    """
     if isinstance(error, LookupError | KeyboardInterrupt):
         raise error
     text = str(error)
@@ -154,46 +212,53 @@ def _translate(error: BaseException) -> NoReturn:
         text = f"{undefined[1]}() is not defined for a value of this type"
     if text.startswith("No such overload"):
         text = "an operation is not defined for values of these types"
-    _, found, first = text.partition("ERROR: <input>:")
-    text = first.partition("\n")[0] if found else text.partition(" CEL does not coerce")[0]
+    _, marker, first = text.partition("ERROR: <input>:")
+    text = first.partition("\n")[0] if marker else text.partition(" CEL does not coerce")[0]
     text = text.removesuffix(" Check function arguments and their types.")
     raise ExpressionError(short_text(text, quoted=False)) from error
 
 
 def _tokens(source: str) -> list[str]:
-    """The tokens of an expression that CEL has accepted; each string literal becomes a lone quote."""
-    found = (match for match in _TOKEN.finditer(source) if match.lastgroup is not None)
-    return ['"' if match.lastgroup == "text" else match.group() for match in found]
+    """Return the tokens of a valid CEL expression, with each string literal replaced by a single quote mark."""
+    matches = (match for match in _TOKEN.finditer(source) if match.lastgroup is not None)
+    return ['"' if match.lastgroup == "text" else match.group() for match in matches]
 
 
-def calculates_with_raw_evidence(source: str) -> bool:
-    """Whether an expression adds or multiplies numbers of the evidence as they came. That works for some values only:
-    1.0 arrives as 1, and CEL does not calculate with whole and other numbers together.
+def has_unconverted_arithmetic(source: str) -> bool:
+    """Return whether an expression does arithmetic on evidence numbers without converting them first.
+
+    Such arithmetic fails for some values: canonical JSON turns 1.0 into 1, and CEL does not mix integers and doubles.
     """
     tokens = _tokens(source)
-    number = rf"\b(?:{'|'.join(('evidence', *_bound(tokens)))})(?: \. \w+| \[[^\]]*\])*"
+    number = rf"\b(?:{'|'.join(('evidence', *_loop_variables(tokens)))})(?: \. \w+| \[[^\]]*\])*"
     before = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()"
     after = rf'{number} [-+*/%] (?!")'
     return re.search(f"{before}|{after}", " ".join(tokens)) is not None
 
 
-def _bound(tokens: list[str]) -> set[str]:
-    """The names that the macros of an expression bind."""
+def _loop_variables(tokens: list[str]) -> set[str]:
+    """Return the variable names that the macros of an expression bind.
+
+    Raises:
+        ExpressionError: The pattern of a `matches()` call is not a string literal.
+    """
     bound = set()
     for macro, parenthesis, name, comma in zip(tokens, tokens[1:], tokens[2:], tokens[3:], strict=False):
         if macro in _MACROS and (parenthesis, comma) == ("(", ","):
             bound.add(name)
         if macro == "matches" and parenthesis == "(" and (name, comma) != ('"', ")"):
-            raise ExpressionError("matches() takes a pattern written out in quotes: evidence must not become one")
+            raise ExpressionError(
+                "the pattern of matches() must be a string literal, so that evidence is never used as a pattern"
+            )
     return bound
 
 
 def short_text(value: object, quoted: bool = True) -> str:
-    """Text of an error or value for a log: short and on one line, as parts of it may come from evidence."""
+    """Format an error or value as one short line for a log, because parts of it may come from evidence."""
     try:
         text = repr(value) if quoted and not isinstance(value, BaseException) else str(value)
     except Exception as error:
         text = f"<{type(value).__name__} whose text raises {type(error).__name__}>"
     if isinstance(value, KeyError):
         text = f"key {value.args[0]!r}" if value.args else "such key"
-    return " ".join(shortened(text, _MAX_LOGGED).split())
+    return " ".join(truncate_text(text, _MAX_LOGGED).split())

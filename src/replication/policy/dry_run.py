@@ -1,4 +1,4 @@
-"""Compares what a policy would vote with known or expected votes. Pure: the caller supplies the evaluation."""
+"""The comparison of a policy's votes with expected or past votes. The caller supplies the evaluation function."""
 
 from __future__ import annotations
 
@@ -6,91 +6,97 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from replication.policy.engine import Diagnostic, Judgment, PolicyInput
+from replication.policy.engine import Diagnostic, Evaluation, PolicyInput
 
 NO_VOTE: Final = "none"
-"""How the absence of a vote is written, as in a rule."""
+"""The string that stands for casting no vote, as in a policy file."""
 
 _OPPOSITE: Final = {"approve": "rejected", "reject": "approved"}
 
 
 @dataclass(frozen=True, slots=True)
-class TrialCase:
-    """An incident with its known outcomes; None means unknown.
+class DryRunCase:
+    """One policy input for a dry run, with its known outcomes. None means unknown.
 
-    `expected` is the vote that the policy ought to give, `voted` the one that the voter gave when it was
-    asked, each may be `NO_VOTE`. `decision` is what the cluster decided.
+    Attributes:
+        expected: The vote that the policy should cast, or `NO_VOTE`.
+        voted: The vote that the voter actually cast, or `NO_VOTE`.
+        decision: The cluster's decision.
     """
 
     name: str
-    incident: PolicyInput
+    policy_input: PolicyInput
     expected: str | None = None
     voted: str | None = None
     decision: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class TrialResult:
-    """What the policy said in one case."""
+class DryRunResult:
+    """The policy's evaluation of one dry run case."""
 
-    case: TrialCase
-    judgment: Judgment
+    case: DryRunCase
+    evaluation: Evaluation
 
     @property
     def vote(self) -> str:
-        """The vote, or `NO_VOTE`."""
-        return self.judgment.choice.value.value if self.judgment.choice is not None else NO_VOTE
+        """The policy's vote, or `NO_VOTE`."""
+        return self.evaluation.result.value.value if self.evaluation.result is not None else NO_VOTE
 
     @property
-    def is_unmet(self) -> bool:
-        """Whether another vote was expected."""
+    def is_unexpected(self) -> bool:
+        """Whether the policy's vote differs from the expected vote."""
         return self.case.expected is not None and self.vote != self.case.expected
 
     @property
     def differs(self) -> bool:
-        """Whether the voter voted otherwise; where that is not known, whether the cluster decided against
-        the vote.
-        """
+        """Whether the policy's vote differs from the voter's past vote or, if that is unknown, opposes the decision."""
         if self.case.voted is not None:
             return self.vote != self.case.voted
         return self.case.decision is not None and self.case.decision == _OPPOSITE.get(self.vote)
 
     @property
     def errors(self) -> tuple[Diagnostic, ...]:
-        """What the policy's author should look at: not the keys that the evidence merely does not have."""
-        return tuple(found for found in self.judgment.diagnostics if not found.missing)
+        """The evaluation errors that the policy's author should fix, which excludes missing evidence keys."""
+        return tuple(diagnostic for diagnostic in self.evaluation.diagnostics if not diagnostic.missing)
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
-    """The results of all cases: unmet expectations first, then differences, each in the order given.
+class DryRunReport:
+    """The results of a policy dry run.
 
-    `unused` has the numbers of the rules that decided none of them.
+    `results` lists unexpected votes first, then differences from past votes, each in input order. `unused` has the
+    numbers of the rules that decided no case.
     """
 
-    findings: tuple[TrialResult, ...]
+    results: tuple[DryRunResult, ...]
     unused: tuple[int, ...]
 
     @property
-    def unmet(self) -> int:
-        """Cases in which another vote was expected."""
-        return sum(finding.is_unmet for finding in self.findings)
+    def unexpected(self) -> int:
+        """The number of cases in which the policy did not cast the expected vote."""
+        return sum(result.is_unexpected for result in self.results)
 
     @property
     def differing(self) -> int:
-        """Cases in which it differs from what happened."""
-        return sum(finding.differs for finding in self.findings)
+        """The number of cases in which the policy's vote differs from the past vote or decision."""
+        return sum(result.differs for result in self.results)
 
     @property
-    def broken(self) -> int:
-        """Cases in which a rule or the whole policy failed."""
-        return sum(bool(finding.errors) for finding in self.findings)
+    def failed(self) -> int:
+        """The number of cases in which a rule or the whole policy failed."""
+        return sum(bool(result.errors) for result in self.results)
 
 
-def try_policy(judge: Callable[[PolicyInput], Judgment], cases: Iterable[TrialCase], rules: Sequence[str]) -> Trial:
-    """Put each case to `judge`. `rules` are those of the policy, empty for one that has none."""
-    findings = [TrialResult(case, judge(case.incident)) for case in cases]
-    used = {finding.judgment.rule for finding in findings}
+def dry_run_policy(
+    evaluate: Callable[[PolicyInput], Evaluation], cases: Iterable[DryRunCase], rules: Sequence[str]
+) -> DryRunReport:
+    """Evaluate a policy on each case and summarize the results.
+
+    `rules` are the conditions of a CEL policy's rules, and are empty for a Python policy.
+    """
+    results = [DryRunResult(case, evaluate(case.policy_input)) for case in cases]
+    used = {result.evaluation.rule for result in results}
     unused = tuple(number for number in range(1, len(rules) + 1) if number not in used)
-    findings.sort(key=lambda finding: (not finding.is_unmet, not finding.differs))
-    return Trial(tuple(findings), unused)
+    results.sort(key=lambda result: (not result.is_unexpected, not result.differs))
+    return DryRunReport(tuple(results), unused)

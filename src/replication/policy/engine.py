@@ -1,15 +1,14 @@
-"""Voter policies: what a node's voter says about a proposal without being asked.
+"""The evaluation of CEL and Python policies.
 
-A policy sees an `PolicyInput` and gives back a `PolicyResult`, or None to leave the vote to an approver. Policies fail
-closed: whatever goes wrong inside one, the result is never an approval that the policy would not have given
-had it worked.
+A policy receives a `PolicyInput` and returns a `PolicyResult`, or None to cast no vote. Policies fail closed: an error
+never produces an approval that the policy would not have given without the error.
 
-* `CelPolicy` runs an ordered list of rules in the Common Expression Language; the first that is true decides.
-* `PythonPolicy` calls ``package.module:callable`` of the operator's own code.
+* `CelPolicy` evaluates an ordered list of rules in the Common Expression Language. The first matching rule decides.
+* `PythonPolicy` calls the operator's function ``package.module:callable``.
 
-Evidence comes from the proposer and may be hostile. It enters a rule as data only: no text in it is ever
-compiled, neither as an expression nor as a regular expression. It may still make rules take long, or end the
-process: a node has them evaluated in a child (`process`), which has the time limit.
+Evidence comes from the proposer and may be hostile. Rules receive it only as data: no part of it is ever compiled as an
+expression or a regular expression. Hostile evidence can still make rules slow or crash the process, so a node evaluates
+policies in a child process with a time limit (`worker`).
 """
 
 from __future__ import annotations
@@ -22,13 +21,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypedDict
 
-from replication._util.codec import read
+from replication._util.codec import from_builtins
 from replication._util.files import read_file
-from replication._util.limits import MAX_TEXT, shortened
+from replication._util.limits import MAX_TEXT, truncate_text
 from replication._util.toml import read_toml
 from replication.consensus import VoteValue
 from replication.errors import OperatorError
 from replication.policy.cel import Expression, ExpressionError, short_text
+from replication.policy.settings import PolicyKind
 
 if TYPE_CHECKING:
     import cel
@@ -36,19 +36,24 @@ if TYPE_CHECKING:
 
 MAX_POLICY_BYTES: Final = 256 * 1024
 MAX_RULES: Final = 256
-HOLD_SECONDS: Final = 60
+DENY_CACHE_SECONDS: Final = 60
 
 _VOTES: Final = (*(value.value for value in VoteValue), "none")
 _log = logging.getLogger(__name__)
 
 
 class PolicyError(OperatorError, reason="POLICY_INVALID"):
-    """A policy cannot be loaded: its file, a rule in it, or the named python callable is wrong."""
+    """A policy cannot be loaded.
+
+    The CEL policy file is unreadable or has an invalid rule, or the Python function cannot be imported. Correct the
+    file, rule or `policy.entry` that the message names, and check the result with `acp policy test`.
+    """
 
 
-class EndedHold(TypedDict):
-    """A hold that a release would end. `action` is quarantine, terminate or restrict. `pending` is true for a proposed
-    hold that is still being voted on.
+class ReleasedHold(TypedDict):
+    """A hold that a proposed release would end.
+
+    `action` is quarantine, terminate or restrict. `pending` is true for a proposed hold that is still being voted on.
     """
 
     proposal_id: str
@@ -58,44 +63,69 @@ class EndedHold(TypedDict):
 
 @dataclass(frozen=True, slots=True)
 class PolicyInput:
-    """What a policy sees of a proposal. `target` is "" if there is none; `voter` is the voter being asked.
-
-    `ends` lists the holds that a release would end, and is empty for other actions. It comes from the audit log,
-    whereas the evidence is only the proposer's claim.
-    """
+    """The proposal or tool call that a policy evaluates."""
 
     proposer: str
+    """The name of the voter that made the proposal, or of the enforcement point that requests a permit."""
     action: str
+    """The proposed action, such as "quarantine", or "permit" for a tool call."""
     target: str
+    """The target of the action, usually an agent's name, or "" if there is none."""
     evidence: Mapping[str, Any]
+    """The JSON object attached to the proposal. Treat it as untrusted input.
+
+    For a tool call, it has the keys `tool`, `arguments`, `context`, `enforcer`, `call_id` and `audience`, and in
+    `refusals` the number of the agent's recent calls that this voter denied.
+    """
     critical: bool
+    """Whether the action needs a supermajority and approvals from a commit quorum."""
     window_ms: int
+    """The proposal's voting window in milliseconds, or 0 if it has none."""
     expiry_ms: int
+    """The proposal's lifetime in milliseconds, or 0 if it sets none."""
     created_ms: int
+    """The time at which the proposal or permit request was created, in milliseconds since the Unix epoch."""
     voter: str
-    ends: Sequence[EndedHold] = ()
+    """The name of the voter whose policy is being evaluated."""
+    released_holds: Sequence[ReleasedHold] = ()
+    """The holds that a release would end, or an empty sequence for other actions.
+
+    Each hold has the keys `proposal_id`, `action` and `pending`. The list comes from the audit log, whereas the
+    evidence is only the proposer's claim.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class PolicyResult:
-    """A vote to cast, with the reason that goes into the record."""
+    """The vote that a policy casts, with its reason.
+
+    Raises:
+        ValueError: `deny_cache_seconds` is out of range.
+    """
 
     value: VoteValue
+    """The vote: `VoteValue.APPROVE`, `VoteValue.REJECT` or `VoteValue.ABSTAIN`."""
     reason: str = ""
-    hold_seconds: int = HOLD_SECONDS
-    """For how long a permit that is rejected stays so for the same agent, tool and arguments."""
+    """The explanation that is signed with the vote and stored in the audit log."""
+    deny_cache_seconds: int = DENY_CACHE_SECONDS
+    """The time for which a denied tool call stays denied without a new evaluation, from 0 to 86,400 seconds.
+
+    It applies to calls with the same agent, tool and arguments.
+    """
 
     def __post_init__(self) -> None:
-        if type(self.hold_seconds) is not int or not 0 <= self.hold_seconds <= 86_400:
-            raise ValueError(f"hold_seconds must be a whole number from 0 to 86400, not {self.hold_seconds!r:.80}")
+        if type(self.deny_cache_seconds) is not int or not 0 <= self.deny_cache_seconds <= 86_400:
+            raise ValueError(
+                f"deny_cache_seconds must be a whole number from 0 to 86400, not {self.deny_cache_seconds!r:.80}"
+            )
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnostic:
-    """Why a rule (numbered from 1), or the whole policy (None), could not be evaluated.
+    """The reason why a rule, or the whole policy, could not be evaluated.
 
-    `missing` is true when the evidence merely has no such key, which is normal in rules for several kinds of
-    evidence; false for an error that the policy's author should look at.
+    `rule` counts from 1, and is None for the whole policy. `missing` is true if the evidence only lacks a key, which is
+    normal when a policy handles several kinds of evidence. It is false for errors that the policy's author should fix.
     """
 
     rule: int | None
@@ -107,26 +137,32 @@ class Diagnostic:
 
 
 @dataclass(frozen=True, slots=True)
-class Judgment:
-    """A policy's result. `rule` is the number of the deciding rule, None for the default."""
+class Evaluation:
+    """The outcome of evaluating a policy once.
 
-    choice: PolicyResult | None
+    `result` is None if the policy casts no vote. `rule` is the number of the deciding rule, or None for the default.
+    """
+
+    result: PolicyResult | None
     rule: int | None = None
     diagnostics: tuple[Diagnostic, ...] = ()
 
 
-def undecided(problem: str) -> Judgment:
-    """The judgment of a policy that failed as a whole: no vote."""
-    return Judgment(None, diagnostics=(Diagnostic(None, problem),))
+def failed_evaluation(problem: str) -> Evaluation:
+    """Return the evaluation of a policy that failed as a whole and therefore casts no vote."""
+    return Evaluation(None, diagnostics=(Diagnostic(None, problem),))
 
 
 @dataclass(frozen=True, slots=True)
 class _RuleVote:
-    """The vote and reason of a rule or of the default, as written in the file."""
+    """The keys that a `[[rule]]` table and the `[default]` table of a CEL policy file have in common."""
 
     vote: str
+    """The vote to cast: "approve", "reject", "abstain", or "none" to cast no vote."""
     reason: str = ""
-    hold_seconds: int = HOLD_SECONDS
+    """The explanation that is stored in the audit log with the vote. Required unless `vote` is "none"."""
+    deny_cache_seconds: int = DENY_CACHE_SECONDS
+    """The time for which a denied tool call stays denied without a new evaluation, from 0 to 86,400 seconds."""
 
     def __post_init__(self) -> None:
         if self.vote not in _VOTES:
@@ -134,38 +170,46 @@ class _RuleVote:
         if len(self.reason) > MAX_TEXT:
             raise ValueError(f"reason must be text of at most {MAX_TEXT} characters, not {self.reason!r:.80}")
         if self.vote != "none" and not self.reason.strip():
-            raise ValueError("reason must say why; it goes into the record with the vote")
+            raise ValueError("reason must not be empty; it is stored in the audit log with the vote")
 
     @property
-    def choice(self) -> PolicyResult | None:
-        return None if self.vote == "none" else PolicyResult(VoteValue(self.vote), self.reason, self.hold_seconds)
+    def result(self) -> PolicyResult | None:
+        return None if self.vote == "none" else PolicyResult(VoteValue(self.vote), self.reason, self.deny_cache_seconds)
 
 
 @dataclass(frozen=True, slots=True)
 class _Rule(_RuleVote):
+    """One `[[rule]]` table of a CEL policy file."""
+
     when: str = ""
+    """The CEL condition under which the rule decides."""
 
 
 @dataclass(frozen=True, slots=True)
-class _CelRules:
+class _PolicyFile:
+    """The top-level tables of a CEL policy file."""
+
     rule: tuple[dict[str, Any], ...] = ()
+    """The rules, at most 256. The first rule whose condition is true decides."""
     default: dict[str, Any] | None = None
+    """The vote to cast if no rule matches. Without a default, the policy casts no vote."""
 
 
 class CelPolicy:
-    """An ordered list of rules, each an expression and what it chooses; the first that is true decides, else the
-    default, else nobody votes.
+    """An ordered list of CEL rules, of which the first match decides.
 
-    A rule that cannot be evaluated does not match and is reported. If the rule was one that would have
-    withheld approval, no later rule may approve either: the evidence that broke an enforcer must not profit from
-    it. A key that the evidence does not have is no such error: rules for other kinds of evidence fail on it
-    as a matter of course. Inside a loop it is one, since it may hide others (`Expression.is_broken`).
+    If no rule matches, the default applies; without a default, the policy casts no vote.
+
+    A rule that cannot be evaluated does not match and is reported. If that rule would have withheld approval, no later
+    rule may approve either, so that evidence which breaks a check gains nothing. A missing evidence key is not such an
+    error, because rules for other kinds of evidence routinely hit one. Inside a loop it is an error, because it may
+    hide others (`Expression.is_broken`).
     """
 
-    kind: Final = "cel"
+    kind: Final = PolicyKind.CEL
 
     def __init__(self, rules: tuple[tuple[Expression, PolicyResult | None], ...], default: PolicyResult | None) -> None:
-        # Not at the top, since it slows every node's start. Not in `judge`, where it would use up the CPU time limit.
+        # A top-level import would slow every node's startup, and one in `evaluate` would use up the CPU time limit.
         import cel
 
         self._context = cel.Context
@@ -179,97 +223,104 @@ class CelPolicy:
         selects = all(when.keys is not None for when in conditions)
         self._keys = {key for when in conditions for key in when.keys or ()} if selects else None
 
-    def judge(self, incident: PolicyInput) -> Judgment:
-        """Evaluate the rules in order; see the class."""
-        # Handing a value to the engine takes longer than evaluating a rule, so it gets only those that are read.
-        values = {name: getattr(incident, name) for name in self._variables}
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation:
+        """Evaluate the rules in order and return the first match, failing closed on errors."""
+        # Passing a value to the engine costs more than evaluating a rule, so pass only the values that rules read.
+        values = {name: getattr(policy_input, name) for name in self._variables}
         if self._keys and "evidence" in values:
-            values["evidence"] = {key: incident.evidence[key] for key in self._keys if key in incident.evidence}
+            values["evidence"] = {key: policy_input.evidence[key] for key in self._keys if key in policy_input.evidence}
         try:
             context = self._context(values)
         except Exception as error:
-            return undecided(f"evidence is not fit for rules: {short_text(error)}")
+            return failed_evaluation(f"the evidence cannot be converted to CEL values: {short_text(error)}")
         diagnostics: list[Diagnostic] = []
-        failed_enforcers: list[tuple[int, Expression]] = []
+        failed_checks: list[tuple[int, Expression]] = []
         rule = None
         chosen = self._default
-        for number, (when, choice) in enumerate(self._rules, 1):
+        for number, (when, result) in enumerate(self._rules, 1):
             matches, problem = _evaluate(number, when, context)
             if matches:
                 rule = number
-                chosen = choice
+                chosen = result
                 break
             if problem is not None:
                 diagnostics.append(problem)
-                if not _approves(choice):
-                    failed_enforcers.append((number, when))
-        for number, when in failed_enforcers:
+                if not _approves(result):
+                    failed_checks.append((number, when))
+        for number, when in failed_checks:
             if _approves(chosen) and when.is_broken(context):
-                message = f"approval withheld, because rule {number} before it could not be evaluated"
+                message = f"approval withheld because the earlier rule {number} could not be evaluated"
                 diagnostics.append(Diagnostic(rule, message))
                 chosen = None
-        return Judgment(chosen, rule, tuple(diagnostics))
+        return Evaluation(chosen, rule, tuple(diagnostics))
 
 
-def _approves(choice: PolicyResult | None) -> bool:
-    return choice is not None and choice.value is VoteValue.APPROVE
+def _approves(result: PolicyResult | None) -> bool:
+    return result is not None and result.value is VoteValue.APPROVE
 
 
 class PythonPolicy:
-    """Calls the operator's own code with the incident.
+    """A policy that calls the operator's Python function with the `PolicyInput`.
 
-    The callable returns a `PolicyResult`, a `VoteValue`, "approve", "reject", "abstain" or "none", a pair of such a word
-    and a reason, or None. An exception, any other result, or an exit it asks for means that nobody votes.
+    The function may return:
+
+    * a `PolicyResult` or a `VoteValue`;
+    * "approve", "reject", "abstain" or "none", alone or in a pair with a reason;
+    * None, to cast no vote.
+
+    If the function raises an exception, exits or returns anything else, the policy casts no vote.
     """
 
-    kind: Final = "python"
+    kind: Final = PolicyKind.PYTHON
     rules: Final = ()
 
     def __init__(self, function: Callable[[PolicyInput], object]) -> None:
         self._function = function
 
-    def judge(self, incident: PolicyInput) -> Judgment:
-        """Call the policy; see the class."""
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation:
+        """Call the policy function and convert its return value or exception to an evaluation."""
         try:
-            result = self._function(incident)
-        except BaseException as error:  # also SystemExit: the next incident would have to wait for a new process
-            return undecided(f"raised {type(error).__name__}: {short_text(error)}")
+            result = self._function(policy_input)
+        except BaseException as error:  # including SystemExit, to avoid restarting the worker
+            return failed_evaluation(f"raised {type(error).__name__}: {short_text(error)}")
         try:
-            return Judgment(_choice_of(result))
+            return Evaluation(_to_result(result))
         except ValueError as error:
-            return undecided(str(error))
+            return failed_evaluation(str(error))
 
 
 def load_python_policy(entry: str) -> PythonPolicy:
-    """The policy that ``package.module:callable`` names, from the interpreter's search path (PYTHONPATH, installed
-    packages). Raises PolicyError.
+    """Import the policy function ``package.module:callable`` from `PYTHONPATH` or the installed packages.
+
+    Raises:
+        PolicyError: The function cannot be imported, or is not a synchronous function.
     """
     module_name, _, path = entry.partition(":")
     try:
-        found: Any = importlib.import_module(module_name)
-    except BaseException as error:  # whatever the operator's module does when it is imported
+        function: Any = importlib.import_module(module_name)
+    except BaseException as error:  # importing the operator's module can raise anything
         raise PolicyError(
             f"policy.entry {entry!r:.120}: module {module_name} cannot be imported: {type(error).__name__}: "
             f"{short_text(error)}. It must be installed or on PYTHONPATH."
         ) from error
     for name in path.split("."):
-        found = getattr(found, name, None)
-        if found is None:
-            raise PolicyError(f"policy.entry {entry!r:.120}: module {module_name} has no {name!r:.80}")
-    if not callable(found):
-        raise PolicyError(f"policy.entry {entry!r:.120}: it is {type(found).__name__}, not a function")
-    if inspect.iscoroutinefunction(found):
-        raise PolicyError(f"policy.entry {entry!r:.120}: it is an async function; a policy must be a plain one")
-    return PythonPolicy(found)
+        function = getattr(function, name, None)
+        if function is None:
+            raise PolicyError(f"policy.entry {entry!r:.120}: module {module_name} has no attribute {name!r:.80}")
+    if not callable(function):
+        raise PolicyError(f"policy.entry {entry!r:.120} is a {type(function).__name__}, not a function")
+    if inspect.iscoroutinefunction(function):
+        raise PolicyError(f"policy.entry {entry!r:.120} is an async function; a policy must be synchronous")
+    return PythonPolicy(function)
 
 
 def load_cel_policy(path: Path) -> CelPolicy:
-    """Read and compile a file of rules. Raises PolicyError."""
+    """Read and compile a CEL policy file, raising `PolicyError` if it is unreadable or invalid."""
     return parse_cel_policy(read_rules(path), str(path))
 
 
 def read_rules(path: Path) -> str:
-    """The text of a file of rules. Raises PolicyError."""
+    """Return the text of a CEL policy file, raising `PolicyError` if it is unreadable."""
     try:
         return read_file(path, MAX_POLICY_BYTES, PolicyError, "Check policy.file in config.toml.").decode("utf-8")
     except UnicodeDecodeError as error:
@@ -277,32 +328,34 @@ def read_rules(path: Path) -> str:
 
 
 def parse_cel_policy(text: str, origin: str) -> CelPolicy:
-    """Compile the rules in `text` (TOML). Raises PolicyError: it names `origin`, and the rule and key at fault."""
-    found = read_toml(text, _CelRules, origin, PolicyError)
-    if len(found.rule) > MAX_RULES:
-        raise PolicyError(f"{origin} has {len(found.rule)} rules; at most {MAX_RULES} are allowed")
-    if not found.rule and found.default is None:
-        raise PolicyError(
-            f'{origin} has no rules and no default. To leave all votes to approvers, use kind = "manual".'
-        )
+    """Compile a CEL policy from TOML text.
+
+    Raises:
+        PolicyError: The policy is invalid. The message names `origin` and the offending rule and key.
+    """
+    document = read_toml(text, _PolicyFile, origin, PolicyError)
+    if len(document.rule) > MAX_RULES:
+        raise PolicyError(f"{origin} has {len(document.rule)} rules; at most {MAX_RULES} are allowed")
+    if not document.rule and document.default is None:
+        raise PolicyError(f'{origin} has no rules and no default. To cast all votes by hand, set kind = "manual".')
     default = None
     rules = []
-    place = "default"
+    location = "default"
     try:
-        if found.default is not None:
-            default = read(found.default, _RuleVote).choice
-        for number, table in enumerate(found.rule, 1):
-            place = f"rule {number}"
+        if document.default is not None:
+            default = from_builtins(document.default, _RuleVote).result
+        for number, table in enumerate(document.rule, 1):
+            location = f"rule {number}"
             if "default" in table:
-                raise ValueError("default belongs to the whole file; move it above the first [[rule]]")
-            rule = read(table, _Rule)
+                raise ValueError("default is a top-level key; move it above the first [[rule]]")
+            rule = from_builtins(table, _Rule)
             if not rule.when.strip():
-                raise ValueError("when must be given, as a CEL expression in quotes")
-            rules.append((Expression(rule.when), rule.choice))
+                raise ValueError("when is required and must be a CEL expression in quotes")
+            rules.append((Expression(rule.when), rule.result))
     except ExpressionError as error:
-        raise PolicyError(f"{origin}: {place}: when is not a usable CEL expression: {error}") from error
+        raise PolicyError(f"{origin}: {location}: when is not a valid CEL expression: {error}") from error
     except ValueError as error:
-        raise PolicyError(f"{origin}: {place}: {error}") from error
+        raise PolicyError(f"{origin}: {location}: {error}") from error
     return CelPolicy(tuple(rules), default)
 
 
@@ -314,41 +367,44 @@ def _evaluate(number: int, when: Expression, context: cel.Context) -> tuple[bool
     except ExpressionError as error:
         return False, Diagnostic(number, short_text(error))
     if not isinstance(result, bool):
-        return False, Diagnostic(number, f"gives {type(result).__name__} {short_text(result)}, not true or false")
+        return False, Diagnostic(
+            number, f"the condition returned {type(result).__name__} {short_text(result)}, not true or false"
+        )
     return result, None
 
 
-def _choice_of(result: object) -> PolicyResult | None:
+def _to_result(result: object) -> PolicyResult | None:
+    """Convert the return value of a Python policy, raising `ValueError` if it is not supported."""
     match result:
-        case tuple((str(vote), str(why))) if vote in _VOTES:
-            return None if vote == "none" else PolicyResult(VoteValue(vote), shortened(why))
+        case tuple((str(vote), str(explanation))) if vote in _VOTES:
+            return None if vote == "none" else PolicyResult(VoteValue(vote), truncate_text(explanation))
     if isinstance(result, PolicyResult):
-        value: object = result.value  # the operator's code need not keep to the types
+        value: object = result.value  # the operator's code may ignore the type annotations
         reason: object = result.reason
         if isinstance(value, VoteValue) and isinstance(reason, str):
-            return PolicyResult(value, shortened(reason), result.hold_seconds)
+            return PolicyResult(value, truncate_text(reason), result.deny_cache_seconds)
     if result is None or (isinstance(result, str) and result == "none"):
         return None
-    if isinstance(result, str) and result in _VOTES:  # a VoteValue is such a string too
+    if isinstance(result, str) and result in _VOTES:  # includes VoteValue members
         return PolicyResult(VoteValue(result))
     if inspect.iscoroutine(result):
         result.close()
     raise ValueError(
-        f"returned {type(result).__name__} {short_text(result)}; a policy returns a Choice, one of "
+        f"returned {type(result).__name__} {short_text(result)}; a policy must return a PolicyResult, one of "
         f"{', '.join(_VOTES)}, or None"
     )
 
 
-def report(origin: str, incident: PolicyInput, judgment: Judgment) -> None:
-    """Log a judgment's errors in at most one line, however many rules hostile evidence has broken."""
-    errors = [diagnostic for diagnostic in judgment.diagnostics if not diagnostic.missing]
+def log_evaluation_errors(origin: str, policy_input: PolicyInput, evaluation: Evaluation) -> None:
+    """Log the errors of an evaluation in at most one line, however many rules hostile evidence has broken."""
+    errors = [diagnostic for diagnostic in evaluation.diagnostics if not diagnostic.missing]
     if errors:
         _log.warning(
             "policy %s on %s of %s proposed by %s: %s%s",
             origin,
-            short_text(incident.action),
-            short_text(incident.target),
-            short_text(incident.proposer),
+            short_text(policy_input.action),
+            short_text(policy_input.target),
+            short_text(policy_input.proposer),
             errors[0],
             f" (and {len(errors) - 1} more)" if len(errors) > 1 else "",
         )

@@ -1,56 +1,90 @@
-"""The `[policy]` table of config.toml: which policy votes for a voter."""
+"""The `[policy]` table of `config.toml`, which selects the policy of a node's voter."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Final
 
-from replication._util.toml import refuse_setting, require_one_of
+from replication._util.toml import reject_setting, require_one_of
 from replication.consensus.model import is_action
 
-_POLICIES: Final = {"manual": (), "cel": ("file",), "python": ("entry",), "approvers": ("group", "approve", "reject")}
-"""Each kind of policy, and the keys that it needs."""
+
+class PolicyKind(StrEnum):
+    """The mechanism that decides how a voter votes."""
+
+    MANUAL = "manual"
+    """An operator casts each vote by hand."""
+    CEL = "cel"
+    """Rules in the Common Expression Language (CEL) decide."""
+    PYTHON = "python"
+    """A Python function decides."""
+    APPROVERS = "approvers"
+    """The voter follows the votes of a group of approvers."""
+
+
+_REQUIRED_KEYS: Final[dict[str, tuple[str, ...]]] = {
+    PolicyKind.MANUAL: (),
+    PolicyKind.CEL: ("file",),
+    PolicyKind.PYTHON: ("entry",),
+    PolicyKind.APPROVERS: ("group", "min_approvals", "min_rejections"),
+}
+"""The configuration keys that each kind of policy requires."""
 
 _ENTRY: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class PolicySettings:
-    """How the voter decides: `kind` manual, cel (rules in `file`, relative to the node directory), python (`entry`), or
-    approvers (the other keys: `ledger.approvers.ApproverPolicy`).
-    """
+    """The policy that decides how this node's voter votes."""
 
-    kind: str = "manual"
+    kind: PolicyKind = PolicyKind.MANUAL
+    """The kind of policy: "manual", "cel", "python" or "approvers"."""
     file: str | None = None
+    """The path of the CEL policy file, absolute or relative to the node directory. Required for kind "cel"."""
     entry: str | None = None
+    """The policy function as "package.module:callable". Required for kind "python".
+
+    The module must be installed or on the node's `PYTHONPATH`.
+    """
     group: str | None = None
-    approve: int | None = None
-    reject: int | None = None
-    changes: bool = False
+    """The group in the voting rules whose approvers the voter follows. Required for kind "approvers"."""
+    min_approvals: int | None = None
+    """The number of approvers (1 to 1,000) who must approve before the voter approves.
+
+    Required for kind "approvers".
+    """
+    min_rejections: int | None = None
+    """The number of approvers (1 to 1,000) who must reject before the voter rejects.
+
+    Required for kind "approvers".
+    """
+    vote_on_governance: bool = False
+    """Whether a policy of kind "approvers" also votes on changes to voters, approvers and voting rules."""
 
     def __post_init__(self) -> None:
-        require_one_of("kind", self.kind, _POLICIES)
-        for key, count in ("approve", self.approve), ("reject", self.reject):
+        require_one_of("kind", self.kind, _REQUIRED_KEYS)
+        for key, count in ("min_approvals", self.min_approvals), ("min_rejections", self.min_rejections):
             if count is not None and not 1 <= count <= 1000:
-                refuse_setting(key, count, "it must be a number of approvers, from 1 to 1000")
-        if self.changes and self.kind != "approvers":
-            refuse_setting("changes", self.changes, f'a policy of kind "{self.kind}" does not use it')
-        if self.group and not is_action(self.group):
-            refuse_setting("group", self.group, "it must be the name of a group in the cluster's rules")
-        for key in ("file", "entry", "group", "approve", "reject"):
-            value = getattr(self, key)
-            needed = key in _POLICIES[self.kind]
-            if needed != bool(value) or (not needed and value is not None):
-                refuse_setting(key, value, f'a policy of kind "{self.kind}" {"needs" if needed else "does not use"} it')
-        if self.file is not None and not self.file.isprintable():
-            refuse_setting(
-                "file", self.file, "it must be the path of a file, relative to the node's node directory or absolute"
+                reject_setting(key, count, "it must be a number of approvers, from 1 to 1000")
+        if self.vote_on_governance and self.kind != PolicyKind.APPROVERS:
+            reject_setting(
+                "vote_on_governance", self.vote_on_governance, f'a policy of kind "{self.kind}" does not use it'
             )
+        if self.group and not is_action(self.group):
+            reject_setting("group", self.group, "it must be the name of a group in the cluster's voting rules")
+        for key in ("file", "entry", "group", "min_approvals", "min_rejections"):
+            value = getattr(self, key)
+            needed = key in _REQUIRED_KEYS[self.kind]
+            if needed != bool(value) or (not needed and value is not None):
+                reject_setting(key, value, f'a policy of kind "{self.kind}" {"needs" if needed else "does not use"} it')
+        if self.file is not None and not self.file.isprintable():
+            reject_setting("file", self.file, "it must be a file path, absolute or relative to the node directory")
         if self.entry is not None and _ENTRY.fullmatch(self.entry) is None:
-            refuse_setting("entry", self.entry, 'it must be "package.module:callable"')
+            reject_setting("entry", self.entry, 'it must be "package.module:callable"')
 
     @property
-    def is_program(self) -> bool:
-        """Whether rules or code judge, in a process of their own. Otherwise approvers do."""
-        return self.kind in ("cel", "python")
+    def runs_in_worker(self) -> bool:
+        """Whether the policy is CEL or Python code, which runs in a worker process."""
+        return self.kind in (PolicyKind.CEL, PolicyKind.PYTHON)

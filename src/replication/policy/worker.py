@@ -1,12 +1,12 @@
-"""Runs a policy in a child process that can be killed.
+"""The evaluation of a policy in a child process that the node can kill.
 
 Hostile evidence can make a policy slow: one regular expression over 64 KiB can hold the GIL for ten seconds. A policy
-that exceeds `RULES_CPU_SECONDS` (CEL only) or `THINK_SECONDS` casts no vote. Its process is killed and restarted for
-the next incident, so a Python policy loses its in-memory state.
+that exceeds `RULES_CPU_SECONDS` (CEL only) or `EVALUATION_TIMEOUT_SECONDS` casts no vote. Its process is killed and
+restarted for the next input, so a Python policy loses its in-memory state.
 
-The way to the child and back costs more than most rules do. `InlineRules` spare it where the cost is known to be small.
+The round trip to the child costs more than most rules do. `InlineRules` avoids it if the cost is known to be small.
 
-Parent and child exchange JSON lines: the policy and its load result, then lists of incidents and of judgments.
+Parent and child exchange JSON lines: first the policy and its load result, then lists of inputs and of evaluations.
 """
 
 from __future__ import annotations
@@ -28,61 +28,66 @@ from msgspec.json import Decoder, encode
 
 from replication.policy.engine import (
     CelPolicy,
-    Judgment,
+    Evaluation,
     PolicyError,
     PolicyInput,
+    failed_evaluation,
     load_python_policy,
     parse_cel_policy,
     read_rules,
-    undecided,
 )
-from replication.policy.settings import PolicySettings
+from replication.policy.settings import PolicyKind, PolicySettings
 
 LOAD_SECONDS: Final = 30.0
-"""How long the start of the interpreter and the import of the operator's module may take."""
+"""The time limit for starting the worker's interpreter and importing the operator's module."""
 
-THINK_SECONDS: Final = 5.0
-"""Wall-clock limit for one incident."""
+EVALUATION_TIMEOUT_SECONDS: Final = 5.0
+"""The wall-clock time limit for evaluating one policy input."""
 
 RULES_CPU_SECONDS: Final = 0.25
-"""CPU time limit for all CEL rules on one incident. Typical rules need microseconds."""
+"""The CPU time limit for evaluating all CEL rules on one input. Typical rules need microseconds."""
 
-END_SECONDS: Final = 0.5
-"""Grace period before the child is killed."""
+STOP_GRACE_SECONDS: Final = 0.5
+"""The time that the worker process gets to exit before it is killed."""
 
-TELL_SECONDS: Final = 0.01
-"""Judgments made within this time are sent in one line."""
+FLUSH_SECONDS: Final = 0.01
+"""The interval within which the worker batches finished evaluations into one line."""
 
 MAX_LINE_BYTES: Final = 4 * 1024 * 1024
 
 INLINE_RULE_CHARACTERS: Final = 4096
-INLINE_INCIDENT_BYTES: Final = 2048
-"""The most that `InlineRules` take: of all conditions together, and of one incident."""
+"""The maximum total length of the conditions that `InlineRules` evaluates."""
+INLINE_INPUT_BYTES: Final = 2048
+"""The maximum encoded size of a policy input that `InlineRules` evaluates."""
 
-_read_incident: Final = Decoder(PolicyInput).decode
-_read_incidents: Final = Decoder(list[PolicyInput]).decode
+_read_input: Final = Decoder(PolicyInput).decode
+_read_inputs: Final = Decoder(list[PolicyInput]).decode
 
 
 class InlineRules:
-    """Short CEL rules without loops or patterns, to be evaluated in the caller's own process."""
+    """A short CEL policy without loops or patterns, which is cheap enough to evaluate in the node's own process."""
 
     def __init__(self, policy: CelPolicy) -> None:
         self._policy = policy
 
-    def judge(self, incident: PolicyInput) -> Judgment | None:
-        """What the child would say; None if the incident is so large that the child has to be asked."""
-        line = encode(incident)  # read as the child reads it, so that both judge the same values
-        return self._policy.judge(_read_incident(line)) if len(line) <= INLINE_INCIDENT_BYTES else None
+    def evaluate(self, policy_input: PolicyInput) -> Evaluation | None:
+        """Return the same evaluation as the worker would, or None if the input is too large to evaluate inline."""
+        line = encode(policy_input)  # decoded as in the worker, so that both see the same values
+        return self._policy.evaluate(_read_input(line)) if len(line) <= INLINE_INPUT_BYTES else None
 
 
 class PolicyProcess:
-    """The policy of a node's configuration; a relative file is looked up in `node_dir`, and read once.
+    """A node's configured policy, evaluated in a worker process.
+
+    A CEL policy file is read once. A relative path is resolved against `node_dir`.
 
     Raises:
-        PolicyError: the file cannot be read.
+        PolicyError: The policy file cannot be read.
     """
 
-    def __init__(self, settings: PolicySettings, node_dir: Path, *, timeout_seconds: float = THINK_SECONDS) -> None:
+    def __init__(
+        self, settings: PolicySettings, node_dir: Path, *, timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS
+    ) -> None:
         self.kind = settings.kind
         self.rules: tuple[str, ...] = ()
         """The condition of each CEL rule, in order; set by `start`. Empty for a Python policy."""
@@ -91,13 +96,16 @@ class PolicyProcess:
         self._source: dict[str, Any] = {"entry": settings.entry, "file": str(file), "seconds": timeout_seconds}
         if settings.entry is None:
             self._source["text"] = read_rules(file)
-        self._think_seconds = timeout_seconds
+        self._timeout_seconds = timeout_seconds
         self._process: asyncio.subprocess.Process | None = None
 
     @cached_property
     def inline(self) -> InlineRules | None:
-        """The same policy without the child, if its cost is bounded. The first use takes some tenths of a second."""
-        if self.kind != "cel":
+        """An in-process evaluator for the policy, or None if the policy's cost is unbounded.
+
+        The first access takes a few tenths of a second.
+        """
+        if self.kind != PolicyKind.CEL:
             return None
         policy = parse_cel_policy(self._source["text"], self.name)
         return (
@@ -105,10 +113,10 @@ class PolicyProcess:
         )
 
     async def start(self) -> None:
-        """Start the child and load the policy, unless it is running.
+        """Start the worker process and load the policy, unless the worker is already running.
 
         Raises:
-            PolicyError: it cannot be used, or does not come back from being imported.
+            PolicyError: The policy is invalid, or its import crashes or times out.
         """
         if self._process is not None:
             return
@@ -119,63 +127,66 @@ class PolicyProcess:
                 stdout=asyncio.subprocess.PIPE,
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
                 limit=MAX_LINE_BYTES,
-                start_new_session=True,  # Ctrl-C is for us, and we end this process
+                start_new_session=True,  # Ctrl-C goes to the node, which then stops the worker
             )
         except OSError as error:
-            raise PolicyError(f"{self.name}: no process can be started: {error.strerror}") from error
+            raise PolicyError(f"{self.name}: cannot start the policy worker: {error.strerror}") from error
         self._write(self._source)
-        problem = "the process ended while it was imported"
+        problem = "the worker process exited while importing the policy"
         try:
             async with asyncio.timeout(LOAD_SECONDS):
                 loaded = await self._read()
         except TimeoutError:
             loaded = None
-            problem = f"not imported within {LOAD_SECONDS:g} s"
+            problem = f"the policy was not imported within {LOAD_SECONDS:g} s"
         if loaded is None or loaded["problem"]:
             await self.end()
             raise PolicyError(f"{self.name}: {problem}" if loaded is None else loaded["problem"])
         self.rules = tuple(loaded["rules"])
 
-    async def judge(self, incidents: Sequence[PolicyInput]) -> list[Judgment]:
-        """Judgments in the order of `incidents`. If one times out or crashes the child, the list ends with it."""
-        found: list[Judgment] = []
+    async def evaluate(self, policy_inputs: Sequence[PolicyInput]) -> list[Evaluation]:
+        """Evaluate the policy on each input, and return the evaluations in order.
+
+        If an input causes a timeout or a crash, its failed evaluation is the last in the list.
+        """
+        evaluations: list[Evaluation] = []
         try:
             await self.start()
-            found, problem = await self._ask(incidents)
-            rest = incidents[len(found) :]
+            evaluations, problem = await self._send_batch(policy_inputs)
+            rest = policy_inputs[len(evaluations) :]
             if problem and len(rest) > 1:
-                for incident in rest:  # retry one by one, to find the one that fails
+                for policy_input in rest:  # retry individually to find the failing input
                     await self.start()
-                    answer, problem = await self._ask([incident])
-                    found += answer
+                    retried, problem = await self._send_batch([policy_input])
+                    evaluations += retried
                     if problem:
                         break
-        except PolicyError as error:  # it could be loaded before
+        except PolicyError as error:  # the policy loaded earlier, but fails on restart
             problem = str(error)
-        return [*found, undecided(problem)] if problem else found
+        return [*evaluations, failed_evaluation(problem)] if problem else evaluations
 
-    async def _ask(self, incidents: Sequence[PolicyInput]) -> tuple[list[Judgment], str]:
-        """The judgments received, and why the rest is missing ("" if none is)."""
-        found: list[Judgment] = []
+    async def _send_batch(self, policy_inputs: Sequence[PolicyInput]) -> tuple[list[Evaluation], str]:
+        """Send inputs to the worker, and return the evaluations received and the failure message, or ""."""
+        evaluations: list[Evaluation] = []
         try:
-            self._write(incidents)
-            while len(found) < len(incidents):
-                async with asyncio.timeout(self._think_seconds):
-                    answer = await self._read()
-                if answer is None:
-                    return found, _ending(await self.end())
-                found += convert(answer, list[Judgment])
+            self._write(policy_inputs)
+            while len(evaluations) < len(policy_inputs):
+                async with asyncio.timeout(self._timeout_seconds):
+                    response = await self._read()
+                if response is None:
+                    return evaluations, _describe_exit(await self.end())
+                evaluations += convert(response, list[Evaluation])
         except TimeoutError:
             await self.end()
-            return found, f"has not answered within {self._think_seconds:g} s, and was ended"
+            return evaluations, f"did not finish within {self._timeout_seconds:g} s and was killed"
         except BaseException:
-            await self.end()  # or the next incident would get an answer to this one
+            await self.end()  # otherwise the next input would receive this response
             raise
-        return found, ""
+        return evaluations, ""
 
     @property
     def cpu_seconds(self) -> float:
-        """CPU time that the process has used so far; 0 without one."""
+        """The CPU time that the worker process has used so far, or 0 if it is not running."""
         if self._process is None:
             return 0.0
         with suppress(OSError):
@@ -184,7 +195,7 @@ class PolicyProcess:
         return 0.0
 
     async def end(self) -> int | None:
-        """End the process; its exit code."""
+        """Stop the worker process and return its exit code, or None if it was not running."""
         process = self._process
         self._process = None
         if process is None:
@@ -192,7 +203,7 @@ class PolicyProcess:
         if process.stdin is not None:
             process.stdin.close()  # a healthy child exits at end of input
         with suppress(TimeoutError):
-            async with asyncio.timeout(END_SECONDS):
+            async with asyncio.timeout(STOP_GRACE_SECONDS):
                 return await process.wait()
         with suppress(ProcessLookupError):
             process.kill()
@@ -203,7 +214,7 @@ class PolicyProcess:
             self._process.stdin.write(encode(value) + b"\n")
 
     async def _read(self) -> Any:
-        """The next line of the process; None when it has ended."""
+        """Return the next JSON line from the worker process, or None if the process has exited."""
         if self._process is None or self._process.stdout is None:
             return None
         line = await self._process.stdout.readline()
@@ -211,40 +222,44 @@ class PolicyProcess:
 
 
 @contextmanager
-def judging(
-    settings: PolicySettings, node_dir: Path, timeout_seconds: float = THINK_SECONDS
-) -> Iterator[tuple[Callable[[PolicyInput], Judgment], Sequence[str]]]:
-    """Yield a blocking function that evaluates the policy, and its rules' conditions. Raises PolicyError."""
+def policy_evaluator(
+    settings: PolicySettings, node_dir: Path, timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS
+) -> Iterator[tuple[Callable[[PolicyInput], Evaluation], Sequence[str]]]:
+    """Start a policy worker, and yield a blocking evaluation function and the conditions of the policy's rules.
+
+    Raises:
+        PolicyError: The policy cannot be loaded.
+    """
     process = PolicyProcess(settings, node_dir, timeout_seconds=timeout_seconds)
     with asyncio.Runner() as runner:
         runner.run(process.start())
         try:
-            yield lambda incident: runner.run(process.judge([incident]))[0], process.rules
+            yield lambda policy_input: runner.run(process.evaluate([policy_input]))[0], process.rules
         finally:
             runner.run(process.end())
 
 
-def _ending(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
     if code == -signal.SIGPROF:
-        return f"needed more than {RULES_CPU_SECONDS:g} s of computing time, and was ended"
-    return f"ended its process (exit code {code})"
+        return f"exceeded the CPU time limit of {RULES_CPU_SECONDS:g} s and was killed"
+    return f"terminated its worker process (exit code {code})"
 
 
 # ---------------------------------------------------------------------------------------------------- the child process
 
 
 def _serve() -> None:
-    """Evaluate incidents until stdin is closed."""
-    questions = os.fdopen(os.dup(0), "rb")
-    answers = os.fdopen(os.dup(1), "wb")
+    """Evaluate policy inputs from standard input until it is closed."""
+    requests = os.fdopen(os.dup(0), "rb")
+    responses = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # keep the policy's own output out of the protocol
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
-    def say(value: object) -> None:
-        answers.write(encode(value) + b"\n")
-        answers.flush()
+    def send(value: object) -> None:
+        responses.write(encode(value) + b"\n")
+        responses.flush()
 
-    source = json.loads(questions.readline())
+    source = json.loads(requests.readline())
     try:
         policy = (
             load_python_policy(source["entry"])
@@ -252,25 +267,25 @@ def _serve() -> None:
             else parse_cel_policy(source["text"], source["file"])
         )
     except PolicyError as error:
-        say({"problem": str(error)})
+        send({"problem": str(error)})
         return
-    say({"problem": "", "rules": policy.rules})
-    for line in questions:
-        judgments = []
-        told = time.monotonic()
-        for incident in _read_incidents(line):
-            # These signals kill the process even inside native code. The second covers a parent that has died.
-            signal.setitimer(signal.ITIMER_PROF, RULES_CPU_SECONDS if policy.kind == "cel" else 0)
+    send({"problem": "", "rules": policy.rules})
+    for line in requests:
+        evaluations = []
+        flushed_at = time.monotonic()
+        for policy_input in _read_inputs(line):
+            # These signals kill the process even inside native code. The wall-clock timer covers a dead parent.
+            signal.setitimer(signal.ITIMER_PROF, RULES_CPU_SECONDS if policy.kind == PolicyKind.CEL else 0)
             signal.setitimer(signal.ITIMER_REAL, 2 * source["seconds"])
-            judgments.append(policy.judge(incident))
-            if time.monotonic() - told > TELL_SECONDS:
-                say(judgments)
-                judgments = []
-                told = time.monotonic()
+            evaluations.append(policy.evaluate(policy_input))
+            if time.monotonic() - flushed_at > FLUSH_SECONDS:
+                send(evaluations)
+                evaluations = []
+                flushed_at = time.monotonic()
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.setitimer(signal.ITIMER_REAL, 0)
-        if judgments:
-            say(judgments)
+        if evaluations:
+            send(evaluations)
 
 
 if __name__ == "__main__":

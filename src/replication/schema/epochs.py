@@ -1,11 +1,11 @@
-"""Epochs: the voters, executors and rules in force, and how they change.
+"""Epochs: the voters, executors and voting rules in force, and the changes that start a new epoch.
 
-Voters are ordered: the coordinator of view v is voter v mod n. *Executors* neither vote nor order; they sign receipts
-for decisions carried out. *Newcomers* are approved but count as voters only once they ask to join, because an absent
-voter would raise the quorum without contributing to it.
+Voters are ordered: the coordinator (leader) of view v is voter v mod n. *Executors* neither vote nor order commands;
+they sign receipts for the decisions that they execute. *Pending voters* have been approved, but become voters only when
+they request to join, because an absent voter would raise the quorum without contributing to it.
 
-A change is the evidence of a proposal with the action ``governance``, and takes effect when Q voters approve. Only
-`Join` needs no approval: a newcomer, or a voter that lost its disk, requests it with its own signature.
+A change is the evidence of a `governance` proposal, and takes effect when a commit quorum of voters approves it. Only
+`Join` needs no approval: a pending voter, or a voter that lost its disk, requests it with its own signature.
 """
 
 from __future__ import annotations
@@ -15,34 +15,51 @@ from functools import cached_property
 from typing import Final
 
 from replication._util.addresses import is_address
-from replication._util.codec import Digest, Form, Name, digest_of, signing_input
+from replication._util.codec import Digest, Name, TaggedStruct, digest_of, signing_input
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.rules import Electorate, Poll, VotingRules, commit_quorum, max_byzantine_faults
-from replication.crypto.keys import PUBLIC_KEY_SIZE, Signer, admit_public_key, verify
+from replication.crypto.keys import PUBLIC_KEY_SIZE, Signer, validate_public_key, verify
 from replication.errors import CallerError, OperatorError
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
 MAX_VOTERS: Final = 100
-"""Bounds the work per block and the size of certificates, which both grow with n."""
+"""The maximum number of voters, which bounds the work per block and the size of quorum certificates."""
 
 MAX_EXECUTORS: Final = 100
 
 MAX_WEIGHT: Final = 1_000_000
-"""Enough to state any share to six digits; totals stay within exact JSON numbers."""
+"""The maximum voting weight of one voter.
+
+It can express any share to six digits, and keeps total weights within the exact range of JSON numbers.
+"""
 
 
 class EpochError(OperatorError, ValueError, reason="VOTER_SET_REFUSED"):
-    """A voter, or a set of voters, is not legal."""
+    """A voter, an executor or the set of voters is invalid.
+
+    Typical causes are a duplicate name, key or address, a weight out of range, or a proof of possession that does not
+    verify. Correct the value that the message names.
+    """
 
 
 class ChangeError(CallerError, reason="GOVERNANCE_REFUSED"):
-    """A change cannot be made to this epoch."""
+    """A governance change cannot be applied to the current epoch.
+
+    The change names an unknown voter, reuses a name, key or address, would make the voting rules unsatisfiable, or has
+    no effect. Compare it with `acp admin voters list` and `acp admin rules show`, and propose a corrected change.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Voter:
-    """One voter: its name, raw Ed25519 public key, voting weight, and address as ``host:port``. `possession` is the
-    signature by which the owner of the key asked to be this voter (`prove_possession`).
+    """The identity of one voter.
+
+    Attributes:
+        id: The voter's name.
+        public_key: The raw Ed25519 public key.
+        possession: The key owner's signed consent to be this voter (see `prove_possession`).
+        weight: The voting weight.
+        address: The node's address as `host:port`.
     """
 
     id: Name
@@ -73,72 +90,75 @@ class ExecutorIdentity:
 
 def _require_key(owner: str, public_key: bytes) -> None:
     if owner in (".", ".."):
-        raise EpochError(f"{owner!r} cannot be a name: tools make a directory for each, and this one leads out of it")
+        raise EpochError(f"{owner!r} is not a valid name, because names are used as directory names")
     if len(public_key) != PUBLIC_KEY_SIZE:
         raise EpochError(f"public_key of {owner} must have {PUBLIC_KEY_SIZE} bytes, not {len(public_key)}")
 
 
 @dataclass(frozen=True)
 class Epoch:
-    """The voters of one epoch in the order in which they coordinate, with its executors, newcomers and rules.
+    """The voters of one epoch in coordinator order, with its executors, pending voters and voting rules.
 
-    Raises EpochError: no voter or too many, or two that share a name, key or address (one key with two votes would
-    break every quorum).
+    Raises:
+        EpochError: The number of voters or executors is out of range, or two identities share a name, key or address.
+            One key with two votes would break quorum intersection.
     """
 
     number: int
     voters: tuple[Voter, ...]
-    rules: Rules
+    rules: ClusterRules
     executors: tuple[ExecutorIdentity, ...] = ()
-    newcomers: tuple[Voter, ...] = ()
+    pending_voters: tuple[Voter, ...] = ()
     revision: int = 0
-    """How often the fields before this one have changed. Without it a change that is taken back would restore an
-    earlier digest, and both could be left out of the proof of a later epoch.
+    """The number of changes so far to the voters, rules, executors and pending voters.
+
+    Without this counter, reverting a change would restore an earlier digest, and both changes could be omitted from the
+    proof of a later epoch.
     """
 
     def __post_init__(self) -> None:
-        count = len(self.voters) + len(self.newcomers) if self.voters else 0
+        count = len(self.voters) + len(self.pending_voters) if self.voters else 0
         if not 1 <= count <= MAX_VOTERS or len(self.executors) > MAX_EXECUTORS:
             raise EpochError(
-                f"a cluster has 1 to {MAX_VOTERS} voters and at most {MAX_EXECUTORS} executors, not {count} and "
-                f"{len(self.executors)}"
+                f"a cluster must have 1 to {MAX_VOTERS} voters and at most {MAX_EXECUTORS} executors, got "
+                f"{count} voters and {len(self.executors)} executors"
             )
-        everyone: tuple[Voter | ExecutorIdentity, ...] = (*self.voters, *self.newcomers, *self.executors)
-        addresses = [voter.address.lower() for voter in (*self.voters, *self.newcomers) if voter.address]
-        for what, values in (
-            ("name", [one.id for one in everyone]),
-            ("public key", [one.public_key.hex() for one in everyone]),
+        identities: tuple[Voter | ExecutorIdentity, ...] = (*self.voters, *self.pending_voters, *self.executors)
+        addresses = [voter.address.lower() for voter in (*self.voters, *self.pending_voters) if voter.address]
+        for attribute, values in (
+            ("name", [identity.id for identity in identities]),
+            ("public key", [identity.public_key.hex() for identity in identities]),
             ("address", addresses),
         ):
             shared = next((value for value in values if values.count(value) > 1), None)
             if shared is not None:
-                raise EpochError(f"two of the cluster have the {what} {shared}; give each its own")
+                raise EpochError(f"two voters or executors share the {attribute} {shared}; each must have its own")
 
     def __contains__(self, voter_id: object) -> bool:
-        return voter_id in self._places
+        return voter_id in self._positions
 
     @cached_property
-    def _places(self) -> dict[str, int]:
-        return {voter.id: place for place, voter in enumerate(self.voters)}
+    def _positions(self) -> dict[str, int]:
+        return {voter.id: position for position, voter in enumerate(self.voters)}
 
     @cached_property
     def ids(self) -> tuple[str, ...]:
-        """Names of the voters, in their order."""
-        return tuple(self._places)
+        """The names of the voters, in coordinator order."""
+        return tuple(self._positions)
 
     @property
     def n(self) -> int:
-        """How many voters there are."""
+        """The number of voters."""
         return len(self.voters)
 
     @property
     def max_faulty(self) -> int:
-        """f: how many voters may be faulty."""
+        """The number of Byzantine voters that the epoch tolerates (f)."""
         return max_byzantine_faults(self.n)
 
     @property
     def quorum(self) -> int:
-        """Q: voters whose signatures make a certificate. n - f honest voters can always form one."""
+        """The number of signatures in a quorum certificate (Q), which n - f correct voters can always reach."""
         return commit_quorum(self.n)
 
     @cached_property
@@ -148,139 +168,158 @@ class Epoch:
 
     @cached_property
     def voting(self) -> VotingRules:
-        """How votes are counted."""
+        """The voting rules in the form that `consensus.rules` uses to count votes."""
         return self.rules.voting
 
-    def poll(self, action: str, target: str, proposer: str, rules: Rules | None = None) -> Poll:
-        """An empty poll for a new proposal. On membership changes the proposer's vote always counts: otherwise three
-        voters of four could not replace a lost fourth. `rules` are those of the epoch in which it was proposed.
+    def poll(self, action: str, target: str, proposer: str, rules: ClusterRules | None = None) -> Poll:
+        """Return an empty poll for a new proposal.
+
+        On governance proposals the proposer's vote always counts; otherwise three voters of four could not replace a
+        lost fourth. If given, `rules` are the voting rules of the epoch in which the proposal was made.
         """
         voting = self.voting if rules is None or rules is self.rules else rules.voting
         return Poll(self.electorate, voting, action, target, "" if action == GOVERNANCE else proposer)
 
     @cached_property
     def digest(self) -> str:
-        """SHA-256 over all fields except `number`, so a rejoin after a lost disk leaves it unchanged."""
-        return digest_of((self.voters, self.rules, self.executors, self.newcomers, self.revision))
+        """The SHA-256 of all epoch fields except `number`, so that a rejoin after disk loss leaves it unchanged."""
+        return digest_of((self.voters, self.rules, self.executors, self.pending_voters, self.revision))
 
     def get(self, voter_id: str) -> Voter | None:
-        """The voter with this name, or None."""
-        place = self._places.get(voter_id)
-        return None if place is None else self.voters[place]
+        """Return the voter with this name, or None."""
+        position = self._positions.get(voter_id)
+        return None if position is None else self.voters[position]
 
     def key(self, voter_id: str) -> bytes | None:
-        """Raw public key of a voter, or None if there is no such voter."""
+        """Return the raw public key of a voter, or None if there is no such voter."""
         voter = self.get(voter_id)
         return None if voter is None else voter.public_key
 
-    def newcomer(self, voter_id: str) -> Voter | None:
-        """The newcomer with this name, or None."""
-        return next((one for one in self.newcomers if one.id == voter_id), None)
+    def pending_voter(self, voter_id: str) -> Voter | None:
+        """Return the pending voter with this name, or None."""
+        return next((voter for voter in self.pending_voters if voter.id == voter_id), None)
 
-    def reporter_key(self, reporter: str) -> bytes | None:
-        """Raw public key of `reporter` if it may sign receipts, else None. Voters may only if there are no
-        executors.
+    def receipt_key(self, reporter: str) -> bytes | None:
+        """Return the raw public key of `reporter` if it may sign receipts, or None.
+
+        Voters may sign receipts only if the cluster has no executors.
         """
         reporters: tuple[Voter | ExecutorIdentity, ...] = self.executors or self.voters
-        return next((one.public_key for one in reporters if one.id == reporter), None)
+        return next((identity.public_key for identity in reporters if identity.id == reporter), None)
 
 
 # ------------------------------------------------------------------------------------------------------------ changes
 
 
-class Add(Form, frozen=True, tag="add"):
-    """Approve a newcomer, which becomes a voter when it joins."""
+class Add(TaggedStruct, frozen=True, tag="add"):
+    """A governance change that adds a pending voter, which becomes a voter when it joins."""
 
     voter: Voter
 
 
-class Remove(Form, frozen=True, tag="remove"):
-    """Remove a voter, newcomer or executor."""
+class Remove(TaggedStruct, frozen=True, tag="remove"):
+    """A governance change that removes a voter, pending voter or executor."""
 
     id: Name
 
 
-class Replace(Form, frozen=True, tag="replace"):
-    """Change the key, weight, address or name of voter `id`, keeping its position in the coordinator order."""
+class Replace(TaggedStruct, frozen=True, tag="replace"):
+    """A governance change to the key, weight, address or name of voter `id`.
+
+    The voter keeps its position in the coordinator order.
+    """
 
     id: Name
     voter: Voter
 
 
-class AddExecutor(Form, frozen=True, tag="addexecutor"):
-    """Add an executor."""
+class AddExecutor(TaggedStruct, frozen=True, tag="addexecutor"):
+    """A governance change that adds an executor."""
 
     executor: ExecutorIdentity
 
 
-class UpdateRules(Form, frozen=True, tag="updaterules"):
-    """Replace the rules."""
+class UpdateRules(TaggedStruct, frozen=True, tag="updaterules"):
+    """A governance change that replaces the voting rules."""
 
-    rules: Rules
+    rules: ClusterRules
 
 
-class Join(Form, frozen=True, tag="join"):
-    """Never proposed: a voter that lost its disk comes back, or a newcomer comes in. `incarnation` names its disk."""
+class Join(TaggedStruct, frozen=True, tag="join"):
+    """The epoch change by which a pending voter joins, or a voter rejoins after losing its disk.
+
+    A join is never proposed. `incarnation` identifies the voter's disk.
+    """
 
     id: Name
     incarnation: Digest
 
 
 Approvable = Add | Remove | Replace | AddExecutor | UpdateRules
-"""The changes that a ``governance`` proposal can carry as its evidence."""
+"""The changes that a `governance` proposal can contain as its evidence."""
 
 
 def apply_change(epoch: Epoch, change: Approvable | Join, nonce: str) -> Epoch:
-    """The next epoch. `nonce` is that of the genesis file.
+    """Return the epoch that results from a change.
 
-    Raises ChangeError when the change cannot be made: somebody unknown, or who is there already; a name, address or key
-    in use; a key that is weak or not proven; rules that nobody could satisfy; nothing that would change.
+    Args:
+        epoch: The current epoch.
+        change: The change to apply.
+        nonce: The nonce from the genesis file.
+
+    Raises:
+        ChangeError: The change names an unknown voter, reuses a name, address or key, has a weak or unproven key, makes
+            the voting rules unsatisfiable, or has no effect.
     """
     try:
         match change:
             case Add(voter):
                 admit(voter, nonce)
-                changed = replace(epoch, newcomers=(*epoch.newcomers, voter))
+                changed = replace(epoch, pending_voters=(*epoch.pending_voters, voter))
             case AddExecutor(executor):
                 admit(executor, nonce)
                 changed = replace(epoch, executors=(*epoch.executors, executor))
-            case Replace(old, voter):
-                if voter.public_key != epoch.key(old):
+            case Replace(replaced_id, voter):
+                if voter.public_key != epoch.key(replaced_id):
                     admit(voter, nonce)
-                changed = replace(epoch, voters=tuple(voter if one.id == old else one for one in epoch.voters))
-            case Remove(gone):
-                changed = _without(epoch, gone)
+                changed = replace(
+                    epoch, voters=tuple(voter if other.id == replaced_id else other for other in epoch.voters)
+                )
+            case Remove(removed_id):
+                changed = _without(epoch, removed_id)
             case UpdateRules(rules):
                 version = epoch.rules.protocol_version
                 if rules.protocol_version not in (version, version + 1):
-                    raise ChangeError(f"protocol_version is {version}, and can only stay so or rise by one")
+                    raise ChangeError(
+                        f"protocol_version must stay at {version} or rise by one, got {rules.protocol_version}"
+                    )
                 changed = replace(epoch, rules=rules)
-            case Join(who):
-                newcomer = epoch.newcomer(who)
-                if newcomer is not None:
-                    others = tuple(one for one in epoch.newcomers if one is not newcomer)
-                    voters = (*epoch.voters, newcomer)
+            case Join(voter_id):
+                pending_voter = epoch.pending_voter(voter_id)
+                if pending_voter is not None:
+                    others = tuple(other for other in epoch.pending_voters if other is not pending_voter)
+                    voters = (*epoch.voters, pending_voter)
                     revision = epoch.revision + 1
-                    epoch = replace(epoch, voters=voters, newcomers=others, revision=revision)
-                elif who not in epoch:
-                    raise ChangeError(f"{who} is neither a voter nor approved as one")
+                    epoch = replace(epoch, voters=voters, pending_voters=others, revision=revision)
+                elif voter_id not in epoch:
+                    raise ChangeError(f"{voter_id} is neither a voter nor a pending voter")
                 return replace(epoch, number=epoch.number + 1)
         if changed == epoch:
             if isinstance(change, Remove | Replace) and change.id not in epoch:
-                raise ChangeError(f"this would change nothing: there is no {change.id}")
-            raise ChangeError("this would change nothing: it is so already")
-        changed.rules.require_satisfiable(changed.ids, len(changed.newcomers))
+                raise ChangeError(f"the change would have no effect: there is no voter named {change.id}")
+            raise ChangeError("the change would have no effect: the cluster already has this configuration")
+        changed.rules.require_satisfiable(changed.ids, len(changed.pending_voters))
     except ValueError as error:
         raise ChangeError(str(error)) from error
     return replace(changed, number=epoch.number + 1, revision=epoch.revision + 1)
 
 
-def _without(epoch: Epoch, gone: str) -> Epoch:
+def _without(epoch: Epoch, removed_id: str) -> Epoch:
     return replace(
         epoch,
-        voters=tuple(one for one in epoch.voters if one.id != gone),
-        executors=tuple(one for one in epoch.executors if one.id != gone),
-        newcomers=tuple(one for one in epoch.newcomers if one.id != gone),
+        voters=tuple(identity for identity in epoch.voters if identity.id != removed_id),
+        executors=tuple(identity for identity in epoch.executors if identity.id != removed_id),
+        pending_voters=tuple(identity for identity in epoch.pending_voters if identity.id != removed_id),
     )
 
 
@@ -288,21 +327,25 @@ def _without(epoch: Epoch, gone: str) -> Epoch:
 
 
 def prove_possession(key: Signer, name: str, nonce: str) -> bytes:
-    """Signature by which the owner of `key` asks to be `name` in the cluster with this genesis nonce."""
+    """Sign the key owner's consent to be `name` in the cluster with this genesis nonce."""
     return key.sign(_possession(name, key.public_key, nonce))
 
 
-def admit(one: Voter | ExecutorIdentity, nonce: str) -> None:
-    """Validate a public key and its proof of possession. Without the proof, an attacker could register somebody else's
-    key under their own name and claim its signatures.
+def admit(identity: Voter | ExecutorIdentity, nonce: str) -> None:
+    """Validate the public key and proof of possession of a voter or executor.
 
-    Raises KeyRefusedError for a weak key, EpochError for a proof that does not verify for this name, key and nonce.
+    Without the proof, an attacker could register another party's key under the attacker's name and claim its
+    signatures.
+
+    Raises:
+        KeyRefusedError: The key is weak.
+        EpochError: The proof does not verify for this name, key and nonce.
     """
-    admit_public_key(one.public_key)
-    if not verify(one.public_key, one.possession, _possession(one.id, one.public_key, nonce)):
+    validate_public_key(identity.public_key)
+    if not verify(identity.public_key, identity.possession, _possession(identity.id, identity.public_key, nonce)):
         raise EpochError(
-            f"the proof of possession of {one.id} does not verify: the holder of the private key must sign for this "
-            "name, this public key and this cluster's nonce"
+            f"the proof of possession of {identity.id} does not verify: the holder of the private key must "
+            "sign this name, this public key and this cluster's nonce"
         )
 
 

@@ -1,130 +1,159 @@
-"""The genesis file: the JSON text that all nodes start from, and a verifier's root of trust.
+"""The genesis file: the JSON document that all nodes start from, and a verifier's root of trust.
 
-The cluster's id is the SHA-256 of the file, so any change makes another cluster, whose signatures are invalid here.
-Each content has exactly one legal encoding. Every public key and proof of possession is checked on each read.
+The cluster ID is the SHA-256 of the file, so any edit defines a different cluster with incompatible signatures. Each
+document has exactly one valid encoding. Every public key and proof of possession is checked whenever the file is
+parsed. `verify.genesis_file` reads the file from disk.
 """
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
 from replication._util.addresses import split_address
-from replication._util.codec import Digest, Form, MalformedError, Number, from_file, to_file
-from replication._util.files import read_file
-from replication._util.limits import MAX_GENESIS_BYTES
-from replication.crypto.pki import check_authority
+from replication._util.codec import Digest, MalformedError, Number, TaggedStruct, decode_pretty, encode_pretty
+from replication.crypto.pki import check_ca
 from replication.crypto.roles import CertificateError
-from replication.errors import OperatorError, naming
+from replication.errors import OperatorError
 from replication.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
 
 _FIRST_FORMAT: Final = b'"type": "genesis"\n}\n'
-"""The ending of genesis files in an obsolete format, whose clusters needed fewer approvals."""
+"""The last bytes of a genesis file in the obsolete format, whose clusters required fewer approvals."""
 
 
 class GenesisError(OperatorError, reason="GENESIS_REFUSED"):
-    """The genesis file cannot be used; the message names the place and says what to do."""
+    """The genesis file is unreadable, malformed or invalid.
+
+    Check the path, and copy the file again without editing it. If the cluster has not started yet, correct the value
+    that the message names.
+    """
 
 
-class Founders(Form, frozen=True, tag="genesis-2"):
-    """What the file says. `nonce` are 32 random bytes in hex, for which voters have proven that they own their keys;
-    `ca_certificate` the authority for transport certificates, as PEM.
+class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-2"):
+    """The fields of a genesis file.
+
+    Attributes:
+        nonce: 32 random bytes in hex, which every proof of possession in this cluster signs.
+        ca_certificate: The PEM certificate of the CA that issues the cluster's TLS certificates.
     """
 
     name: str
     created_ms: Number
     nonce: Digest
     voters: tuple[Voter, ...]
-    rules: Rules
+    rules: ClusterRules
     ca_certificate: str
     executors: tuple[ExecutorIdentity, ...] = ()
 
 
 @dataclass(frozen=True)
 class Genesis:
-    """A validated genesis file. `raw` are its exact bytes."""
+    """A validated genesis file, which identifies a cluster and is the root of trust for verification.
 
-    founders: Founders
+    Create instances with `load_genesis`.
+
+    Attributes:
+        document: The parsed fields, including the initial voters and voting rules.
+        raw: The exact bytes of the file.
+    """
+
+    document: GenesisDocument
     raw: bytes
 
     @cached_property
     def cluster(self) -> str:
-        """The cluster's id, in hex."""
+        """The cluster ID: the SHA-256 of the genesis file, in hex."""
         return sha256(self.raw).hexdigest()
 
     @cached_property
     def epoch(self) -> Epoch:
-        """Epoch 0."""
-        return Epoch(0, self.founders.voters, self.founders.rules, self.founders.executors)
+        """Epoch 0, with the initial voters, executors and voting rules."""
+        return Epoch(0, self.document.voters, self.document.rules, self.document.executors)
 
     @property
     def name(self) -> str:
-        return self.founders.name
+        """The display name of the cluster."""
+        return self.document.name
 
     @property
     def created_ms(self) -> int:
-        return self.founders.created_ms
+        """The creation time of the cluster, in milliseconds since the Unix epoch."""
+        return self.document.created_ms
 
     @property
     def nonce(self) -> str:
-        return self.founders.nonce
+        """The random hex value that binds proofs of possession to this cluster."""
+        return self.document.nonce
 
     @property
     def ca_certificate(self) -> bytes:
-        return self.founders.ca_certificate.encode()
-
-
-def load_genesis(path: str | os.PathLike[str]) -> Genesis:
-    """Read and validate a genesis file. Raises GenesisError; the message starts with the path."""
-    raw = read_file(path, MAX_GENESIS_BYTES, GenesisError)
-    with naming(path):
-        return parse_genesis(raw)
+        """The PEM certificate of the cluster's initial certificate authority (CA)."""
+        return self.document.ca_certificate.encode()
 
 
 def parse_genesis(raw: bytes) -> Genesis:
-    """Parse and validate the bytes of a genesis file. Raises GenesisError."""
+    """Parse and validate the contents of a genesis file.
+
+    Args:
+        raw: The bytes of `genesis.json`, obtained from a source that you trust.
+
+    Returns:
+        The validated genesis file.
+
+    Raises:
+        GenesisError: The file is malformed, has an obsolete format, or contains an invalid key, proof of possession or
+            voting rule.
+    """
     if raw.endswith(_FIRST_FORMAT):
         raise GenesisError(
-            "this cluster was made by an earlier version, in which fewer approvals were enough, so its record does not "
-            "count here. Make the cluster anew, in another directory: acp up or acp init, or acp enroll with its hosts"
+            "the genesis file was created by an earlier version that required fewer approvals, so its audit "
+            "log is not valid in this version. Create a new cluster in another directory with `acp up`, `acp "
+            "init` or `acp admin enroll`"
         )
     try:
-        founders = from_file(raw, Founders)
-        genesis = Genesis(founders, to_file(founders))
-        for voter in founders.voters:
-            admit(voter, founders.nonce)
-        for executor in founders.executors:
-            admit(executor, founders.nonce)
-        founders.rules.require_satisfiable(genesis.epoch.ids)
-        _require_own_names(founders.voters)
-        # Not its dates: a record is verified with this file long after the authority has expired.
-        check_authority(genesis.ca_certificate)
+        document = decode_pretty(raw, GenesisDocument)
+        genesis = Genesis(document, encode_pretty(document))
+        for voter in document.voters:
+            admit(voter, document.nonce)
+        for executor in document.executors:
+            admit(executor, document.nonce)
+        document.rules.require_satisfiable(genesis.epoch.ids)
+        _check_host_names(document.voters)
+        # The validity period is not checked, because audit logs are verified long after the CA has expired.
+        check_ca(genesis.ca_certificate)
     except (MalformedError, CertificateError, ValueError) as error:
-        raise GenesisError(f"{error}. Correct it before the cluster starts; afterwards it cannot change.") from error
-    if not 1 <= len(founders.name) <= MAX_NAME_LENGTH or not founders.name.isprintable():
-        raise GenesisError(f"name must be 1 to {MAX_NAME_LENGTH} printable characters")
+        raise GenesisError(
+            f"{error}. Fix the genesis file before starting the cluster; it cannot be changed afterward."
+        ) from error
+    if not 1 <= len(document.name) <= MAX_NAME_LENGTH or not document.name.isprintable():
+        raise GenesisError(
+            f"the cluster name must be 1 to {MAX_NAME_LENGTH} printable characters, got {document.name!r:.80}"
+        )
     return genesis
 
 
-def _require_own_names(voters: tuple[Voter, ...]) -> None:
-    """Refuse a voter whose host name is another voter's id: it would mislead operators."""
+def _check_host_names(voters: tuple[Voter, ...]) -> None:
+    """Reject a voter whose host name is another voter's ID, because that would mislead operators."""
     ids = {voter.id.lower(): voter.id for voter in voters}
     for voter in voters:
         host = split_address(voter.address)[0].lower() if voter.address else ""
         if ids.get(host, voter.id) != voter.id:
             raise GenesisError(
-                f"{voter.id} has the address {voter.address}, which bears the name of another voter, {ids[host]}"
+                f"{voter.id} has the address {voter.address}, whose host is the name of another voter, {ids[host]}"
             )
 
 
-def build_genesis(founders: Founders) -> bytes:
-    """The bytes of a new genesis file: the same for the same content, and known to parse. Raises GenesisError."""
-    raw = to_file(founders)
+def build_genesis(document: GenesisDocument) -> bytes:
+    """Encode a new genesis file deterministically, and check that the result parses.
+
+    Raises:
+        GenesisError: The document is invalid.
+    """
+    raw = encode_pretty(document)
     parse_genesis(raw)
     return raw

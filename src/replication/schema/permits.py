@@ -1,29 +1,32 @@
-"""Permits: the voters are asked before a tool call, and a commit quorum of signed "allow" allows it. Pure.
+"""The signed formats of permits, by which a commit quorum of voters allows one tool call.
 
-Permits do not conflict with each other, so they need neither an order nor a coordinator (Byzantine quorum systems:
-Malkhi and Reiter 1998; FastPay: Baudet, Danezis and Sonnino 2020). What was signed goes on record afterwards, as in
-Certificate Transparency (RFC 6962). The formats are described in `records.md`. The way of one call:
+Permits do not conflict with each other, so they need neither ordering nor a coordinator (see Byzantine quorum systems,
+Malkhi and Reiter 1998, and FastPay, Baudet, Danezis and Sonnino 2020). Signed verdicts are committed to the audit log
+afterward, as in Certificate Transparency (RFC 6962). `records.md` specifies the formats.
 
-    agents.permits    an enforcer makes a `PermitRequest`
-    client.permits    and sends it to all voters at once, on one stream each
-    node.permits      each voter has it judged (`policy.permits`), logs its verdict (`ledger.verdicts`) and signs it
-    verify.permits    whoever carries the call out checks the `Permit`; auditors check the logs against the record
+One tool call passes through these steps:
+
+1. An enforcement point creates a `PermitRequest` and sends it to all voters in parallel (`replication.permits`).
+2. Each node evaluates its policy, logs its verdict and signs it (`node.rpc.permit_service`).
+3. The audience checks the `Permit` before it runs the call (`verify.permits`).
+4. Auditors check the voters' verdict logs against the audit log (`verify.permits`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, Literal
+from enum import StrEnum
+from typing import Annotated, Any, Final
 
 from msgspec import Meta, Raw
 
 from replication._util.codec import (
+    CanonicalStruct,
     Digest,
-    Form,
     MalformedError,
     Name,
     Number,
-    Part,
+    TaggedStruct,
     cached,
     decode,
     digest_of,
@@ -32,49 +35,50 @@ from replication._util.codec import (
 )
 from replication._util.escape import printable
 from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, parse_canonical
-from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.families import AGENT_FORM, is_agent
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
-from replication.errors import CallerError
+from replication.errors import CanonicalJSONError, PermitDeniedError
 from replication.schema.epochs import MAX_VOTERS
 from replication.schema.records import MAX_ITEMS, Leaf, Signature
 
 MAX_REQUEST_BYTES: Final = 60 * 1024
-"""Of one request. It has to fit into the evidence of a proposal, in case approvers are wanted."""
+"""The maximum size of a permit request, which must fit into a proposal's evidence if it goes to approvers."""
 
 MAX_BATCH_BYTES: Final = 128 * 1024
-"""Of one message with requests, which a voter reads without a break."""
+"""The maximum size of one message of permit requests, which a node processes without yielding."""
 
 MAX_REASON: Final = 200
-"""Characters of the reason in an verdict. Each is kept for weeks, and shown to a language model."""
+"""The maximum length of a verdict's reason, in characters. Reasons are stored for weeks and shown to models."""
 
-MAX_UNRECORDED_MS: Final = 600_000
-"""A voter signs no verdicts while one that it signed so long ago is not on record."""
+MAX_UNCOMMITTED_VERDICT_MS: Final = 600_000
+"""The age in milliseconds of an uncommitted verdict at which a voter stops signing new verdicts."""
 
-VerdictValue = Literal["allow", "deny", "review"]
 Tool = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_.:/-]{1,128}\Z")]
 Agent = Annotated[str, Meta(max_length=256)]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
 
 
-class PermitDeniedError(CallerError, reason="PERMIT_DENIED"):
-    """The call must not be made. The message has the reasons, and is meant for the agent's model too."""
+class VerdictValue(StrEnum):
+    """One voter's answer to a permit request."""
 
-
-class PermitPendingError(PermitDeniedError, reason="PERMIT_PENDING"):
-    """The call waits for approvers, as the proposal `proposal_id`. Ask again with the same `call_id`."""
-
-    def __init__(self, message: str, proposal_id: str = "") -> None:
-        super().__init__(message)
-        self.proposal_id = proposal_id
+    ALLOW = "allow"
+    """The tool call may run."""
+    DENY = "deny"
+    """The tool call must not run."""
+    REVIEW = "review"
+    """The voter defers the tool call to approvers."""
 
 
 class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
-    """An enforcer asks whether an agent may call a tool.
+    """An enforcement point's request to allow one tool call by an agent.
 
-    `arguments` and `context` (what the enforcer says of the run) are the canonical JSON of objects. `call_id` tells equal
-    calls apart, and salts the digest. `audience` names who will take the permit; None is the enforcer itself, at once.
+    Attributes:
+        arguments: The tool's arguments, as the canonical JSON of an object.
+        context: The enforcement point's description of the agent's run, as the canonical JSON of an object.
+        call_id: An ID that distinguishes otherwise equal calls and salts the digest.
+        audience: The enforcement point that may redeem the permit. None means that the requester redeems it
+            immediately.
     """
 
     cluster: Digest
@@ -89,17 +93,20 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
 
     @cached
     def digest(self) -> str:
-        """Its leaf hash in hex, which names it in verdicts."""
+        """The hex leaf hash of the request, which identifies the request in verdicts."""
         return self.leaf.hex()
 
     @cached
     def subject(self) -> tuple[str, str, str, str, int]:
-        """What an verdict repeats of it."""
+        """The request fields that every verdict on the request repeats."""
         return self.digest, self.enforcer, self.agent, self.tool, min(self.requested_ms, 2**47)
 
     @property
     def evidence(self) -> dict[str, Any]:
-        """The call as rules and approvers see it. It has no time, so that asking again finds the same proposal."""
+        """The tool call as it is presented to policies and approvers.
+
+        The request time is omitted, so that a retry finds the same proposal.
+        """
         return {
             "enforcer": self.enforcer,
             "tool": self.tool,
@@ -111,14 +118,18 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
 
     @property
     def call(self) -> str:
-        """A digest of the call: the same whenever it is asked for, and whether rules or approvers allow it."""
+        """A digest of the tool call that is the same for every retry, whether policies or approvers allow the call."""
         return digest_of((self.agent, self.evidence))
 
 
 def read_request(raw: bytes) -> PermitRequest:
-    """Read a request. Raises MalformedError, also for arguments that two readers could understand differently."""
+    """Decode and validate a permit request.
+
+    Raises:
+        MalformedError: The request is invalid, or has arguments that two JSON parsers could read differently.
+    """
     if len(raw) > MAX_REQUEST_BYTES:
-        raise MalformedError(f"a request for a permit has at most {MAX_REQUEST_BYTES} bytes, not {len(raw)}")
+        raise MalformedError(f"a permit request must be at most {MAX_REQUEST_BYTES} bytes, got {len(raw)}")
     request = decode(raw, PermitRequest)
     if not is_agent(request.agent):
         raise MalformedError(f"the agent must be {AGENT_FORM}, not {request.agent!r:.80}")
@@ -128,9 +139,13 @@ def read_request(raw: bytes) -> PermitRequest:
 
 
 def read_object(raw: bytes) -> dict[str, Any]:
-    """Arguments or context of a call. Raises MalformedError unless `raw` is the canonical JSON of an object."""
+    """Decode the arguments or the context of a tool call.
+
+    Raises:
+        MalformedError: `raw` is not the canonical JSON of an object.
+    """
     try:
-        value = {} if raw == b"{}" else parse_canonical(raw, MAX_EVIDENCE_DEPTH - 1)  # evidence wraps it once more
+        value = {} if raw == b"{}" else parse_canonical(raw, MAX_EVIDENCE_DEPTH - 1)  # evidence adds one level
     except CanonicalJSONError as error:
         raise MalformedError(f"arguments and context must be canonical JSON (RFC 8785): {error!s:.200}") from error
     if not isinstance(value, dict):
@@ -139,35 +154,43 @@ def read_object(raw: bytes) -> dict[str, Any]:
 
 
 class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
-    """What one voter says to one request: leaf `number` of its log. It repeats what auditors search by."""
+    """One voter's verdict on one permit request, stored as leaf `number` of the voter's verdict log.
+
+    The verdict repeats the request fields by which auditors search.
+    """
 
     number: Number
     request: Digest
     enforcer: Name
     agent: Agent
     tool: Tool
-    requested_ms: Annotated[int, Meta(ge=0, le=2**47)]  # a date that can be printed
+    requested_ms: Annotated[int, Meta(ge=0, le=2**47)]  # bounded so that it formats as a date
     value: VerdictValue
     reason: Annotated[str, Meta(max_length=MAX_REASON)] = ""
 
     @classmethod
     def to(cls, request: PermitRequest, number: int, value: VerdictValue, reason: str) -> PermitVerdict:
-        """The verdict to a request. A reason that is too long is cut."""
+        """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters."""
         return cls(number, *request.subject, value, reason[:MAX_REASON])
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
-        """What it says of its request."""
+        """The request fields that the verdict repeats."""
         return self.request, self.enforcer, self.agent, self.tool, self.requested_ms
 
     def is_about(self, request: PermitRequest) -> bool:
-        """Whether it verdicts this request. One that is logged under another agent or tool does not count."""
+        """Return whether the verdict matches `request` in its digest and in all repeated fields.
+
+        A verdict that is logged under another agent or tool does not count.
+        """
         return self.subject == request.subject
 
 
-class VerdictBatch(Form, frozen=True, tag="verdictbatch"):
-    """What a voter signs: the RFC 6962 root over the verdicts of one turn. It names no epoch, since it binds the voter
-    to nothing else, and a change of the epoch must not void calls under way.
+class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
+    """The record that a voter signs for a batch of verdicts: their RFC 6962 root and their number.
+
+    The record has no epoch. It commits the voter to nothing else, and an epoch change must not invalidate calls in
+    flight.
     """
 
     cluster: Digest
@@ -180,8 +203,8 @@ class VerdictBatch(Form, frozen=True, tag="verdictbatch"):
         return signing_input("verdictbatch", self)
 
 
-class VerdictProof(Part, frozen=True):
-    """One verdict with its path to the signed root of its batch."""
+class VerdictProof(CanonicalStruct, frozen=True):
+    """One verdict with its Merkle path to the signed root of its batch."""
 
     verdict: PermitVerdict
     index: Number
@@ -190,7 +213,7 @@ class VerdictProof(Part, frozen=True):
     signature: Signature
 
     def verifies(self, cluster: str, public_key: bytes) -> bool:
-        """Whether the owner of this key has signed the verdict."""
+        """Return whether the verdict was signed with `public_key` for this cluster."""
         try:
             root = root_from_path(self.verdict.line, self.index, self.size, [bytes.fromhex(node) for node in self.path])
         except ValueError:
@@ -198,15 +221,15 @@ class VerdictProof(Part, frozen=True):
         return verify(public_key, self.signature, VerdictBatch(cluster, root.hex(), self.size).message)
 
 
-class SignedVerdicts(Form, frozen=True, tag="signedverdicts"):
-    """Verdicts of one voter under one signature."""
+class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
+    """A batch of one voter's verdicts under a single signature."""
 
     verdicts: Annotated[tuple[PermitVerdict, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
     signature: Signature
 
     @classmethod
     def by(cls, key: Signer, cluster: str, verdicts: tuple[PermitVerdict, ...]) -> SignedVerdicts:
-        """Sign them."""
+        """Sign `verdicts` as one batch."""
         root = Tree([verdict.leaf for verdict in verdicts]).root
         return cls(verdicts, key.sign(VerdictBatch(cluster, root.hex(), len(verdicts)).message))
 
@@ -215,7 +238,7 @@ class SignedVerdicts(Form, frozen=True, tag="signedverdicts"):
         return Tree([verdict.leaf for verdict in self.verdicts])
 
     def verifies(self, cluster: str, public_key: bytes) -> bool:
-        """Whether the owner of this key has signed exactly these verdicts."""
+        """Return whether exactly these verdicts were signed with `public_key` for this cluster."""
         batch = VerdictBatch(cluster, self._tree.root.hex(), len(self.verdicts))
         return verify(public_key, self.signature, batch.message)
 
@@ -224,13 +247,19 @@ class SignedVerdicts(Form, frozen=True, tag="signedverdicts"):
         return self._tree.hex_paths()
 
     def proof(self, index: int) -> VerdictProof:
-        """One verdict, without its neighbors."""
+        """Return a proof of the verdict at `index` that does not reveal the other verdicts."""
         return VerdictProof(self.verdicts[index], index, len(self.verdicts), self._paths[index], self.signature)
 
 
-class Permit(Form, frozen=True, tag="permit"):
-    """A request with the verdicts of voters, by name. It allows the call if a commit quorum of them is "allow", or if
-    `certificate` is the text of a decision's certificate that approves it.
+class Permit(TaggedStruct, frozen=True, tag="permit"):
+    """A quorum's signed approval of one tool call.
+
+    A permit is valid if a commit quorum of its verdicts is "allow", or if its decision certificate approves the call.
+
+    Attributes:
+        request: The permit request, which names the agent, the tool and the arguments.
+        verdicts: The signed verdicts, by voter name.
+        certificate: The text of the decision certificate if approvers granted the permit, otherwise "".
     """
 
     request: PermitRequest
@@ -239,23 +268,23 @@ class Permit(Form, frozen=True, tag="permit"):
 
     @property
     def arguments(self) -> dict[str, Any]:
-        """The arguments that were judged. Call the tool with these."""
+        """The tool arguments that the voters evaluated. Call the tool with exactly these arguments."""
         return read_object(bytes(self.request.arguments))
 
     @property
     def text(self) -> str:
-        """Its canonical JSON, one line: for its audience, or for a file that `acp permits --check` reads."""
+        """The permit as one line of canonical JSON, to send to its audience or to save for `acp permits --check`."""
         return encode(self).decode()
 
 
-def refusal(agent: str, tool: str, why: object) -> PermitDeniedError:
-    """The error for a call that must not be made."""
-    return PermitDeniedError(printable(f"{agent} may not call {tool}: {why}"))
+def permit_denied(agent: str, tool: str, reason: object) -> PermitDeniedError:
+    """Create the error that reports a denied tool call."""
+    return PermitDeniedError(printable(f"{agent} may not call {tool}: {reason}"))
 
 
-def reasons_of(said: Mapping[str, str]) -> str:
-    """What voters have said, each reason once, behind the names of those who gave it."""
+def summarize_reasons(reasons: Mapping[str, str]) -> str:
+    """Format the voters' reasons as one line, listing each distinct reason after the voters that gave it."""
     by_reason: dict[str, list[str]] = {}
-    for voter, reason in sorted(said.items()):
+    for voter, reason in sorted(reasons.items()):
         by_reason.setdefault(reason[: 2 * MAX_REASON], []).append(voter)
     return "; ".join(f"{', '.join(voters)}: {reason}" for reason, voters in by_reason.items())

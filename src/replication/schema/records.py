@@ -1,46 +1,48 @@
-"""The types of everything that is signed, ordered, stored, exported or verified.
+"""The data types that a cluster signs, orders, stores, exports and verifies.
 
-**Encoding.** A record's canonical JSON (RFC 8785) is what is signed, hashed, sent and stored; `forms.decode` refuses
-any other encoding. Hashes are 64 lower-case hex digits, signatures base64, times milliseconds since the Unix epoch.
+**Encoding.** A record is signed, hashed, sent and stored as canonical JSON (RFC 8785); `codec.decode` rejects any other
+encoding. Hashes are 64 lowercase hex digits, signatures are base64, and times are milliseconds since the Unix epoch.
 Tags, field names and defaults are part of the format, and `tests/vectors` pins them. Class names are not.
 
-**Signatures.** Ed25519 over DSSE's pre-authentication encoding (github.com/secure-systems-lab/dsse), with the record's
-tag in the payload type. The signer is outside the payload, so equal statements of several voters are one record with
-several signatures: `Signed` has one, `QuorumCertificate` a quorum's.
+**Signatures.** Records are signed with Ed25519 over the DSSE pre-authentication encoding
+(github.com/secure-systems-lab/dsse), with the record's tag in the payload type. The signer is not part of the payload,
+so several voters can sign the same record. `Signed` holds one signature, and `QuorumCertificate` holds those of a
+quorum.
 
-**No unsigned fields.** A signed value carries only what its signature commits to. Otherwise anyone who relays it could
-attach data that every node would store.
+**No unsigned fields.** A signed value contains only data that its signature covers. Otherwise any relay could attach
+data that every node would store.
 
-**Batching.** A ballot signs the RFC 6962 root of several votes, a batch that of several proposals. An `InclusionProof`
-proves one item without revealing the others.
+**Batching.** A ballot signs the RFC 6962 Merkle root of several votes, and a batch signs the root of several proposals.
+An `InclusionProof` proves one item without revealing the others.
 
-**Evidence can be erased.** A proposal signs a `SaltedDigest`. Text and salt (`Disclosure`) stand beside it, under no
-root and in no entry.
+**Erasable evidence.** A proposal signs only a `SaltedDigest` of its evidence. The text and the salt (`Disclosure`) are
+stored separately, outside all Merkle trees and audit entries.
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Iterable
+from enum import StrEnum
 from hashlib import sha256
-from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Generic, Literal, TypeGuard, TypeVar, overload
 
 from msgspec import Meta, Raw
 
 from replication._util.codec import (
+    CanonicalStruct,
     Digest,
-    Form,
     MalformedError,
     Name,
     Number,
-    Part,
+    TaggedStruct,
     cached,
     decode,
     digest_of,
     encode,
-    name_of,
     payload_type_of,
     signing_input,
+    type_tag,
 )
 from replication._util.limits import MAX_TEXT
 from replication.consensus.approval import GOVERNANCE
@@ -49,17 +51,20 @@ from replication.crypto.merkle import Tree, leaf_hash, root_from_path
 from replication.schema.epochs import MAX_VOTERS
 
 MAX_ITEMS: Final = 256
-"""Votes of a ballot, proposals of a batch: bounds the work behind one signature."""
+"""The maximum number of votes in a ballot or proposals in a batch, which bounds the work per signature."""
 
 
 MAX_ATTACHMENTS: Final = 4096
-"""Attachments of a block: more proposals with evidence do not fit into one."""
+"""The maximum number of disclosures attached to a block. More proposals with evidence would exceed the block size."""
 
-DEVICE_REQUEST_LIFE_MS: Final = 600_000
-"""The lifetime that clients give a request to add or remove a device. It covers reading the page and a short outage."""
+DEVICE_REQUEST_TTL_MS: Final = 600_000
+"""The lifetime that clients give a request to add or remove a device, in milliseconds.
+
+Ten minutes leave time to read the confirmation page and to survive a short outage.
+"""
 
 GENESIS_PARENT: Final = "0" * 64
-"""Parent of block 0."""
+"""The parent hash of block 0."""
 
 Text = Annotated[str, Meta(max_length=MAX_TEXT)]
 Salt = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
@@ -67,24 +72,30 @@ Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 RequestedBy = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9._-]{0,64}\Z")]
-"""The name in the certificate on whose order a voter acts; "" if on its own. Only the voter vouches for it."""
+"""The TLS certificate name of the client on whose behalf a voter acts, or "" if the voter acts on its own.
 
-Place = Annotated[str, Meta(pattern=r"\A(?:https?://[a-z0-9.:_\[\]-]{1,120})?\Z")]
-"""The origin (RFC 6454) of the console in which a key was made; "" for a key in a file."""
+Only the voter's signature backs this name.
+"""
+
+Origin = Annotated[str, Meta(pattern=r"\A(?:https?://[a-z0-9.:_\[\]-]{1,120})?\Z")]
+"""The web origin (RFC 6454) of the console that created a device key, or "" for a key stored in a file."""
 
 
 # -------------------------------------------------------------------------------------------------- proposals and votes
 
 
-class SaltedDigest(Form, frozen=True, tag="salted"):
-    """Evidence that can be erased: the SHA-256, and the length in bytes, of its `Disclosure` as canonical JSON."""
+class SaltedDigest(TaggedStruct, frozen=True, tag="salted"):
+    """A reference to erasable evidence: the SHA-256 and byte length of the canonical JSON of its `Disclosure`."""
 
     digest: Digest
     length: Number
 
 
-class Inline(Form, frozen=True, tag="inline"):
-    """Evidence that stays on record: a change of the epoch, which execution has to read, or the empty object."""
+class Inline(TaggedStruct, frozen=True, tag="inline"):
+    """Evidence that is stored permanently inside its proposal.
+
+    Only governance changes, which the state machine must read, and the empty object are stored inline.
+    """
 
     text: Raw
 
@@ -92,9 +103,11 @@ class Inline(Form, frozen=True, tag="inline"):
 NO_EVIDENCE: Final = Inline(Raw(b"{}"))
 
 
-class Disclosure(Form, frozen=True, tag="disclosure"):
-    """Evidence as canonical JSON, with 128 bits of salt: once both are erased, guesses cannot be tested against the
-    digest. (Term and construction are those of SD-JWT, RFC 9901.)
+class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
+    """A proposal's evidence as canonical JSON, together with 128 bits of salt.
+
+    After both are erased, an attacker cannot test guesses against the digest. The term and the construction come from
+    SD-JWT (RFC 9901).
     """
 
     evidence: Raw
@@ -102,46 +115,46 @@ class Disclosure(Form, frozen=True, tag="disclosure"):
 
     @cached
     def line(self) -> bytes:
-        """Its canonical JSON."""
+        """The canonical JSON of the disclosure."""
         return encode(self)
 
     @cached
     def salted(self) -> SaltedDigest:
-        """What a proposal signs in its place."""
+        """The salted digest that a proposal signs in place of this disclosure."""
         return SaltedDigest(sha256(self.line).hexdigest(), len(self.line))
 
 
 def evidence_text(evidence: SaltedDigest | Inline, disclosure: Disclosure | None = None) -> bytes | None:
-    """The JSON that a proposal's evidence stands for; None if that takes a disclosure, and this is not the one."""
+    """Return the JSON text of a proposal's evidence, or None if the required disclosure is missing or mismatched."""
     if isinstance(evidence, Inline):
         return bytes(evidence.text)
     return bytes(disclosure.evidence) if disclosure is not None and disclosure.salted == evidence else None
 
 
-class Leaf(Form, frozen=True, tag="leaf"):
-    """An item of a batch or ballot. It is signed through the Merkle root over all items."""
+class Leaf(TaggedStruct, frozen=True, tag="leaf"):
+    """Base class of items that are signed in groups, through the Merkle root of the group."""
 
     @cached
     def line(self) -> bytes:
-        """Its canonical JSON."""
+        """The canonical JSON of the item."""
         return encode(self)
 
     @cached
     def leaf(self) -> bytes:
-        """Its leaf hash (RFC 6962)."""
+        """The RFC 6962 leaf hash of the item."""
         return leaf_hash(self.line)
 
     @property
     def length(self) -> int:
-        """Bytes that it takes in a command, with what is attached to it."""
+        """The size of the item in a command, in bytes, including any attached evidence."""
         return len(self.line)
 
 
 class Proposal(Leaf, frozen=True, tag="proposal"):
-    """A voter asks for a decision. `evidence` stands for a JSON object; a window or expiry of 0 is none.
+    """A voter's request that the cluster decide on an action.
 
-    `digest` names it in votes, and covers everything it says. Only a release has `seen`: the release ends the holds on
-    its target that are numbered up to `seen` (`consensus.holds`).
+    `evidence` refers to a JSON object. A `window_ms` or `expiry_ms` of 0 sets no limit. Only a release sets `seen`: it
+    ends the holds on its target whose proposal number is at most `seen` (see `consensus.holds`).
     """
 
     proposer: Name
@@ -161,19 +174,20 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 
     @cached
     def digest(self) -> str:
-        """Its leaf hash in hex."""
+        """The hex leaf hash of the proposal, which covers all fields and identifies the proposal in votes."""
         return self.leaf.hex()
 
     @cached
     def content(self) -> str:
-        """Digest of the request without proposer, id and time; equal for a retry at any voter."""
+        """A digest of the proposal without its proposer, request ID and time, so that retries at any voter match."""
         return digest_of((self.action, self.target, self.evidence, self.window_ms, self.expiry_ms, self.seen))
 
 
 class Vote(Leaf, frozen=True, tag="vote"):
-    """One vote on the proposal with digest `proposal`. `revision` counts changes, where the rules allow them.
+    """One voter's vote on the proposal whose digest is `proposal`.
 
-    An early vote has the `height` of its agenda, and counts only in the block at that height. Other votes have 0.
+    `revision` counts vote changes, if the voting rules allow them. An early vote has the `height` of its agenda and
+    counts only in the block at that height. All other votes have height 0.
     """
 
     proposal: Digest
@@ -186,29 +200,38 @@ class Vote(Leaf, frozen=True, tag="vote"):
 
     @property
     def slot(self) -> tuple[str, int, int]:
-        """The position at which a correct voter signs at most one vote. Two votes in one slot are an equivocation."""
+        """The proposal, revision and height for which a correct voter signs at most one vote.
+
+        Two different votes in one slot are an equivocation.
+        """
         return self.proposal, self.revision, self.height
 
 
-# ----------------------------------------------------------------------------------------------------- what approvers sign
+# -------------------------------------------------------------------------------------- records signed by approvers
 
 
-class _Personal(Form, frozen=True, tag="personal"):
-    """Base of what an approver's device signs. It names no epoch: an approver cannot sign again whenever one ends."""
+class _ApproverRecord(TaggedStruct, frozen=True, tag="approverrecord"):
+    """Base class of the records that an approver's device signs.
+
+    These records have no epoch, because an approver cannot be expected to sign again whenever an epoch ends.
+    """
 
     cluster: Digest
     approver: Name
 
 
-class Device(_Personal, frozen=True, tag="device"):
-    """A new key claims to be this approver's. It signs the claim itself, as proof of possession."""
+class Device(_ApproverRecord, frozen=True, tag="device"):
+    """A claim that a new device key belongs to an approver, signed by that key as proof of possession."""
 
     label: Name
-    place: Place
+    origin: Origin
 
 
-class Approval(_Personal, frozen=True, tag="approval"):
-    """An approver's yes or no to the proposal with this digest. `signed_ms` is by the device's clock; no rule reads it."""
+class Approval(_ApproverRecord, frozen=True, tag="approval"):
+    """An approver's vote on the proposal whose digest is `proposal`.
+
+    `signed_ms` comes from the device's clock and is informational only.
+    """
 
     proposal: Digest
     value: Literal["approve", "reject"]
@@ -216,11 +239,11 @@ class Approval(_Personal, frozen=True, tag="approval"):
     signed_ms: Number
 
 
-class AddDevice(_Personal, frozen=True, tag="adddevice"):
+class AddDevice(_ApproverRecord, frozen=True, tag="adddevice"):
     """An approver's request to add a device.
 
-    `sequence` is that of the approver's item on the status list, so that the request cannot be replayed. The request is
-    refused after the block time `expires_ms`, so that a faulty voter cannot withhold it and submit it later.
+    `sequence` must match the approver's item on the status list, which prevents replay. The request is rejected after
+    the block time `expires_ms`, so that a faulty voter cannot withhold it and submit it later.
     """
 
     sequence: Number
@@ -228,7 +251,7 @@ class AddDevice(_Personal, frozen=True, tag="adddevice"):
     device: DeviceSigned[Device]
 
 
-class RemoveDevice(_Personal, frozen=True, tag="removedevice"):
+class RemoveDevice(_ApproverRecord, frozen=True, tag="removedevice"):
     """An approver's request to remove the device with this key. `sequence` and `expires_ms` are as in `AddDevice`."""
 
     sequence: Number
@@ -239,14 +262,14 @@ class RemoveDevice(_Personal, frozen=True, tag="removedevice"):
 if TYPE_CHECKING:
     import typing_extensions
 
-    P = typing_extensions.TypeVar("P", bound=_Personal, default=_Personal, covariant=True)
+    P = typing_extensions.TypeVar("P", bound=_ApproverRecord, default=_ApproverRecord, covariant=True)
 else:
     P = TypeVar("P", bound=Device | Approval | AddDevice | RemoveDevice)
 
-D = TypeVar("D", bound=_Personal)
+D = TypeVar("D", bound=_ApproverRecord)
 
 
-class DeviceSigned(Form, Generic[P], frozen=True, tag="devicesigned"):
+class DeviceSigned(TaggedStruct, Generic[P], frozen=True, tag="devicesigned"):
     """A record with the public key and the signature of a device."""
 
     record: P
@@ -255,20 +278,20 @@ class DeviceSigned(Form, Generic[P], frozen=True, tag="devicesigned"):
 
     @classmethod
     def by(cls, key: Signer, record: D) -> DeviceSigned[D]:
-        """Sign a record."""
+        """Sign a record with a device key."""
         return DeviceSigned(record, key.public_key, key.sign(message_of(record)))
 
     def verifies(self) -> bool:
-        """Whether `key` has signed the record. Only the list says whose key that is."""
+        """Return whether `key` signed the record. The caller must look up the key's owner in the status list."""
         return verify(self.key, self.signature, message_of(self.record))
 
 
-Statement = DeviceSigned[Approval | AddDevice | RemoveDevice]
-"""What an enrolled device can put on record."""
+DeviceStatement = DeviceSigned[Approval | AddDevice | RemoveDevice]
+"""A signed record that an enrolled device can submit to the audit log."""
 
 
-class EnrollApprover(Form, frozen=True, tag="enrollapprover"):
-    """Evidence of a membership proposal: from now on the approver has this device, and no other."""
+class EnrollApprover(TaggedStruct, frozen=True, tag="enrollapprover"):
+    """A governance change that enrolls an approver with one device, replacing any earlier devices."""
 
     device: DeviceSigned[Device]
 
@@ -277,14 +300,17 @@ class EnrollApprover(Form, frozen=True, tag="enrollapprover"):
         return self.device.record.approver
 
 
-class RemoveApprover(Form, frozen=True, tag="removeapprover"):
-    """Evidence of a membership proposal: take an approver off the list."""
+class RemoveApprover(TaggedStruct, frozen=True, tag="removeapprover"):
+    """A governance change that removes an approver and all of the approver's devices."""
 
     approver: Name
 
 
-def change_of_approvers(proposal: Proposal) -> EnrollApprover | RemoveApprover | None:
-    """What a membership proposal asks for, if it is about an approver. Such a change ends no epoch."""
+def approver_change(proposal: Proposal) -> EnrollApprover | RemoveApprover | None:
+    """Return the approver enrollment or removal that a proposal requests, or None for any other proposal.
+
+    Unlike other governance changes, these do not end the epoch.
+    """
     if proposal.action != GOVERNANCE:
         return None
     try:
@@ -293,18 +319,21 @@ def change_of_approvers(proposal: Proposal) -> EnrollApprover | RemoveApprover |
         return None
 
 
-# ------------------------------------------------------------------------------------------ what voters sign
+# ----------------------------------------------------------------------------------------- records signed by voters
 
 
-class Record(Form, frozen=True, tag="record"):
-    """Base of signed statements. Cluster and epoch prevent replay in another one."""
+class Record(TaggedStruct, frozen=True, tag="record"):
+    """Base class of signed records, whose cluster ID and epoch prevent replay in another cluster or epoch."""
 
     cluster: Digest
     epoch: Number
 
 
 class Batch(Record, frozen=True, tag="batch"):
-    """The signed part of a batch: RFC 6962 root, number (`size`) and bytes with disclosures (`length`)."""
+    """The signed summary of a batch of proposals.
+
+    `root` is their RFC 6962 root, `size` their number, and `length` their size in bytes including disclosures.
+    """
 
     root: Digest
     size: Number
@@ -312,29 +341,34 @@ class Batch(Record, frozen=True, tag="batch"):
 
 
 class Ballot(Record, frozen=True, tag="ballot"):
-    """The signed part of a ballot: RFC 6962 root and number (`size`) of its votes."""
+    """The signed summary of a ballot: the RFC 6962 root and the number (`size`) of its votes."""
 
     root: Digest
     size: Number
 
 
 class Close(Record, frozen=True, tag="close"):
-    """The proposer's request to end a vote before its window closes."""
+    """A proposer's request to end voting on its proposal before the voting window closes."""
 
     proposal: Digest
     requested_by: RequestedBy = ""
 
 
 class Relay(Record, frozen=True, tag="relay"):
-    """A voter brings an approver's statement to be ordered. It waits in that voter's share, and the voter signs it
-    again for a new epoch; so ordering knows nothing of approvers. The voter vouches for nothing in it.
+    """An approver's signed statement, wrapped by the voter that submits it for ordering.
+
+    The statement counts against that voter's mempool quota, and the voter signs it again in a new epoch. The ordering
+    layer therefore needs no knowledge of approvers. The voter's signature does not endorse the statement.
     """
 
-    statement: Statement
+    statement: DeviceStatement
 
 
 class Receipt(Record, frozen=True, tag="receipt"):
-    """A report on carrying out an approved decision. `outcome` is succeeded, failed or partial."""
+    """An executor's report on the execution of an approved decision.
+
+    `outcome` is "succeeded", "failed" or "partial".
+    """
 
     proposal: Digest
     outcome: str
@@ -343,14 +377,18 @@ class Receipt(Record, frozen=True, tag="receipt"):
 
 
 class Rejoin(Record, frozen=True, tag="rejoin"):
-    """A voter that lost its disk asks to be let back in; `incarnation` names its new disk."""
+    """A request to join the cluster, signed by a pending voter or by a voter that lost its disk.
+
+    `incarnation` identifies the voter's new disk.
+    """
 
     incarnation: Digest
 
 
 class VerdictRoot(Record, frozen=True, tag="verdictroot"):
-    """The RFC 6962 root over `size` answers of a voter to requests for permits, numbered from `first` on.
-    `interrupted`: the voter did not stop in good order, so answers after these may be lost.
+    """The RFC 6962 root over `size` consecutive permit verdicts of one voter, starting at number `first`.
+
+    `interrupted` is true if the node did not shut down cleanly, so that later verdicts may have been lost.
     """
 
     first: Number
@@ -370,7 +408,8 @@ class Propose(Record, frozen=True, tag="propose"):
 class Prepare(Record, frozen=True, tag="prepare"):
     """PREPARE: the signer has validated and executed the block, and prepares no other at this view and height.
 
-    It names the hash instead of the header, so that a prepare certificate cannot be mistaken for a commit certificate.
+    The record contains the block hash instead of the header, so that a prepare certificate cannot be mistaken for a
+    commit certificate.
     """
 
     view: Number
@@ -379,12 +418,12 @@ class Prepare(Record, frozen=True, tag="prepare"):
 
 
 class Suspect(Record, frozen=True, tag="suspect"):
-    """SUSPECT: the signer complains about the coordinator of `view`, but may still vote in it."""
+    """SUSPECT: the signer suspects that the coordinator of `view` has failed, but may still vote in that view."""
 
     view: Number
 
 
-class Lock(Part, frozen=True):
+class Lock(CanonicalStruct, frozen=True):
     """The block and view of a prepare certificate."""
 
     view: Number
@@ -392,8 +431,9 @@ class Lock(Part, frozen=True):
 
 
 class Timeout(Record, frozen=True, tag="timeout"):
-    """TIMEOUT: the signer votes no more in `view`. `height` is its last committed block; `lock` is its highest prepare
-    certificate for the next height.
+    """TIMEOUT: the signer has stopped voting in `view`.
+
+    `height` is the signer's last committed block, and `lock` is its highest prepare certificate for the next height.
     """
 
     view: Number
@@ -409,9 +449,10 @@ class NewView(Record, frozen=True, tag="newview"):
 
 
 class HeadAttestation(Record, frozen=True, tag="headattestation"):
-    """Up to `time_ms`, the signer had signed no COMMIT above this committed block.
+    """A voter's statement that, up to `time_ms`, it has signed no COMMIT above the given committed block.
 
-    `epoch`, and its digest `voters`, are those after the block: they differ from its header's if it ended an epoch.
+    `epoch` and its digest `voters` describe the state after the block. They differ from the values in the block's
+    header if the block ended an epoch.
     """
 
     voters: Digest
@@ -420,12 +461,18 @@ class HeadAttestation(Record, frozen=True, tag="headattestation"):
     time_ms: Number
 
 
-class Header(Form, frozen=True, tag="header"):
-    """What a block commits to. The view is not in it: a block that is proposed again keeps its hash.
+class Header(TaggedStruct, frozen=True, tag="header"):
+    """A block header, which commits to the block's commands, audit entries and resulting status list.
 
-    `voters` is the digest of who is in its epoch, `commands` that of its commands; `entries` is the RFC 6962 root over
-    the hashes of its audit entries; `size` and `head` are the length and the last hash of the audit chain after it,
-    and `state` is the root of the list after it (`listing`).
+    The header omits the view, so a block that is proposed again keeps its hash.
+
+    Attributes:
+        voters: The digest of the block's epoch (`Epoch.digest`).
+        commands: The SHA-256 of the block's commands.
+        entries: The RFC 6962 root over the hashes of the block's audit entries.
+        size: The number of entries in the audit log after the block.
+        head: The hash of the last audit entry after the block.
+        state: The root of the status list after the block.
     """
 
     cluster: Digest
@@ -445,8 +492,11 @@ class Header(Form, frozen=True, tag="header"):
         return digest_of(self)
 
 
-class Commit(Form, frozen=True, tag="commit"):
-    """COMMIT: the signer is locked on this block. A quorum of these makes it final and cosigns the record up to it."""
+class Commit(TaggedStruct, frozen=True, tag="commit"):
+    """COMMIT: the signer is locked on this block.
+
+    A quorum of COMMIT signatures makes the block final and cosigns the audit log up to the block.
+    """
 
     header: Header
     view: Number
@@ -485,7 +535,7 @@ Signable = (
     | HeadAttestation
 )
 
-if TYPE_CHECKING:  # "Signed" alone is of any of these
+if TYPE_CHECKING:  # Defaults let annotations use a bare `Signed` for any record type.
     R = typing_extensions.TypeVar("R", bound=Signable, default=Signable, covariant=True)
     Q = typing_extensions.TypeVar(
         "Q", bound=Prepare | Commit | HeadAttestation, default=Prepare | Commit, covariant=True
@@ -493,15 +543,18 @@ if TYPE_CHECKING:  # "Signed" alone is of any of these
     L = typing_extensions.TypeVar("L", bound=Proposal | Vote, default=Proposal | Vote, covariant=True)
 else:
     R = TypeVar("R", bound=Signable)
-    Q = TypeVar("Q", bound=Prepare | Commit)  # what is read where no kind is named: never FRESH
+    Q = TypeVar("Q", bound=Prepare | Commit)  # An unparameterized certificate never decodes as an attestation.
     L = TypeVar("L", bound=Proposal | Vote)
 
 S = TypeVar("S", bound=Signable)
 T = TypeVar("T", bound=Prepare | Commit)
 
 
-class Signed(Form, Generic[R], frozen=True, tag="signed"):
-    """One record, who signed it, and the signature. `Signed[Commit]` is read only where the record is a COMMIT."""
+class Signed(TaggedStruct, Generic[R], frozen=True, tag="signed"):
+    """A record together with its signer's name and signature.
+
+    Decoding as `Signed[Commit]` fails unless the record is a COMMIT, and likewise for the other record types.
+    """
 
     record: R
     signer: Name
@@ -509,46 +562,49 @@ class Signed(Form, Generic[R], frozen=True, tag="signed"):
 
     @classmethod
     def by(cls, signer: str, key: Signer, record: S) -> Signed[S]:
-        """Sign a record."""
+        """Sign a record with `key` in the name of `signer`."""
         return Signed(record, signer, key.sign(message_of(record)))
 
     def verifies(self, public_key: bytes) -> bool:
-        """Whether the signature is one of this key over the record."""
+        """Return whether the signature over the record is valid for `public_key`."""
         return verify(public_key, self.signature, message_of(self.record))
 
 
-class QuorumCertificate(Form, Generic[Q], frozen=True, tag="quorumcertificate"):
-    """A PREPARE, COMMIT or FRESH with the signatures of a commit quorum, by signer. Anyone can verify it."""
+class QuorumCertificate(TaggedStruct, Generic[Q], frozen=True, tag="quorumcertificate"):
+    """A PREPARE, COMMIT or head attestation with the signatures of a commit quorum, keyed by signer."""
 
     record: Q
     signatures: Annotated[dict[Name, Signature], Meta(min_length=1, max_length=MAX_VOTERS)]
 
     @property
     def statements(self) -> list[Signed[Q]]:
-        """The individual signed statements."""
+        """The quorum certificate split into one signed record per signer."""
         return [Signed(self.record, signer, signature) for signer, signature in self.signatures.items()]
 
     @property
     def dsse(self) -> dict[str, Any]:
-        """This certificate as a DSSE envelope, for other tools."""
+        """The quorum certificate as a DSSE envelope, for third-party tools."""
         signatures = [{"keyid": name, "sig": b64encode(sig).decode()} for name, sig in self.signatures.items()]
         payload = b64encode(encode(self.record)).decode()
-        kind = name_of(type(self.record))
+        kind = type_tag(type(self.record))
         return {"payload": payload, "payloadType": payload_type_of(kind), "signatures": signatures}
 
 
-def says(signed: Signed, kind: type[S]) -> TypeGuard[Signed[S]]:
-    """Whether the record is of this kind. Does not verify the signature."""
+@overload
+def has_type(signed: Signed, kind: type[S]) -> TypeGuard[Signed[S]]: ...
+
+
+@overload
+def has_type(signed: QuorumCertificate, kind: type[T]) -> TypeGuard[QuorumCertificate[T]]: ...
+
+
+def has_type(signed: Signed | QuorumCertificate, kind: type[Signable]) -> bool:
+    """Return whether the signed record is of the given class, without verifying any signature."""
     return isinstance(signed.record, kind)
 
 
-def proves(certificate: QuorumCertificate, kind: type[T]) -> TypeGuard[QuorumCertificate[T]]:
-    """Whether the certificate's record is of this kind. Does not verify the signatures."""
-    return isinstance(certificate.record, kind)
-
-
-class _SignedItems(Form, frozen=True, tag="signeditems"):
-    """What batches and ballots have in common: a signed root, and the items below it."""
+class _SignedItems(TaggedStruct, frozen=True, tag="signeditems"):
+    """Base class of batches and ballots: a list of items under one signed Merkle root."""
 
     if TYPE_CHECKING:
         statement: Signed[Batch | Ballot]
@@ -569,18 +625,18 @@ class _SignedItems(Form, frozen=True, tag="signeditems"):
         return _tree(self.items)
 
     @property
-    def is_rooted(self) -> bool:
+    def matches_root(self) -> bool:
         """Whether the items match the signed root and count."""
         return (self.record.root, self.record.size) == (self._tree.root.hex(), len(self.items))
 
-    def excerpt(self, index: int) -> InclusionProof[Any]:
-        """One item with its path to the signed root."""
+    def inclusion_proof(self, index: int) -> InclusionProof[Any]:
+        """Return the item at `index` together with its Merkle path to the signed root."""
         path = tuple(node.hex() for node in self._tree.path(index))
         return InclusionProof(self.items[index], index, path, self.statement)
 
 
 class SignedBatch(_SignedItems, frozen=True, tag="signedbatch"):
-    """Proposals of one voter under one signature."""
+    """A batch of one voter's proposals under a single signature."""
 
     statement: Signed[Batch]
     proposals: Annotated[tuple[Proposal, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
@@ -598,7 +654,7 @@ class SignedBatch(_SignedItems, frozen=True, tag="signedbatch"):
 
 
 class SignedBallot(_SignedItems, frozen=True, tag="signedballot"):
-    """Votes of one voter under one signature."""
+    """A ballot of one voter's votes under a single signature."""
 
     statement: Signed[Ballot]
     votes: Annotated[tuple[Vote, ...], Meta(min_length=1, max_length=MAX_ITEMS)]
@@ -618,8 +674,8 @@ Ordered = SignedBatch | SignedBallot | Signed[Close | Receipt | Relay | VerdictR
 """The commands that a block can hold, apart from `Equivocation`."""
 
 
-class InclusionProof(Form, Generic[L], frozen=True, tag="inclusionproof"):
-    """One item of a batch or ballot, proven by its path to the root that was signed."""
+class InclusionProof(TaggedStruct, Generic[L], frozen=True, tag="inclusionproof"):
+    """One item of a batch or ballot, with its Merkle path to the signed root."""
 
     item: L
     index: Number
@@ -627,8 +683,8 @@ class InclusionProof(Form, Generic[L], frozen=True, tag="inclusionproof"):
     signed: Signed[Batch | Ballot]
 
     @property
-    def is_proven(self) -> bool:
-        """Whether the path leads from the item to the signed root."""
+    def leads_to_root(self) -> bool:
+        """Whether the Merkle path leads from the item to the signed root. The signature is not checked."""
         record = self.signed.record
         if not isinstance(record, Batch if isinstance(self.item, Proposal) else Ballot):
             return False
@@ -639,11 +695,13 @@ class InclusionProof(Form, Generic[L], frozen=True, tag="inclusionproof"):
         return root.hex() == record.root
 
 
-class Block(Form, frozen=True, tag="block"):
-    """A batch of commands at one height. They stay text until their digest is found to be that of the header.
+class Block(TaggedStruct, frozen=True, tag="block"):
+    """A block header with the commands that the block orders.
 
-    `attachments` are those of its commands, in order. The header does not cover them: a block has all of them until it
-    is committed, and any or none afterwards.
+    The commands stay unparsed in `text` until their digest has been checked against the header.
+
+    `attachments` holds the disclosures of the commands, in order. The header does not cover them. A block must have all
+    of its attachments until it is committed; afterward any of them may be erased.
     """
 
     header: Header
@@ -652,7 +710,7 @@ class Block(Form, frozen=True, tag="block"):
 
     @staticmethod
     def text_of(commands: Iterable[bytes]) -> bytes:
-        """The canonical JSON of a block's commands."""
+        """Return the canonical JSON array of already encoded commands."""
         return b"[%b]" % b",".join(commands)
 
     @cached
@@ -662,7 +720,11 @@ class Block(Form, frozen=True, tag="block"):
 
     @cached
     def commands(self) -> tuple[bytes, ...]:
-        """Each as the canonical JSON of an `Ordered` or of evidence. Raises MalformedError."""
+        """The block's commands, each as the canonical JSON of an `Ordered` command or an `Equivocation`.
+
+        Raises:
+            MalformedError: `text` is not a canonical JSON array.
+        """
         return tuple(bytes(command) for command in decode(bytes(self.text), tuple[Raw, ...]))
 
     @property
@@ -677,48 +739,104 @@ class Block(Form, frozen=True, tag="block"):
 # -------------------------------------------------------------------------------------------------------- audit entries
 
 
-class Equivocation(Form, frozen=True, tag="equivocation"):
-    """Proof of misbehaviour: two conflicting statements or votes, both signed by `accused`."""
+class AuditEventType(StrEnum):
+    """The kind of event that an audit entry records."""
+
+    GENESIS = "genesis"
+    """The cluster was created. Only entry 0 has this type."""
+    PROPOSE = "propose"
+    """A proposal was opened."""
+    VOTE = "vote"
+    """A ballot with at least one counted vote was committed."""
+    APPROVAL = "approval"
+    """An approver voted on a proposal."""
+    TALLY = "tally"
+    """A proposal was decided."""
+    EXPIRED = "expired"
+    """A proposal expired before it was decided."""
+    EXECUTE = "execute"
+    """An executor submitted a receipt."""
+    EQUIVOCATION = "equivocation"
+    """A voter was proven to have signed two conflicting statements."""
+    GOVERNANCE = "governance"
+    """A change of voters, executors or voting rules took effect, or a voter joined. The epoch ends."""
+    COORDINATOR = "coordinator"
+    """A new coordinator took over."""
+    DEVICE = "device"
+    """An approver added or removed a device."""
+    VERDICTS = "verdicts"
+    """A voter committed the Merkle root of a segment of its permit verdict log."""
+
+
+class TallyCause(StrEnum):
+    """The reason why voting on a proposal ended."""
+
+    SETTLED = "settled"
+    """No outstanding vote could have changed the decision."""
+    WINDOW = "window"
+    """The voting window ended, and the votes cast so far were counted."""
+    CLOSED = "closed"
+    """The proposer closed the proposal early."""
+    EXPIRED = "expired"
+    """The proposal expired. The decision is `no_quorum`."""
+    RELEASED = "released"
+    """An approved release canceled the proposed hold. The decision is `no_quorum`."""
+    SUPERSEDED = "superseded"
+    """A conflicting governance change was approved first. The decision is `no_quorum`."""
+
+
+class Equivocation(TaggedStruct, frozen=True, tag="equivocation"):
+    """An equivocation proof: two conflicting statements or votes, both signed by `accused`."""
 
     accused: Name
     first: Signed | InclusionProof[Vote]
     second: Signed | InclusionProof[Vote]
 
 
-class Cast(Form, frozen=True, tag="cast"):
-    """A ballot on record. `proposals` names, for each vote, the proposal on which it counted; "" where it did not."""
+class CommittedBallot(TaggedStruct, frozen=True, tag="committedballot"):
+    """The data of a `vote` audit entry: a ballot and the effect of each vote.
+
+    For each vote, `proposals` has the ID of the proposal on which the vote counted, or "" if it did not count.
+    """
 
     ballot: SignedBallot
     proposals: tuple[str, ...]
 
 
-class Counted(Part, frozen=True):
-    """A vote in a tally, and the audit entry that has it."""
+class CountedVote(CanonicalStruct, frozen=True):
+    """A voter's vote in a tally, with the sequence number of the audit entry that contains the vote."""
 
     value: str
     entry: Number
 
 
-class CountedApproval(Part, frozen=True):
-    """An approver's word in a tally, the audit entry that has it, and the key, which is then theirs on the list."""
+class CountedApproval(CanonicalStruct, frozen=True):
+    """An approver's vote in a tally, with the sequence number of its audit entry and the signing device key.
+
+    The status list assigns the key to that approver at the time of the tally.
+    """
 
     value: str
     entry: Number
     key: PublicKey
 
 
-class Tally(Form, frozen=True, tag="tally"):
-    """The decision on a proposal. `cause` is what ended the vote: settled, window, closed, expired, released (a release
-    ended this proposed hold) or superseded (a conflicting membership change was approved first).
+class Tally(TaggedStruct, frozen=True, tag="tally"):
+    """The final vote count and decision on a proposal.
 
-    `votes` are as signed; `excluded` names those that count as abstentions, each with the evidence against its voter.
-    Weights are whole numbers, the threshold an exact fraction. `proposed_ms` is the block time of the proposal. `close`
-    is the proposer's wish to end the vote, where that is the cause.
+    Attributes:
+        proposed_ms: The block time at which the proposal was opened.
+        threshold_used: The approval threshold as an exact fraction. The weights are integers.
+        votes: The votes as they were signed, by voter.
+        excluded: The voters whose votes count as abstentions, each with the sequence number of the audit entry that
+            holds its equivocation proof.
+        close: The proposer's signed request to end voting, if `cause` is `closed`.
+        approvals: The approvers' votes, by approver.
     """
 
     proposal: Digest
     decision: str
-    cause: str
+    cause: TallyCause
     proposed_ms: Number
     approve_count: Number
     reject_count: Number
@@ -730,39 +848,40 @@ class Tally(Form, frozen=True, tag="tally"):
     reject_weight: Number
     threshold_used: str
     is_critical: bool
-    votes: dict[Name, Counted]
-    excluded: dict[Name, Number] = {}  # noqa: RUF012  # msgspec makes a new one for each
+    votes: dict[Name, CountedVote]
+    excluded: dict[Name, Number] = {}  # noqa: RUF012  # msgspec copies the default per instance
     close: Signed[Close] | None = None
     approvals: dict[Name, CountedApproval] = {}  # noqa: RUF012  # as above
 
 
-class Change(Form, frozen=True, tag="change"):
-    """A change of the epoch: of voters, executors or rules. `change` is the evidence of the proposal that approved
-    it.
+class ApprovedChange(TaggedStruct, frozen=True, tag="approvedchange"):
+    """The data of an audit entry that applies an approved change of voters, executors or voting rules.
+
+    `change` is the evidence of the approved proposal.
     """
 
     proposal: Digest
     change: Raw
 
 
-class Founding(Form, frozen=True, tag="founding"):
-    """The data of entry 0: the cluster's id."""
+class ClusterCreated(TaggedStruct, frozen=True, tag="clustercreated"):
+    """The data of audit entry 0, which contains the cluster ID."""
 
     cluster: Digest
 
 
-Data = Founding | InclusionProof[Proposal] | Cast | Tally | Signed | Equivocation | Change
+Data = ClusterCreated | InclusionProof[Proposal] | CommittedBallot | Tally | Signed | Equivocation | ApprovedChange
 
 
-class Entry(Part, frozen=True):
-    """One event of the audit chain. Its hash covers every field, and so all that came before.
+class Entry(CanonicalStruct, frozen=True):
+    """One event in the audit log, linked to all earlier entries by `prev_hash`.
 
-    `data` is what somebody signed, with the signature beside it, or what every node computes. `timestamp` is the
-    block's time in seconds, `proposal_id` and `actor_id` are empty where there is none.
+    `data` is either a signed record or a value that every node computes. `timestamp` is the block time in seconds.
+    `proposal_id` and `actor_id` are empty if they do not apply. The entry's hash covers every field.
     """
 
     sequence: Number
-    event_type: str
+    event_type: AuditEventType
     proposal_id: str
     actor_id: str
     data: Data
@@ -771,7 +890,7 @@ class Entry(Part, frozen=True):
 
     @cached
     def line(self) -> bytes:
-        """Its canonical JSON: what is hashed, stored and exported."""
+        """The canonical JSON of the entry, which is hashed, stored and exported."""
         return encode(self)
 
     @cached
@@ -780,18 +899,21 @@ class Entry(Part, frozen=True):
 
     @property
     def time_ms(self) -> int:
-        """The time of its block."""
+        """The time of the entry's block, in milliseconds since the Unix epoch."""
         return round(self.timestamp * 1000)
 
 
 def seconds(time_ms: int) -> int | float:
-    """Milliseconds as an entry's timestamp. Whole seconds become an int, since RFC 8785 writes 1.0 as 1."""
+    """Convert milliseconds to the seconds of an audit entry's timestamp.
+
+    Whole seconds become an int, because RFC 8785 writes 1.0 as 1.
+    """
     return time_ms / 1000 if time_ms % 1000 else time_ms // 1000
 
 
-def message_of(record: Signable | _Personal) -> bytes:
-    """The bytes that a signature over a record covers."""
-    return signing_input(name_of(type(record)), record)
+def message_of(record: Signable | _ApproverRecord) -> bytes:
+    """Return the bytes that a signature over `record` covers."""
+    return signing_input(type_tag(type(record)), record)
 
 
 def _tree(items: tuple[Leaf, ...]) -> Tree:

@@ -1,13 +1,14 @@
-"""The list: what holds after a block, under the one root `Header.state`.
+"""The status list: the holds, pending actions and approvers after a block, under the root `Header.state`.
 
-Its items are holds, decisions that are due, and approvers with their keys. They lie in 256 buckets, by the first byte of
-the SHA-256 of their names. A bucket is the canonical JSON of its items, sorted by `Key`, and the root is that of RFC
-6962 over the digests of the buckets. So one bucket proves what is decided about a name, and also that nothing is.
+Items are distributed over 256 buckets by the first byte of the SHA-256 of their names. A bucket is the canonical JSON
+of its items, sorted by `Key`, and the root is the RFC 6962 root over the bucket digests. One bucket therefore proves
+which items exist for a name, and also that none exist.
 
-Names can be chosen to fall into one bucket. So one with more than `MAX_BUCKET_ITEMS` is split into 16 by the next hex
-digit of the hash, and holds only their digests: no file outgrows its readers, and no decision is refused for room.
+An attacker can choose names that fall into one bucket. A bucket with more than `MAX_BUCKET_ITEMS` items is therefore
+split into 16 branches by the next hex digit of the hash, and holds only their digests. No file exceeds the size that
+readers accept, and no decision is rejected for lack of space.
 
-This module has the form only. What puts an item on the list is a rule: `ledger.rulebook` and `verify.replay`.
+This module defines only the format. The rules that add and remove items are in `ledger.apply` and `verify.replay`.
 """
 
 from __future__ import annotations
@@ -20,24 +21,40 @@ from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta
 
-from replication._util.codec import Digest, Form, Name, Number, Part, cached, decode, encode, name_of
-from replication._util.limits import number_of
+from replication._util.codec import (
+    CanonicalStruct,
+    Digest,
+    Name,
+    Number,
+    TaggedStruct,
+    cached,
+    decode,
+    encode,
+    type_tag,
+)
+from replication._util.limits import parse_proposal_id
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.crypto.merkle import leaf_hash, node_hash
-from replication.schema.records import Inline, Place, PublicKey, SaltedDigest
+from replication.schema.records import Inline, Origin, PublicKey, SaltedDigest
 
 BUCKETS: Final = 256
 BRANCHES: Final = 16
 
 MAX_BUCKET_ITEMS: Final = 1024
-"""Ordinary names reach this in a list of a quarter of a million."""
+"""The number of items above which a bucket is split. Ordinary names reach it at about 250,000 items in total."""
 
 MAX_RESTRICTIONS: Final = 256
-"""Restrictions on one target. All items of a name share a bucket, which no split can make smaller."""
+"""The maximum number of restrictions on one target.
+
+All items with one name share a bucket, so splitting cannot bound their number.
+"""
 
 
-class _Listed(Form, frozen=True, tag="decision"):
-    """An approved proposal, with its digest, and the sequence number and block time of its tally."""
+class _DecisionItem(TaggedStruct, frozen=True, tag="decision"):
+    """Base class of status list items that result from an approved proposal.
+
+    `proposal` is the proposal's digest. `sequence` and `time_ms` are the sequence number and block time of its tally.
+    """
 
     action: str
     target: str
@@ -48,15 +65,16 @@ class _Listed(Form, frozen=True, tag="decision"):
 
     @property
     def number(self) -> int:
-        """The position of its proposal among all proposals, from 1."""
-        return number_of(self.proposal_id)
+        """The number of the item's proposal, counting all proposals from 1."""
+        return parse_proposal_id(self.proposal_id)
 
 
-class Hold(_Listed, frozen=True, tag="hold"):
-    """A quarantine, terminate or restrict that is in force. `restriction` identifies the evidence of a restrict.
+class Hold(_DecisionItem, frozen=True, tag="hold"):
+    """An approved quarantine, terminate or restrict that is in force.
 
-    The list has every restriction on a target, but only its highest-numbered quarantine and terminate: a release that
-    ends one of those also ends all with lower numbers.
+    `restriction` identifies the evidence of a restrict. The status list has every restriction on a target, but only the
+    highest-numbered quarantine and terminate, because a release that ends one of those also ends all lower-numbered
+    ones.
     """
 
     proposer: Name
@@ -72,68 +90,78 @@ class Hold(_Listed, frozen=True, tag="hold"):
         return self.target
 
 
-class PendingAction(_Listed, frozen=True, tag="pendingaction"):
-    """A decision that is still to be carried out."""
+class PendingAction(_DecisionItem, frozen=True, tag="pendingaction"):
+    """An approved decision that no executor has yet executed successfully."""
 
     @property
     def name(self) -> str:
-        return self.proposal_id  # not the target: many decisions about one agent would fill one bucket
+        return self.proposal_id  # Keying by target would put all decisions about one agent in one bucket.
 
 
-class ListedDevice(Part, frozen=True):
-    """A device's Ed25519 key. `places` are the consoles that can use it, or could have made it (`ledger.approvers`)."""
+class EnrolledDevice(CanonicalStruct, frozen=True):
+    """An approver's device on the status list, identified by its Ed25519 key.
+
+    `trust_domains` are the origins of the consoles that can use the key or could have created it (see
+    `ledger.devices`).
+    """
 
     key: PublicKey
     label: Name
-    places: tuple[Place, ...]
+    trust_domains: tuple[Origin, ...]
 
 
-class Approver(Form, frozen=True, tag="approver"):
-    """An approver with their devices, oldest first. `sequence` is that of the entry which last changed them; `added`
-    counts the devices that they have added since their enrollment.
+class Approver(TaggedStruct, frozen=True, tag="approver"):
+    """An enrolled approver and the approver's devices, oldest first.
+
+    `sequence` is the number of the audit entry that last changed the approver. `added` counts the devices added since
+    enrollment.
     """
 
     name: Name
-    devices: tuple[ListedDevice, ...]
+    devices: tuple[EnrolledDevice, ...]
     sequence: Number
     added: Number
 
-    def device(self, key: bytes) -> ListedDevice | None:
-        """The device with this key."""
-        return next((one for one in self.devices if one.key == key), None)
+    def device(self, key: bytes) -> EnrolledDevice | None:
+        """Return the approver's device with this public key, or None."""
+        return next((device for device in self.devices if device.key == key), None)
 
 
-def count_places(devices: Iterable[tuple[str, ...]]) -> int:
-    """How many places an attacker needs at least, to sign with devices of different approvers that have these `places`.
+def count_trust_domains(devices: Iterable[tuple[str, ...]]) -> int:
+    """Return a lower bound on the trust domains that an attacker must compromise to sign with all given devices.
 
-    Counts devices that have no place in common. Greedy, so it may count too few where devices have several places, but
-    never too many. (The exact number is a minimum hitting set, which is NP-hard.) Ports of one host are one place.
+    The function greedily counts devices that share no trust domain. It may undercount if devices have several trust
+    domains, but never overcounts. (The exact number is a minimum hitting set, which is NP-hard.) All ports of one host
+    are one trust domain.
+
+    Args:
+        devices: The trust domains of each device. The devices belong to different approvers.
     """
-    taken: set[str] = set()
+    counted: set[str] = set()
     count = 0
-    hosts = (sorted({re.sub(r"^\w+://|:\d*$", "", place) for place in places}) for places in devices)
-    for places in sorted(hosts, key=lambda places: (len(places), places)):
-        if taken.isdisjoint(places):
-            taken.update(places)
+    hosts = (sorted({re.sub(r"^\w+://|:\d*$", "", origin) for origin in trust_domains}) for trust_domains in devices)
+    for trust_domains in sorted(hosts, key=lambda trust_domains: (len(trust_domains), trust_domains)):
+        if counted.isdisjoint(trust_domains):
+            counted.update(trust_domains)
             count += 1
     return count
 
 
-class Split(Form, frozen=True, tag="split"):
-    """The text of a bucket that is split: the digests of its branches."""
+class Split(TaggedStruct, frozen=True, tag="split"):
+    """The contents of a split bucket: the digests of its 16 branches."""
 
     branches: Annotated[tuple[Digest, ...], Meta(min_length=BRANCHES, max_length=BRANCHES)]
 
 
 Item = Hold | PendingAction | Approver
 Key = tuple[str, str, str]
-"""Name, type and slot of an item. Only a hold has a slot. The list has at most one item for each key."""
+"""The name, type and slot that uniquely identify a status list item. Only holds have a slot."""
 
 T = TypeVar("T", bound=Item)
 
 
 def key_of(item: Item) -> Key:
-    return item.name, name_of(type(item)), item.slot if isinstance(item, Hold) else ""
+    return item.name, type_tag(type(item)), item.slot if isinstance(item, Hold) else ""
 
 
 def strictest_first(holds: Iterable[Hold]) -> tuple[Hold, ...]:
@@ -142,23 +170,26 @@ def strictest_first(holds: Iterable[Hold]) -> tuple[Hold, ...]:
 
 
 def bucket_of(name: str) -> int:
-    """The number of the bucket that holds the items with this name."""
+    """Return the index of the top-level bucket for items with this name."""
     return sha256(name.encode()).digest()[0]
 
 
 def branch_of(name: str, depth: int) -> int:
-    """The branch that holds this name, of a split bucket with `depth` others above it."""
+    """Return the branch index for this name in a split bucket that is `depth` levels below the top."""
     return int(sha256(name.encode()).hexdigest()[2 + depth], BRANCHES)
 
 
 def root_of(digests: tuple[str, ...]) -> str:
-    """The root over the digests of all buckets."""
+    """Return the hex Merkle root over the digests of all buckets."""
     return _subtree(digests).hex()
 
 
 @lru_cache(maxsize=8 * BUCKETS)
 def _subtree(digests: tuple[str, ...]) -> bytes:
-    """Cached, so that a change of one bucket costs 9 hashes and not 511. The length is a power of two."""
+    """Return the Merkle root over `digests`, whose number must be a power of two.
+
+    The cache reduces the cost of changing one bucket from 511 hashes to 9.
+    """
     if len(digests) == 1:
         return leaf_hash(bytes.fromhex(digests[0]))
     half = len(digests) // 2
@@ -166,8 +197,10 @@ def _subtree(digests: tuple[str, ...]) -> bytes:
 
 
 class Bucket:
-    """The items whose names' hashes begin alike, each as its canonical JSON: in `lines`, or else in `branches`.
-    Immutable. Its form follows from its items alone, in whatever order they came and went.
+    """An immutable set of status list items whose name hashes share a prefix.
+
+    Items are stored as canonical JSON in `lines`, or in `branches` if the bucket is split. The structure depends only
+    on the items, not on the order in which they were added and removed.
     """
 
     def __init__(self, lines: Mapping[Key, bytes], branches: Sequence[Bucket] = ()) -> None:
@@ -177,7 +210,7 @@ class Bucket:
 
     @classmethod
     def of(cls, lines: Mapping[Key, bytes], depth: int = 0) -> Bucket:
-        """The bucket of these items, below `depth` others that are split."""
+        """Build the bucket for these items at the given depth, splitting it if it is too large."""
         if len(lines) <= MAX_BUCKET_ITEMS:
             return cls(lines)
         shares: list[dict[Key, bytes]] = [{} for _ in range(BRANCHES)]
@@ -187,7 +220,7 @@ class Bucket:
 
     @property
     def text(self) -> bytes:
-        """Its canonical JSON."""
+        """The canonical JSON of the bucket."""
         if self.branches:
             return encode(Split(tuple(branch.digest for branch in self.branches)))
         return b"[%b]" % b",".join([self.lines[key] for key in sorted(self.lines)])
@@ -197,7 +230,7 @@ class Bucket:
         return sha256(self.text).hexdigest()
 
     def walk(self) -> Iterator[Bucket]:
-        """This bucket and all below it."""
+        """Yield this bucket and all of its branches, recursively."""
         yield self
         for branch in self.branches:
             yield from branch.walk()
@@ -207,7 +240,7 @@ class Bucket:
         return self.branches[branch_of(name, depth)].lines_near(name, depth + 1) if self.branches else self.lines
 
     def with_line(self, key: Key, line: bytes | None, depth: int = 0) -> Bucket:
-        """This bucket with another item under a key, or with none."""
+        """Return a copy of the bucket with `key` set to `line`, or with `key` removed if `line` is None."""
         if not self.branches:
             lines = {**self.lines, key: line or b""}
             if line is None:
@@ -220,7 +253,7 @@ class Bucket:
         return split if split.count > MAX_BUCKET_ITEMS else Bucket(split._all_lines())
 
     def changes_since(self, earlier: Bucket) -> Iterator[tuple[Key, bytes | None]]:
-        """See `StatusList.changes_since`."""
+        """Yield the items that differ from an earlier bucket, as in `StatusList.changes_since`."""
         if self.branches and earlier.branches:
             yield from _changes(earlier.branches, self.branches)
         else:
@@ -230,7 +263,9 @@ class Bucket:
                 yield key, new.get(key)
 
     def _all_lines(self) -> Mapping[Key, bytes]:
-        return {key: line for one in self.walk() for key, line in one.lines.items()} if self.branches else self.lines
+        return (
+            {key: line for bucket in self.walk() for key, line in bucket.lines.items()} if self.branches else self.lines
+        )
 
 
 def _changes(earlier: Sequence[Bucket], later: Sequence[Bucket]) -> Iterator[tuple[Key, bytes | None]]:
@@ -240,14 +275,17 @@ def _changes(earlier: Sequence[Bucket], later: Sequence[Bucket]) -> Iterator[tup
 
 
 class StatusList:
-    """The whole list. Immutable: a change copies the buckets on the way to one item and shares all others."""
+    """An immutable status list.
+
+    A change copies only the buckets on the path to one item, and shares all others.
+    """
 
     def __init__(self, buckets: list[Bucket]) -> None:
         self.buckets = buckets
 
     @classmethod
     def of(cls, items: Iterable[Item]) -> StatusList:
-        """The list of these items."""
+        """Build a status list from its items."""
         lines: list[dict[Key, bytes]] = [{} for _ in range(BUCKETS)]
         for item in items:
             lines[bucket_of(item.name)][key_of(item)] = encode(item)
@@ -262,36 +300,39 @@ class StatusList:
         return root_of(self.digests)
 
     def walk(self) -> Iterator[Bucket]:
-        """All buckets, with the branches of those that are split."""
-        return (one for bucket in self.buckets for one in bucket.walk())
+        """Iterate over all buckets, including the branches of split buckets."""
+        return (descendant for bucket in self.buckets for descendant in bucket.walk())
 
     def line(self, key: Key) -> bytes | None:
-        """The canonical JSON of the item with this key."""
+        """Return the canonical JSON of the item with this key, or None."""
         return self.buckets[bucket_of(key[0])].lines_near(key[0]).get(key)
 
     def get(self, kind: type[T], name: str, slot: str = "") -> T | None:
-        """The item of this kind, name and slot."""
-        line = self.line((name, name_of(kind), slot))
+        """Return the item with this type, name and slot, or None."""
+        line = self.line((name, type_tag(kind), slot))
         return None if line is None else decode(line, kind)
 
     def holds(self, target: str) -> list[Hold]:
         """Return the holds on exactly this target, by ascending proposal number. Holds on parents are not included."""
         lines = self.buckets[bucket_of(target)].lines_near(target)
-        wanted = (target, name_of(Hold))
+        wanted = (target, type_tag(Hold))
         holds = (decode(line, Hold) for key, line in lines.items() if key[:2] == wanted)
         return sorted(holds, key=lambda hold: hold.number)
 
     def with_item(self, item: Item) -> StatusList:
-        """This list with `item`, in place of one with the same key."""
+        """Return a copy of the status list that contains `item`, replacing any item with the same key."""
         return self._with_line(key_of(item), encode(item))
 
     def without(self, kind: type[Item], name: str, slot: str = "") -> StatusList:
-        """This list without the item of this kind, name and slot, if it has one."""
-        key = name, name_of(kind), slot
+        """Return the status list without the item of this type, name and slot."""
+        key = name, type_tag(kind), slot
         return self if self.line(key) is None else self._with_line(key, None)
 
     def changes_since(self, earlier: StatusList) -> Iterator[tuple[Key, bytes | None]]:
-        """The items that differ from those of an earlier list: their canonical JSON, or None if they are gone."""
+        """Iterate over the items that differ from an earlier status list.
+
+        Each key comes with the item's new canonical JSON, or with None if the item was removed.
+        """
         return _changes(earlier.buckets, self.buckets)
 
     def _with_line(self, key: Key, line: bytes | None) -> StatusList:
@@ -302,4 +343,4 @@ class StatusList:
 
 
 EMPTY: Final = StatusList([Bucket({})] * BUCKETS)
-"""The list of a new cluster."""
+"""The empty status list of a new cluster."""

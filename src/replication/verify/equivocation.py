@@ -1,4 +1,4 @@
-"""Checks proofs of equivocation, independently of `ordering.blame`."""
+"""Verification of equivocation proofs, implemented independently of `ordering.equivocation`."""
 
 from __future__ import annotations
 
@@ -7,39 +7,48 @@ from replication.verify.epochs import EpochChain
 from replication.verify.errors import require
 
 
-def check_evidence(evidence: Equivocation, succession: EpochChain) -> int:
-    """Check both signatures and the contradiction; returns the epoch. Raises VerificationError."""
-    accused = evidence.accused
-    halves = (evidence.first, evidence.second)
-    signed = [half.signed if isinstance(half, InclusionProof) else half for half in halves]
-    for half, statement in zip(halves, signed, strict=True):
+def check_equivocation_proof(proof: Equivocation, epoch_chain: EpochChain) -> int:
+    """Check that both statements are signed by the accused voter and conflict, and return their epoch.
+
+    Raises:
+        VerificationError: The proof is invalid.
+    """
+    accused = proof.accused
+    parts = (proof.first, proof.second)
+    signed = [part.signed if isinstance(part, InclusionProof) else part for part in parts]
+    for part, statement in zip(parts, signed, strict=True):
         require(
-            not isinstance(half, InclusionProof) or half.is_proven,
-            f"evidence against {accused}: a vote is not in its ballot",
+            not isinstance(part, InclusionProof) or part.leads_to_root,
+            f"equivocation proof against {accused}: a vote is not in its ballot",
         )
-        succession.check_signed(statement, accused, f"evidence against {accused}")
+        epoch_chain.check_signed(statement, accused, f"equivocation proof against {accused}")
     first = signed[0].record
     second = signed[1].record
-    require(first.epoch == second.epoch, f"evidence against {accused}: the statements are of two epochs")
-    if isinstance(halves[0], InclusionProof) and isinstance(halves[1], InclusionProof):
-        one = halves[0].item
-        other = halves[1].item
-        is_lie = one != other and len({(vote.proposal, vote.revision, vote.height) for vote in (one, other)}) == 1
+    require(
+        first.epoch == second.epoch, f"equivocation proof against {accused}: the statements are from different epochs"
+    )
+    if isinstance(parts[0], InclusionProof) and isinstance(parts[1], InclusionProof):
+        first_vote = parts[0].item
+        second_vote = parts[1].item
+        conflicts = (
+            first_vote != second_vote
+            and len({(vote.proposal, vote.revision, vote.height) for vote in (first_vote, second_vote)}) == 1
+        )
     else:
-        is_lie = any(_excludes(a, b) for a, b in ((first, second), (second, first)))
-    require(is_lie, f"the evidence against {accused} shows nothing that a correct voter would not sign")
+        conflicts = any(_conflicts(a, b) for a, b in ((first, second), (second, first)))
+    require(conflicts, f"equivocation proof against {accused}: the statements do not conflict")
     return first.epoch
 
 
-def _excludes(one: Signed | object, other: object) -> bool:
-    """Whether a correct voter that signed the one would not sign the other."""
-    if isinstance(one, Timeout) and isinstance(other, Timeout):
-        return one.view == other.view and one != other
+def _conflicts(first: Signed | object, second: object) -> bool:
+    """Return whether a correct voter that signed `first` would never sign `second`."""
+    if isinstance(first, Timeout) and isinstance(second, Timeout):
+        return first.view == second.view and first != second
     for kind in (Propose, Prepare, Commit):
-        if isinstance(one, kind) and isinstance(other, kind):
-            return (one.view, one.height) == (other.view, other.height) and one.block != other.block
-    if isinstance(one, Commit) and isinstance(other, Timeout) and other.view >= one.view:
-        # The timeout hides the lock that the commit promised to carry on.
-        reported = (other.height, -1 if other.lock is None else other.lock.view)
-        return reported < (one.height - 1, one.view)
+        if isinstance(first, kind) and isinstance(second, kind):
+            return (first.view, first.height) == (second.view, second.height) and first.block != second.block
+    if isinstance(first, Commit) and isinstance(second, Timeout) and second.view >= first.view:
+        # The timeout must report at least the lock that the commit created.
+        reported = (second.height, -1 if second.lock is None else second.lock.view)
+        return reported < (first.height - 1, first.view)
     return False

@@ -1,66 +1,97 @@
-"""Judging a permit before its call is carried out, and judging the voters' logs of verdicts afterwards."""
+"""Verification of a permit before its tool call runs, and of the voters' verdict logs afterward."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Literal
+from enum import StrEnum
+from typing import Any
 
-from replication._util.codec import Form, MalformedError, Name, Number, Part, decode, encode
+from replication._util.codec import CanonicalStruct, MalformedError, Name, Number, TaggedStruct, decode, encode
 from replication.consensus.canonical import canonical_json
 from replication.crypto.merkle import root_from_path
+from replication.errors import VerificationError
 from replication.schema.epochs import Epoch
 from replication.schema.genesis import Genesis
-from replication.schema.permits import MAX_UNRECORDED_MS, MerklePath, Permit, PermitRequest, PermitVerdict
+from replication.schema.permits import (
+    MAX_UNCOMMITTED_VERDICT_MS,
+    MerklePath,
+    Permit,
+    PermitRequest,
+    PermitVerdict,
+    VerdictValue,
+)
 from replication.schema.records import Commit, Entry, QuorumCertificate, Signed, VerdictRoot
 from replication.verify.certificate import DecisionCertificate, verify_certificate
 from replication.verify.epochs import EpochChain, EpochProof, check_inclusion
-from replication.verify.errors import VerificationError, read, require
-from replication.verify.tally import signers_needed
+from replication.verify.errors import read, require
+from replication.verify.tally import commit_quorum_size
 
-LogStatus = Literal["on record", "pending", "missing", "contradicted"]
+
+class LogStatus(StrEnum):
+    """The result of checking a permit verdict against the audit log."""
+
+    COMMITTED = "committed"
+    """The verdict is proven to be under a Merkle root in the audit log."""
+    PENDING = "pending"
+    """No proof was provided, and the verdict is at most ten minutes old."""
+    MISSING = "missing"
+    """No proof was provided, although the verdict is more than ten minutes old."""
+    CONTRADICTED = "contradicted"
+    """The voter is proven to have committed a different verdict under the same number."""
 
 
 def verify_permit(permit: Permit, genesis: Genesis, voters: Epoch) -> tuple[int, int]:
-    """Check that the `voters` of now allow the call; from when and until when, in milliseconds. Who may take it, and
-    that it is taken once, is for the audience to check. Raises VerificationError.
+    """Check that the current voters allow a tool call, and return the start and end of the permit's validity.
+
+    Both times are in milliseconds since the Unix epoch. The caller must check the audience and redeem the permit only
+    once.
+
+    Raises:
+        VerificationError: The permit does not allow the call.
     """
     if permit.certificate:
         decided_ms = _check_approval(permit, genesis, voters)
-        return decided_ms, decided_ms + voters.rules.approved_permit_life_ms
-    check_verdicts(permit, genesis.cluster, voters, ("allow",))
-    return permit.request.requested_ms, permit.request.requested_ms + voters.rules.permit_life_ms
+        return decided_ms, decided_ms + voters.rules.approved_permit_ttl_ms
+    check_verdicts(permit, genesis.cluster, voters, (VerdictValue.ALLOW,))
+    return permit.request.requested_ms, permit.request.requested_ms + voters.rules.permit_ttl_ms
 
 
 def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collection[str]) -> None:
-    """Raise VerificationError unless a commit quorum of the voters has answered the request with one of `values`."""
-    require(permit.request.cluster == cluster, "the permit is of another cluster")
+    """Check that a commit quorum of the voters answered the permit request with one of `values`.
+
+    Raises:
+        VerificationError: Too few valid verdicts match.
+    """
+    require(permit.request.cluster == cluster, "the permit is from another cluster")
     count = sum(
         proof.verdict.value in values
         and proof.verdict.is_about(permit.request)
         and proof.verifies(cluster, voters.key(voter) or b"")
         for voter, proof in permit.verdicts.items()
     )
-    needed = signers_needed(voters.n)
-    require(count >= needed, f"{count} voters have signed {' or '.join(values)} to this call, and {needed} are needed")
+    needed = commit_quorum_size(voters.n)
+    require(count >= needed, f"{count} voters signed {' or '.join(values)} for this tool call, but {needed} are needed")
 
 
 def _check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> int:
     request = permit.request
     report = verify_certificate(permit.certificate, genesis)
     decided = (report.action, report.target, canonical_json(report.evidence))
-    require(decided == ("permit", request.agent, encode(request.evidence)), "the decision is about another call")
+    require(
+        decided == ("permit", request.agent, encode(request.evidence)), "the decision certificate is for another call"
+    )
     require(report.authorizes, f"{report.proposal_id} is {report.decision}")
-    # Retired keys could make up a decision of their old epoch. They cannot have a correct voter of now sign it.
+    # Retired keys could forge a decision in their old epoch, but no correct current voter would have signed it.
     statements = read(permit.certificate.encode(), DecisionCertificate).commit.statements
     present = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in statements)
-    require(3 * present >= voters.n, "too few of those who signed the decision are still voters")
+    require(3 * present >= voters.n, "too few signers of the decision certificate are still voters")
     return report.time_ms
 
 
-class RootProof(Part, frozen=True):
-    """The audit entry with a voter's `VerdictRoot`, its place in its block, and that block's commit certificate."""
+class RootProof(CanonicalStruct, frozen=True):
+    """The audit entry with a voter's `VerdictRoot`, its Merkle path, and its block's commit certificate."""
 
     commit: QuorumCertificate[Commit]
     entry: Entry
@@ -69,9 +100,10 @@ class RootProof(Part, frozen=True):
     path: MerklePath
 
 
-class LogExcerpt(Form, frozen=True, tag="logexcerpt"):
-    """Verdicts from one segment of a voter's log, each with its path to `root`. Without a root the segment is not on
-    record yet, and the verdicts are only what the voter says.
+class LogExcerpt(TaggedStruct, frozen=True, tag="logexcerpt"):
+    """Verdicts from one segment of a voter's verdict log, each with its Merkle path to `root`.
+
+    If `root` is None, the segment is not in the audit log yet and the verdicts are unproven.
     """
 
     voter: Name
@@ -79,9 +111,14 @@ class LogExcerpt(Form, frozen=True, tag="logexcerpt"):
     root: RootProof | None = None
 
 
-class PermitAudit(Form, frozen=True, tag="permitaudit"):
-    """The file that `acp permits` saves: what voters have shown at `time_ms`, permits to hold against it, and the
-    certificates of what approvers have decided about those calls.
+class PermitAudit(TaggedStruct, frozen=True, tag="permitaudit"):
+    """The contents of the audit file that `acp permits` saves.
+
+    Attributes:
+        time_ms: The time at which the excerpts were collected.
+        excerpts: The verdict log excerpts that the voters returned.
+        permits: The permits to check against the excerpts.
+        certificates: The decision certificates of the calls that went to approvers.
     """
 
     time_ms: Number
@@ -93,95 +130,111 @@ class PermitAudit(Form, frozen=True, tag="permitaudit"):
 
 @dataclass(frozen=True)
 class AuditedVerdict:
-    """An verdict of a voter, and how it stands to the record.
-
-    "on record" and "contradicted" (the voter has recorded another verdict under the number of one that it signed) are
-    proven. "pending" and, after ten minutes, "missing" say that no proof was shown.
-    """
+    """One voter's permit verdict, with the result of checking it against the audit log."""
 
     voter: str
     verdict: PermitVerdict
     status: LogStatus
 
 
-def check_excerpt(excerpt: LogExcerpt, succession: EpochChain) -> None:
-    """Raise VerificationError if an excerpt claims to be on record, and is not."""
+def check_excerpt(excerpt: LogExcerpt, epoch_chain: EpochChain) -> None:
+    """Check the proofs of a verdict log excerpt that claims to be committed to the audit log.
+
+    Raises:
+        VerificationError: A proof is invalid.
+    """
     proof = excerpt.root
     if proof is None:
         return
-    check_inclusion(proof.entry, proof.index, proof.size, proof.path, succession.check_commit(proof.commit))
+    check_inclusion(proof.entry, proof.index, proof.size, proof.path, epoch_chain.check_commit(proof.commit))
     signed = proof.entry.data
     if not isinstance(signed, Signed) or not isinstance(record := signed.record, VerdictRoot):
-        raise VerificationError(f"entry {proof.entry.sequence} is no root of verdicts")
-    succession.check_signed(signed, excerpt.voter, "the root of verdicts")
+        raise VerificationError(f"entry {proof.entry.sequence} is not a verdict root")
+    epoch_chain.check_signed(signed, excerpt.voter, "the verdict root")
     for verdict, path in excerpt.verdicts:
         try:
             root = root_from_path(verdict.line, verdict.number - record.first, record.size, [*map(bytes.fromhex, path)])
         except ValueError:
             root = b""
-        require(root.hex() == record.root, f"verdict {verdict.number} is not among those that {excerpt.voter} recorded")
+        require(
+            root.hex() == record.root,
+            f"verdict {verdict.number} is not included in the verdict root that {excerpt.voter} committed",
+        )
 
 
 def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = None) -> EpochChain:
-    """The epochs that an audit proves, and the `known` ones. Raises VerificationError, also if the two disagree."""
-    succession = EpochChain(genesis)
-    succession.follow(audit.epochs)
+    """Return the epochs that a permit audit proves, extended by the `known` epochs.
+
+    Raises:
+        VerificationError: An epoch proof is invalid, or the two histories disagree.
+    """
+    epoch_chain = EpochChain(genesis)
+    epoch_chain.follow(audit.epochs)
     if known is not None:
-        succession.learn(known)
-    return succession
+        epoch_chain.learn(known)
+    return epoch_chain
 
 
 def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = None) -> list[AuditedVerdict]:
-    """The verdicts in an audit's permits, or in its excerpts if it has no permits. Trusts nothing but `genesis`, and the
-    epochs that are `known`. Raises VerificationError.
+    """Verify a permit audit and return the status of each verdict, trusting only `genesis` and `known`.
+
+    The result covers the verdicts in the audit's permits, or those in its excerpts if it has no permits.
+
+    Raises:
+        VerificationError: A signature or proof is invalid.
     """
-    succession = epochs_of(audit, genesis, known)
+    epoch_chain = epochs_of(audit, genesis, known)
     for excerpt in audit.excerpts:
-        check_excerpt(excerpt, succession)
+        check_excerpt(excerpt, epoch_chain)
     shown = [(excerpt, verdict) for excerpt in audit.excerpts for verdict, _ in excerpt.verdicts]
     recorded = {(excerpt.voter, verdict.number): verdict for excerpt, verdict in shown if excerpt.root is not None}
 
     def audited(voter: str, verdict: PermitVerdict, logged: PermitVerdict | None) -> AuditedVerdict:
         if logged is not None:
-            return AuditedVerdict(voter, verdict, "on record" if logged == verdict else "contradicted")
-        # The time of a refused request may be any. Its enforcer must not make correct voters look late with it.
+            return AuditedVerdict(voter, verdict, LogStatus.COMMITTED if logged == verdict else LogStatus.CONTRADICTED)
+        # A denied request can have any timestamp, which an enforcement point could use to make correct voters look
+        # late.
         is_late = (
-            audit.time_ms - (verdict.number // 1000 if verdict.value == "deny" else verdict.requested_ms)
-            > MAX_UNRECORDED_MS
+            audit.time_ms - (verdict.number // 1000 if verdict.value == VerdictValue.DENY else verdict.requested_ms)
+            > MAX_UNCOMMITTED_VERDICT_MS
         )
-        return AuditedVerdict(voter, verdict, "missing" if is_late else "pending")
+        return AuditedVerdict(voter, verdict, LogStatus.MISSING if is_late else LogStatus.PENDING)
 
-    if not audit.permits:  # what is not on record has no signature here, so it can contradict nothing
+    if not audit.permits:  # uncommitted verdicts are unsigned here, so they cannot contradict anything
         return [audited(excerpt.voter, verdict, verdict if excerpt.root else None) for excerpt, verdict in shown]
-    signed = [item for permit in audit.permits for item in _signed_verdicts(permit, succession)]
+    signed = [item for permit in audit.permits for item in _signed_verdicts(permit, epoch_chain)]
     return [audited(voter, verdict, recorded.get((voter, verdict.number))) for voter, verdict in signed]
 
 
 def requests_proposed(
     cluster: str, agent: str, evidence: Mapping[str, Any] | None, verdicts: Iterable[PermitVerdict]
 ) -> set[str]:
-    """Digests of those requests among the answered ones that a `permit` proposal with this evidence is about.
+    """Return the digests of the answered permit requests that match a `permit` proposal's evidence.
 
-    Verdicts name a request by its digest. The proposal has all of that request but its time, which the verdict has.
+    Verdicts identify a request by its digest. The proposal contains every field of the request except its time, which
+    the verdict supplies.
     """
     call = {name: value for name, value in (evidence or {}).items() if value is not None}  # records omit defaults
     call |= {"type": "permitrequest", "cluster": cluster, "agent": agent}
-    found = set()
-    for request, requested_ms in {(one.request, one.requested_ms) for one in verdicts if one.agent == agent}:
+    digests = set()
+    for request, requested_ms in {
+        (verdict.request, verdict.requested_ms) for verdict in verdicts if verdict.agent == agent
+    }:
         with suppress(MalformedError):
             rebuilt = decode(canonical_json({**call, "requested_ms": requested_ms}), PermitRequest)
-            # The second, since `call` leaves out or overwrites whatever else the voters were shown.
+            # Compare the evidence too, because `call` omits or overwrites extra fields that the voters saw.
             if rebuilt.digest == request and encode(rebuilt.evidence) == canonical_json(evidence):
-                found.add(request)
-    return found
+                digests.add(request)
+    return digests
 
 
-def _signed_verdicts(permit: Permit, succession: EpochChain) -> list[tuple[str, PermitVerdict]]:
-    """The verdicts of a permit of any age, each signed with a key that its voter has had."""
+def _signed_verdicts(permit: Permit, epoch_chain: EpochChain) -> list[tuple[str, PermitVerdict]]:
+    """Return the verdicts of a permit of any age, checking each against all keys that its voter has had."""
     for voter, proof in permit.verdicts.items():
-        keys = {epoch.key(voter) or b"" for epoch in succession.epochs}
-        is_signed = any(proof.verifies(succession.genesis.cluster, key) for key in keys)
+        keys = {epoch.key(voter) or b"" for epoch in epoch_chain.epochs}
+        is_signed = any(proof.verifies(epoch_chain.genesis.cluster, key) for key in keys)
         require(
-            is_signed and proof.verdict.is_about(permit.request), f"{voter} has not signed this verdict to the call"
+            is_signed and proof.verdict.is_about(permit.request),
+            f"the verdict of {voter} is not validly signed for this tool call",
         )
     return [(voter, proof.verdict) for voter, proof in permit.verdicts.items()]

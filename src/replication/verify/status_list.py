@@ -1,13 +1,13 @@
-"""The list as it is published: one head that changes, and files that are named by their digests.
+"""Verification of a published status list: one mutable head file, and immutable files named by their digests.
 
-    head.json                 the newest commit certificate and FRESH, and the digest of the epochs' links
-    epochs-SHA256.json        those links (`EpochChain`)
+    head.json                 the newest commit certificate and head attestation, and the digest of the epochs file
+    epochs-SHA256.json        the epoch proofs (`EpochChain`)
     digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
-    bucket-SHA256.json        the items of one bucket, or the digests of the buckets into which it is split
-    restriction-SHA256.json   the evidence of a restrict that holds
+    bucket-SHA256.json        the items of one bucket, or the digests of its branches
+    restriction-SHA256.json   the evidence of a restriction that is in force
 
-Each file is checked against the one that names it, and the head against the genesis file, so whoever carries them is
-trusted with nothing. A carrier can only withhold what is newer: the reader must limit the age of what it accepts.
+Each file is checked against the file that names it, and the head against the genesis file, so mirrors need not be
+trusted. A mirror can only withhold newer versions, which is why the reader must limit the age of the status list.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
 
-from replication._util.codec import Digest, Form
+from replication._util.codec import Digest, TaggedStruct
 from replication.schema.epochs import Epoch
 from replication.schema.records import Commit, HeadAttestation, Header, QuorumCertificate
 from replication.schema.status_list import BUCKETS, EMPTY, MAX_BUCKET_ITEMS, Item, Split, root_of
@@ -29,25 +29,28 @@ HEAD_FILE: Final = "head.json"
 IMMUTABLE_FILE: Final = re.compile(r"(epochs|digests|bucket|restriction)-([0-9a-f]{64})\.json")
 
 _MAX_BYTES: Final = {
-    HEAD_FILE: 32 * 1024,  # two certificates of the largest cluster
+    HEAD_FILE: 32 * 1024,  # two quorum certificates of the largest cluster
     "digests": 67 * BUCKETS + 1,
     "restriction": 65 * 1024,  # the largest evidence, with its salt
-    "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with all devices and places
-    "epochs": 16 * 1024 * 1024,  # thousands of changes of voters
+    "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with the most devices
+    "epochs": 16 * 1024 * 1024,  # thousands of epoch changes
 }
 
 
-class StatusListHead(Form, frozen=True, tag="statuslisthead"):
-    """`head.json`. `commit` is None until the cluster has committed a block: its list is empty then."""
+class StatusListHead(TaggedStruct, frozen=True, tag="statuslisthead"):
+    """The contents of `head.json`.
+
+    `commit` is None until the cluster has committed its first block; until then the status list is empty.
+    """
 
     epochs: Digest
     commit: QuorumCertificate[Commit] | None = None
-    fresh: QuorumCertificate[HeadAttestation] | None = None
+    attestation: QuorumCertificate[HeadAttestation] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class StatusListReport:
-    """What a head proves: at `time_ms` the newest block had this height and list, and these were the voters."""
+    """The newest block height, status list root and epoch at `time_ms`, as proven by a verified `head.json`."""
 
     epoch: Epoch
     height: int
@@ -56,65 +59,85 @@ class StatusListReport:
 
     @property
     def rank(self) -> tuple[int, int, int]:
-        """Greater for a newer list. The epoch comes first, since retired keys can sign any height."""
+        """A sort key that is greater for a newer status list.
+
+        The epoch comes first, because retired keys can sign any height.
+        """
         return self.epoch.number, self.height, self.time_ms
 
 
 def file_name(kind: str, digest: str) -> str:
-    """The name of an immutable file."""
+    """Return the name of the immutable status list file with this kind and digest."""
     return f"{kind}-{digest}.json"
 
 
 def max_bytes(name: str) -> int:
-    """How much of the file with this name a reader takes at most."""
+    """Return the maximum size that a reader accepts for the status list file with this name."""
     return _MAX_BYTES[name.partition("-")[0]]
 
 
 def check_file(name: str, raw: bytes) -> bytes:
-    """Return `raw` if it is what the name of an immutable file says. Raises VerificationError."""
+    """Check that an immutable file matches the digest in its name, and return its contents.
+
+    Raises:
+        VerificationError: The digest does not match.
+    """
     kind = name.partition("-")[0]
     digest = root_of(read_digests(raw)) if kind == "digests" else sha256(raw).hexdigest()
-    require(name == file_name(kind, digest), f"{name} does not have the digest that names it")
+    require(name == file_name(kind, digest), f"the contents of {name} do not match the digest in its name")
     return raw
 
 
 def read_head(raw: bytes) -> StatusListHead:
-    """Parse a head, without verifying it. Raises VerificationError."""
+    """Parse `head.json` without verifying it, raising `VerificationError` if it is malformed."""
     return read(raw, StatusListHead, f"{HEAD_FILE}: ")
 
 
 def read_digests(raw: bytes) -> tuple[str, ...]:
-    """Parse the digests of the buckets. Raises VerificationError."""
-    digests = read(raw, tuple[Digest, ...], "the digests of the buckets: ")
-    require(len(digests) == BUCKETS, f"a list has {BUCKETS} buckets, not {len(digests)}")
+    """Parse the file of bucket digests, raising `VerificationError` if it is malformed."""
+    digests = read(raw, tuple[Digest, ...], "bucket digests: ")
+    require(len(digests) == BUCKETS, f"a status list must have {BUCKETS} buckets, got {len(digests)}")
     return digests
 
 
 def read_bucket(raw: bytes) -> tuple[Item, ...] | Split:
-    """Parse a bucket. Raises VerificationError."""
+    """Parse a bucket file, raising `VerificationError` if it is malformed."""
     return read(raw, Split, "a bucket: ") if raw.startswith(b"{") else read(raw, tuple[Item, ...], "a bucket: ")
 
 
 def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
-    """Verify a head. `known` has the links that it names, and all that were proven before. Raises VerificationError."""
+    """Verify the head of a published status list.
+
+    Args:
+        head: The parsed `head.json`.
+        known: The epochs that the head names, together with all epochs that were proven earlier.
+
+    Raises:
+        VerificationError: The head is forged, unsigned or older than the latest known epoch.
+    """
     header = None if head.commit is None else known.check_commit(head.commit)
     if known.ends:
         is_current = header is not None and header.height >= known.ends[-1].height
-        require(is_current, f"the list is from before epoch {known.latest.number}, which is known to have begun")
-    fresh_ms = 0 if head.fresh is None else _check_fresh(head.fresh, header, known)
+        require(is_current, f"the status list is from before epoch {known.latest.number}, which is known to have begun")
+    attested_ms = 0 if head.attestation is None else _check_attestation(head.attestation, header, known)
     if header is None:
-        require(head.fresh, "no quorum has signed a list yet")
-        return StatusListReport(known.latest, 0, fresh_ms, EMPTY.root)
-    return StatusListReport(known.latest, header.height, max(header.time_ms, fresh_ms), header.state)
+        require(head.attestation, "no quorum has signed a status list yet")
+        return StatusListReport(known.latest, 0, attested_ms, EMPTY.root)
+    return StatusListReport(known.latest, header.height, max(header.time_ms, attested_ms), header.state)
 
 
-def _check_fresh(certificate: QuorumCertificate[HeadAttestation], header: Header | None, known: EpochChain) -> int:
-    fresh = certificate.record
+def _check_attestation(
+    certificate: QuorumCertificate[HeadAttestation], header: Header | None, known: EpochChain
+) -> int:
+    """Verify a head attestation against the header and the latest epoch, and return its time."""
+    attestation = certificate.record
     latest = known.latest
-    is_about_it = fresh.height == 0 if header is None else fresh.block == header.hash
-    require(is_about_it, "FRESH is about another block than the commit certificate")
-    # Only those who would sign the next block can say that there is none. The digest also exposes a withheld link.
-    is_current = fresh.epoch >= latest.number and fresh.voters == latest.digest
-    require(is_current, f"FRESH is not of the voters of epoch {latest.number}, the newest that is proven")
-    known.check_quorum(certificate, "FRESH")
-    return fresh.time_ms
+    matches_header = attestation.height == 0 if header is None else attestation.block == header.hash
+    require(matches_header, "the head attestation is for another block than the commit certificate")
+    # Only the voters of the next block can attest that there is none. The digest also exposes a withheld epoch proof.
+    is_current = attestation.epoch >= latest.number and attestation.voters == latest.digest
+    require(
+        is_current, f"the head attestation is not from the voters of epoch {latest.number}, the latest proven epoch"
+    )
+    known.check_quorum(certificate, "the head attestation")
+    return attestation.time_ms

@@ -1,0 +1,27 @@
+"""Reading a genesis file from disk. The format itself is in `replication.schema.genesis`, which does no I/O."""
+
+from __future__ import annotations
+
+import os  # noqa: TID251  # this module is the verifier's only I/O
+
+from replication._util.files import read_file  # noqa: TID251
+from replication._util.limits import MAX_GENESIS_BYTES
+from replication.errors import prefix_errors
+from replication.schema.genesis import Genesis, GenesisError, parse_genesis
+
+
+def load_genesis(path: str | os.PathLike[str]) -> Genesis:
+    """Read and validate a cluster's genesis file.
+
+    Args:
+        path: The path of `genesis.json`, obtained from a source that you trust.
+
+    Returns:
+        The validated genesis file, to pass to `verify_certificate` or `verify_export`.
+
+    Raises:
+        GenesisError: The file is unreadable or invalid. The message starts with the path.
+    """
+    raw = read_file(path, MAX_GENESIS_BYTES, GenesisError)
+    with prefix_errors(path):
+        return parse_genesis(raw)
