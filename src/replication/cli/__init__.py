@@ -1,15 +1,20 @@
-"""`acp`: the command line. Each command is one function, which gives an `Answer`.
+"""The `acp` command-line interface.
 
-* `main`: the table of commands, and the one place that turns errors into messages and exit codes.
-* `options`: what commands share, and how a function becomes a command. `output`: how answers are printed.
-* `views`: the layout of proposals. `stopping`: signals. `completion`: shell completion.
-* `key_file`: an approver's device key in a file.
-* `incidents`, `rehearsal`, `load`: the input and the work of `acp demo` and `acp bench`.
+Each command is a function that returns a `CommandResult`. `main.COMMANDS` maps every command to its function, and the
+modules are named after the commands: `vote` implements `acp vote`, and `admin_voters` implements `acp admin voters`.
+`status_list` implements both `acp service publish` and `acp service follow`.
 
-`main.COMMANDS` names the module of each command.
+The remaining modules are shared:
 
-A command line imports the module of its own command and no other. `main`, `options`, `output`, `completion` and `gate`
-have to be quick, so they import what is heavy (gRPC, cryptography, rich) inside of their functions.
+* `main`: the command table, exit codes and error reporting.
+* `options`: shared options, and the adapter that turns a function into a typer command.
+* `help`, `output`, `views`: rendering of help texts, command results and proposals.
+* `completion`, `signals`: shell completion and signal handling.
+* `key_file`: voting with an approver's device key file.
+* `incidents`: the incident file format of `acp policy test`.
+
+Only the module of the requested command is imported. `main`, `options`, `help`, `output`, `completion` and `gate` must
+load quickly, so they import large dependencies (gRPC, cryptography, rich) inside their functions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Shell completion of voter and proposal ids. On any error it offers nothing. Typer filters by prefix."""
+"""Shell completion of voter and proposal IDs.
+
+A completion function returns no candidates if an error occurs. Typer filters the candidates by prefix.
+"""
 
 from __future__ import annotations
 
@@ -11,49 +14,51 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from replication._util.escape import printable
-from replication._util.limits import MAX_GENESIS_BYTES, id_of
+from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
 from replication.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from replication.cli.options import Connection
+    from replication.cli.options import ConnectionOptions
 
 
-ASK_SECONDS: Final = 1.0
-NEWEST: Final = 20
-"""How many proposals are offered when none is open."""
+REQUEST_TIMEOUT_SECONDS: Final = 1.0
+MAX_RECENT_PROPOSALS: Final = 20
+"""The number of recent proposals to suggest when no proposal is open."""
 
 
 def voter_ids(ctx: typer.Context) -> list[str]:
-    """Voters that the genesis file names, of the cluster that a command would go to."""
+    """Return the voter IDs in the genesis file of the selected cluster."""
     try:
         options = _connection(ctx)
         with ((options.directory or options.node_dir or Path()) / "genesis.json").open("rb") as file:
             voters = json.loads(file.read(MAX_GENESIS_BYTES))["voters"]
-        return _harmless(str(voter["id"]) for voter in voters)
+        return _printable_sorted(str(voter["id"]) for voter in voters)
     except (ReplicationError, OSError, ValueError, LookupError, TypeError, RecursionError):
         return []
 
 
 def proposal_ids(ctx: typer.Context) -> list[str]:
-    """Open proposals, or the newest if none is open. A node is asked, for a second at most."""
+    """Return the IDs of the open proposals, or of the most recent proposals if none is open."""
     try:
         with _connection(ctx).open() as client:
-            found = [item.id for item in client.list_proposals("open", timeout_seconds=ASK_SECONDS)]
-            count = 0 if found else client.summary(timeout_seconds=ASK_SECONDS).total_proposals
-        return _harmless(found or [id_of(count - past) for past in range(min(count, NEWEST))])
+            open_ids = [item.id for item in client.list_proposals("open", timeout_seconds=REQUEST_TIMEOUT_SECONDS)]
+            count = 0 if open_ids else client.summary(timeout_seconds=REQUEST_TIMEOUT_SECONDS).total_proposals
+        return _printable_sorted(
+            open_ids or [format_proposal_id(count - past) for past in range(min(count, MAX_RECENT_PROPOSALS))]
+        )
     except (ReplicationError, OSError):
         return []
 
 
-def _connection(ctx: typer.Context) -> Connection:
-    """The connection options typed so far, with defaults filled in."""
-    from replication.cli.options import Connection
+def _connection(ctx: typer.Context) -> ConnectionOptions:
+    """Return the connection options entered so far, with defaults applied."""
+    from replication.cli.options import ConnectionOptions
 
-    known = {item.name: ctx.params.get(item.name) for item in fields(Connection)}
-    given: dict[str, Any] = {name: value for name, value in known.items() if value is not None}
-    return Connection(**given).with_defaults()
+    values = {item.name: ctx.params.get(item.name) for item in fields(ConnectionOptions)}
+    entered: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
+    return ConnectionOptions(**entered).with_defaults()
 
 
-def _harmless(words: Iterable[str]) -> list[str]:
-    """The words without control characters, sorted. A genesis file may come from anywhere."""
+def _printable_sorted(words: Iterable[str]) -> list[str]:
+    """Sort the candidates and drop any that contain control characters, because the genesis file may be untrusted."""
     return sorted(word for word in words if printable(word) == word)

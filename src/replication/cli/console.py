@@ -1,4 +1,4 @@
-"""`acp console`, and `acp approvers invite`, which brings a phone to it."""
+"""The `acp console` and `acp admin approvers invite` commands."""
 
 from __future__ import annotations
 
@@ -15,62 +15,82 @@ import segno
 import typer
 from rich.text import Text
 
-from replication._util.escape import quoted
-from replication.cli.options import Connection, JsonOption, RequiredDirectoryOption
-from replication.cli.output import Answer, note, print_answers
+from replication._util.escape import shell_quote
+from replication.cli.options import ConnectionOptions, JsonOption, RequiredDirectoryOption
+from replication.cli.output import CommandResult, note, print_results
 from replication.cli.signals import until_stopped
 from replication.client import ClientConfig
 from replication.errors import CallerError
 from replication.ui.console.approver_app import ConsoleDirectory
-from replication.ui.console.server import Address, address_of_its_own, serve
+from replication.ui.console.server import ConsoleAddress, random_loopback_address, serve
 from replication.ui.console.sessions import SessionStore
 from replication.ui.text.describe import fingerprint
 
 DIRECTORY: Final = "console"
-"""Where the console of approvers keeps its files, in the directory of its certificate."""
+"""The subdirectory of --dir in which the approver console stores its state."""
 
 POLL_SECONDS: Final = 0.2
 
 
 def console(
-    options: Connection,
-    port: Annotated[int, typer.Option(help="Port of a voter's console. Default: a free one.", min=0, max=65535)] = 0,
-    origin: Annotated[str, "Serve the console of approvers, which they open at https://HOST[:PORT]."] = "",
-    listen: Annotated[str, "With --origin: HOST:PORT, or unix:PATH behind a proxy."] = "",
-    tls_cert: Annotated[Path | None, "Certificate for --listen (PEM)."] = None,
-    tls_key: Annotated[Path | None, "Its key (PEM)."] = None,
-    proxy_header: Annotated[str, "Let those read whom a log-in proxy names in this header."] = "",
-    proxy_cert: Annotated[Path | None, "The proxy's client certificate (PEM). Nobody else can connect."] = None,
+    options: ConnectionOptions,
+    port: Annotated[
+        int, typer.Option(help="Port of the voter console, or 0 for a free port.", metavar="PORT", min=0, max=65535)
+    ] = 0,
+    origin: Annotated[
+        str, "Public URL of the approver console, as https://HOST[:PORT]. Requires --listen.", "URL"
+    ] = "",
+    listen: Annotated[
+        str, "Listen address of the approver console: HOST:PORT, or unix:PATH behind a proxy.", "ADDRESS"
+    ] = "",
+    tls_cert: Annotated[Path | None, "TLS certificate for --listen (PEM)."] = None,
+    tls_key: Annotated[Path | None, "Private key for --tls-cert (PEM)."] = None,
+    proxy_header: Annotated[
+        str, "HTTP header in which an authenticating proxy passes the user name. Grants read access.", "HEADER"
+    ] = "",
+    proxy_cert: Annotated[
+        Path | None, "Client TLS certificate of the proxy (PEM). All other clients are rejected."
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Serve pages with what waits for a vote, the evidence, and the buttons. Stop it with Ctrl-C.
+    """Serve the web console for reviewing and voting on proposals.
 
-    With --origin it is the console of approvers, who sign with their own devices (acp approvers invite). That needs a host
-    without a voter's key, and a viewer's certificate. Otherwise it casts one voter's votes, for this host alone.
+    By default, the command serves a voter console, which casts the votes of one voter and is reachable only from this
+    host.
+
+    With --origin, it serves the approver console, where approvers sign votes with their own devices (see `acp admin
+    approvers invite`). Run the approver console with a viewer certificate, on a host that has no voter keys.
+
+    Examples:
+        acp console --node node-1
+        acp console --dir viewer --origin https://acp.example.com --listen unix:/run/acp/console.sock
     """
     if bool(origin) != bool(listen) or (not origin and any((tls_cert, tls_key, proxy_header, proxy_cert))):
-        raise CallerError("The console of approvers needs both --origin https://… and --listen.")
+        raise CallerError("The approver console requires both --origin https://HOST[:PORT] and --listen ADDRESS.")
     with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
         access: SessionStore | ConsoleDirectory
         if origin:
-            handle, access = _of_approvers(options)
-            address = Address(listen, _origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
-            said = f"The console is at {address.url}. Bring a phone to it with: acp approvers invite NAME"
-            answer = Answer({"origin": address.url}, said=said)
+            config, access = _approver_console_config(options)
+            address = ConsoleAddress(listen, _normalize_origin(origin), tls_cert, tls_key, proxy_header, proxy_cert)
+            message = f"The approver console is at {address.url}. Set up a phone with: acp admin approvers invite NAME"
+            result = CommandResult({"origin": address.url}, messages=message)
         else:
-            handle = options.handle()
+            config = options.client_config()
             access = SessionStore(Path(scratch))
-            address = address_of_its_own(port)
+            address = random_loopback_address(port)
             link = f"{address.url}/enter?link={access.invite('this-host')}"
-            said = f"The console of {handle.single().voter_id}. This link signs in once, on this host."
-            answer = Answer({"link": link}, link, said=said)
+            message = (
+                f"Open the link to sign in to the console of {config.single().voter_id}. The link works once, and "
+                "only on this host."
+            )
+            result = CommandResult({"link": link}, link, messages=message)
         try:
-            until_stopped(serve(handle, access, address, lambda: print_answers(answer, as_json=as_json)))
+            until_stopped(serve(config, access, address, lambda: print_results(result, as_json=as_json)))
         except KeyboardInterrupt:
-            note("The console is closed.")
+            note("The console has stopped.")
 
 
-def _of_approvers(options: Connection) -> tuple[ClientConfig, ConsoleDirectory]:
+def _approver_console_config(options: ConnectionOptions) -> tuple[ClientConfig, ConsoleDirectory]:
     if (
         options.directory is None
         or options.node_dir
@@ -79,49 +99,65 @@ def _of_approvers(options: Connection) -> tuple[ClientConfig, ConsoleDirectory]:
         or options.role not in (None, "viewer")
     ):
         raise CallerError(
-            "Whoever serves this console can use the keys of those who open it, so it gets no other power. Run it on a "
-            "host of its own, with the directory of a viewer's certificate: --dir DIRECTORY."
+            "The approver console must run with a viewer certificate only, because its host can use the keys "
+            "of the approvers who open it. Run it on a separate host with --dir DIR, and omit --node-dir, "
+            "--node, --cert and --role."
         )
     if any(options.directory.glob("*/keys/signing.pem")):
-        note("warning: this host has voters' keys. That will do for a trial; in earnest, use another host.")
-    return replace(options, role="viewer").handle(), ConsoleDirectory(options.directory / DIRECTORY)
+        note("warning: This host has voter keys. In production, run the approver console on a separate host.")
+    return replace(options, role="viewer").client_config(), ConsoleDirectory(options.directory / DIRECTORY)
 
 
-def _origin(given: str) -> str:
-    """An origin as browsers write it (RFC 6454), since it is compared with theirs."""
-    origin = given.lower().removesuffix("/").removesuffix(":443")
+def _normalize_origin(value: str) -> str:
+    """Normalize the value of --origin to the form that browsers send in the Origin header (RFC 6454)."""
+    origin = value.lower().removesuffix("/").removesuffix(":443")
     if not re.fullmatch(r"https://[a-z0-9.:\[\]-]{1,120}", origin):
-        raise CallerError(f"--origin must be https://HOST[:PORT] without a path, not {given!r:.80}.")
+        raise CallerError(f"--origin must be https://HOST[:PORT] without a path, not {value!r:.80}.")
     return origin
 
 
 def invite(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The approver, without @.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the approver, without the @ prefix.")],
     directory: RequiredDirectoryOption,
-) -> Iterator[Answer]:
-    """Show a QR code by which a phone makes its key, and wait for its request to be enrolled.
+) -> Iterator[CommandResult]:
+    """Show a QR code that sets up a phone as an approver's device.
 
-    Run it on the host of the console of approvers, with the same --dir.
+    The phone generates its own key. The command then waits for the phone's enrollment request. Run it on the host of
+    the approver console, with the same --dir as the console.
+
+    Examples:
+        acp admin approvers invite alice --dir viewer
     """
     console_dir = ConsoleDirectory(directory / DIRECTORY)
     if not console_dir.origin:
-        raise CallerError(f"No console has run with {directory}. Start it first: acp console --origin … --listen …")
+        raise CallerError(
+            f"The approver console has never run with {directory}. Start it first: acp console --origin URL "
+            "--listen ADDRESS"
+        )
     secret = console_dir.invitations.invite(name)
-    file = console_dir.claim_file(name)
+    file = console_dir.device_request_file(name)
     file.unlink(missing_ok=True)
     link = f"{console_dir.origin}/enter?link={secret}"
     code = io.StringIO()
     segno.make_qr(link).terminal(code, compact=True)
-    # Its blocks are the light modules, so the colors must not be left to the terminal's theme.
-    picture = Text(code.getvalue(), style="bright_white on black", no_wrap=True, overflow="ignore")
-    yield Answer({"link": link}, picture, link, said=f"Have {name} scan this within 15 minutes. It works once.")
-    while console_dir.invitations.invited(secret):
-        time.sleep(POLL_SECONDS)
-    if (claim := console_dir.claim(name)) is None:
-        raise CallerError("The invitation has expired, or a newer one has replaced it. Invite again.")
-    said = (
-        f"{claim.record.label} has the key {fingerprint(claim.key)}. Does {name} see the same digits?",
-        f"A first device, by an operator:  acp approvers enroll {quoted(file)}",
-        f"Another one, by {name}:  {console_dir.origin}/devices",
+    # The block characters are the light modules of the QR code, so the colors must not depend on the terminal theme.
+    qr_code = Text(code.getvalue(), style="bright_white on black", no_wrap=True, overflow="ignore")
+    yield CommandResult(
+        {"link": link},
+        qr_code,
+        link,
+        messages=f"Ask {name} to scan this QR code within 15 minutes. The code works once.",
     )
-    yield Answer({"request": file, "fingerprint": fingerprint(claim.key)}, said=said)
+    while console_dir.invitations.link_holder(secret):
+        time.sleep(POLL_SECONDS)
+    if (signed_device := console_dir.device_request(name)) is None:
+        raise CallerError("The invitation expired or was replaced by a newer invitation. Run the command again.")
+    messages = (
+        (
+            f"Device {signed_device.record.label} has the fingerprint {fingerprint(signed_device.key)}. Check "
+            f"that {name} sees the same fingerprint."
+        ),
+        f"For a first device, an operator runs:  acp admin approvers enroll {shell_quote(file)}",
+        f"For an additional device, {name} opens:  {console_dir.origin}/devices",
+    )
+    yield CommandResult({"request": file, "fingerprint": fingerprint(signed_device.key)}, messages=messages)

@@ -1,4 +1,4 @@
-"""`acp doctor`: what is wrong with a cluster, and what to do about it."""
+"""The `acp doctor` command, which collects diagnostics from a cluster and reports problems."""
 
 from __future__ import annotations
 
@@ -16,173 +16,202 @@ from typing import Annotated
 import typer
 
 from replication._util.addresses import split_address
-from replication._util.escape import quoted
+from replication._util.escape import shell_quote
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.admin.doctor import Finding, Observations, diagnose, shorter_lengths
+from replication.admin.doctor import Finding, Observations, Severity, diagnose, prefixes_to_compare
 from replication.api.messages import ClusterStatus
 from replication.cli.main import ExitCode
-from replication.cli.options import Connection
-from replication.cli.output import Answer, note, table
-from replication.client import Client, ClientConfig, Endpoint, RemoteError, ResponseError, UsageError
+from replication.cli.options import ConnectionOptions
+from replication.cli.output import CommandResult, note, table
+from replication.client import Client, ClientConfig, Endpoint
 from replication.crypto.pki import expiry
-from replication.errors import ReplicationError
+from replication.errors import RemoteError, ReplicationError, ResponseError, UsageError, VerificationError
 from replication.gate.cache import StatusListCache
 from replication.gate.sources import DirectorySource, StatusListSource, WebSource
 from replication.gate.sync import Progress, StatusListSync
 from replication.schema.genesis import Genesis
-from replication.verify import VerificationError
+from replication.schema.records import AuditEventType
 
 SURVEY_SECONDS = 3.0
-FREE_BYTES = 1 << 30
-"""A node that cannot write stops; a gigabyte is days of a busy cluster."""
+MIN_FREE_BYTES = 1 << 30
+"""The free disk space in bytes below which a warning is reported.
 
-PLAIN_SECONDS = 1.0
+A node stops when it cannot write. 1 GiB lasts a busy cluster for days.
+"""
+
+PROBE_TIMEOUT_SECONDS = 1.0
 
 RECENT_ENTRIES = 1_000
-"""How far back in the record changes of the coordinator are looked for."""
+"""The number of recent audit entries to search for coordinator changes."""
 
 
 def doctor(
-    options: Connection,
-    published: Annotated[
+    options: ConnectionOptions,
+    status_list_url: Annotated[
         list[str] | None,
-        typer.Option(help="An address of the published list; may be repeated.", metavar="URL", envvar="ACP_PUBLISHED"),
+        typer.Option(
+            help="URL of a published status list to check. Can be repeated.",
+            metavar="URL",
+            envvar="ACP_STATUS_LIST_URL",
+        ),
     ] = None,
-) -> Answer:
-    """Look for what is wrong, and say what to do.
+) -> CommandResult:
+    """Diagnose cluster problems and suggest fixes.
 
-    At nodes, quorum, records, clocks, certificates, published lists, and files here. Exit code 4 if something is.
+    The command checks node connectivity, the quorum, audit log consistency, clocks, TLS certificates, published status
+    lists, and the key permissions and free disk space in --dir. It exits with code 4 if it finds a problem.
+
+    Examples:
+        acp doctor --dir cluster
+        acp doctor --status-list-url https://status.example.com/acp
     """
-    handle = options.handle()
-    sources: list[StatusListSource] = [WebSource(url) for url in published or ()]
+    config = options.client_config()
+    sources: list[StatusListSource] = [WebSource(url) for url in status_list_url or ()]
     if options.directory is not None and (options.directory / "gate").is_dir():
         sources.append(DirectorySource(StatusListCache(options.directory / "gate")))
-    evidence = examine(handle, min(SURVEY_SECONDS, options.timeout))
-    findings = [*diagnose(evidence), *asyncio.run(_lists(handle.genesis, sources)), *_node_dirs(options.directory)]
+    observations = collect_observations(config, min(SURVEY_SECONDS, options.timeout))
+    findings = [
+        *diagnose(observations),
+        *asyncio.run(_check_status_lists(config.genesis, sources)),
+        *_check_local_files(options.directory),
+    ]
     if not findings:
-        return Answer([], said=f"{len(evidence.answers)} nodes answered, and nothing is wrong with them.")
-    rows = [(finding.severity, finding.subject, finding.what, finding.advice) for finding in findings]
-    columns = ("severity", "where", "what", "what to do")
-    return Answer(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
+        return CommandResult([], messages=f"No problems found. {len(observations.statuses)} nodes responded.")
+    rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
+    columns = ("severity", "subject", "problem", "fix")
+    return CommandResult(findings, table("Findings", columns, rows), code=ExitCode.CONFLICT)
 
 
-async def _lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:
-    return list(filter(None, await asyncio.gather(*(_list_at(genesis, source) for source in sources))))
+async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusListSource]) -> list[Finding]:
+    return list(filter(None, await asyncio.gather(*(_check_status_list(genesis, source) for source in sources))))
 
 
-async def _list_at(genesis: Genesis | None, source: StatusListSource) -> Finding | None:
-    """Fetch a whole list as a new host would, and say how old it is."""
+async def _check_status_list(genesis: Genesis | None, source: StatusListSource) -> Finding | None:
+    """Download a complete status list, as a new agent host would, and return a finding if it is invalid or stale."""
     if genesis is None:
-        raise UsageError("A published list is verified with the genesis file. Give --dir or --node-dir.")
-    follower = StatusListSync(genesis)
-    advice = "Look at acp status-list publish (or acp up), the web server, and its caches."
+        raise UsageError("Verifying a published status list requires the genesis file. Specify --dir or --node-dir.")
+    sync = StatusListSync(genesis)
+    advice = "Check the publisher (acp service publish or acp up), the web server and any caches."
     try:
-        report = await follower.pull(Progress(source))
-        follower.clock.require_fresh(report)
+        report = await sync.pull(Progress(source))
+        sync.clock.require_fresh(report)
     except ReplicationError as error:
-        return Finding("critical", source.name, f"gates that have no other source are closed: {error}", advice)
+        return Finding(
+            Severity.CRITICAL, source.name, f"gates that use only this source are blocking all agents: {error}", advice
+        )
     finally:
-        source.reset()
-    age = follower.clock.age_seconds(report)
+        await source.reset()
+    age = sync.clock.age_seconds(report)
     limit = report.epoch.rules.max_status_list_age_ms / 1000
-    what = f"its list is {age:.0f} s old; gates close at {limit:g} s"
+    message = f"the status list is {age:.0f} s old; gates block all agents when it is older than {limit:g} s"
     if age > limit / 2:
-        return Finding("warning", source.name, what, advice)
-    note(f"{source.name}: {what}.")
+        return Finding(Severity.WARNING, source.name, message, advice)
+    note(f"{source.name}: {message}.")
     return None
 
 
-def examine(handle: ClientConfig, seconds: float) -> Observations:
-    """Survey all nodes with a timeout of `seconds` per call, and probe the ports of those that do not answer."""
+def collect_observations(config: ClientConfig, seconds: float) -> Observations:
+    """Collect diagnostics from all nodes, and probe the ports of nodes that do not respond.
+
+    `seconds` is the timeout of each request.
+    """
     requested_ms = time.time_ns() // 1_000_000
     membership = summary = approvers = rules = None
     changes_ms: list[int] = []
-    with Client(handle, rounds=1, timeout_seconds=seconds) as client:
-        answers = client.survey(timeout_seconds=seconds, up_to_date=True)
-        if answers:
+    with Client(config, rounds=1, timeout_seconds=seconds) as client:
+        statuses = client.survey(timeout_seconds=seconds, up_to_date=True)
+        if statuses:
             try:
                 membership = client.voters()
                 summary = client.summary()
                 start = max(0, client.audit_head().audit_size - RECENT_ENTRIES)
-                page = client.audit_entries(start, MAX_PAGE_SIZE, event_type="coordinator")
+                page = client.audit_entries(start, MAX_PAGE_SIZE, event_type=AuditEventType.COORDINATOR)
                 changes_ms = [entry.time_ms for entry in page.items]
                 approvers = client.approvers()
-                rules = None if handle.genesis is None else client.epoch().rules
+                rules = None if config.genesis is None else client.epoch().rules
             except (RemoteError, VerificationError) as error:
-                note(f"The record could not be asked: {error}")
-        hashes = _hashes(client, answers, seconds)
-    addresses = {voter.id: voter.address for answer in answers.values() for voter in answer.voters}
-    answered_at = {addresses.get(node) for node in answers}
+                note(f"Cannot read the audit log: {error}")
+        hashes = _fetch_hashes(client, statuses, seconds)
+    addresses = {voter.id: voter.address for status in statuses.values() for voter in status.voters}
+    responding_addresses = {addresses.get(node) for node in statuses}
     failures = {
         endpoint.voter_id: _probe(endpoint)
-        for endpoint in handle.endpoints
-        if endpoint.voter_id not in answers and endpoint.address not in answered_at
+        for endpoint in config.endpoints
+        if endpoint.voter_id not in statuses and endpoint.address not in responding_addresses
     }
     return Observations(
-        answers=answers,
+        statuses=statuses,
         requested_ms=requested_ms,
         failures=failures,
         membership=membership,
         summary=summary,
-        cluster_id=None if handle.genesis is None else handle.genesis.cluster,
-        client_expires_ms=round(expiry(handle.certificate).timestamp() * 1000),
-        changes_ms=changes_ms,
+        cluster_id=None if config.genesis is None else config.genesis.cluster,
+        client_expires_ms=round(expiry(config.certificate).timestamp() * 1000),
+        view_changes_ms=changes_ms,
         hashes=hashes,
         approvers=approvers,
         rules=rules,
     )
 
 
-def _hashes(client: Client, answers: Mapping[str, ClusterStatus], seconds: float) -> dict[int, dict[str, str]]:
-    """Fetch `Observations.hashes`. Nodes are asked in parallel, each for at most `seconds` in all."""
+def _fetch_hashes(client: Client, statuses: Mapping[str, ClusterStatus], seconds: float) -> dict[int, dict[str, str]]:
+    """Fetch the audit entry hashes for `Observations.hashes`.
+
+    Nodes are queried in parallel, each for at most `seconds` in total.
+    """
     hashes: dict[int, dict[str, str]] = defaultdict(dict)
 
-    def ask(node: str, sizes: list[int]) -> None:
-        give_up = time.monotonic() + seconds
+    def fetch(node: str, sizes: list[int]) -> None:
+        deadline = time.monotonic() + seconds
         for size in sizes:
             hashes[size][node] = ""
-            left = max(give_up - time.monotonic(), 0.001)
+            remaining = max(deadline - time.monotonic(), 0.001)
             try:
-                page = client.audit_entries(size - 1, 1, node=node, timeout_seconds=left)
+                page = client.audit_entries(size - 1, 1, node=node, timeout_seconds=remaining)
             except (RemoteError, ResponseError, UsageError):
                 return
             hashes[size][node] = page.items[0].hash if page.items else ""
 
-    with ThreadPoolExecutor(max_workers=len(answers) or 1) as threads:
-        lengths = shorter_lengths(answers)
-        list(threads.map(ask, lengths.keys(), lengths.values()))
+    with ThreadPoolExecutor(max_workers=len(statuses) or 1) as threads:
+        lengths = prefixes_to_compare(statuses)
+        list(threads.map(fetch, lengths.keys(), lengths.values()))
     return hashes
 
 
 def _probe(endpoint: Endpoint) -> str:
-    """Diagnose a node that does not answer, by sending it a plaintext HTTP/2 preface."""
+    """Describe why a node does not respond, based on how its port handles a plaintext HTTP/2 preface."""
     try:
-        with socket.create_connection(split_address(endpoint.address), PLAIN_SECONDS) as connection:
+        with socket.create_connection(split_address(endpoint.address), PROBE_TIMEOUT_SECONDS) as connection:
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")
-            connection.settimeout(PLAIN_SECONDS)
-            answer = connection.recv(64)
+            connection.settimeout(PROBE_TIMEOUT_SECONDS)
+            response = connection.recv(64)
     except ConnectionRefusedError:
-        return f"nothing listens at {endpoint.address}"
+        return f"no process is listening on {endpoint.address}"
     except TimeoutError:
-        return f"{endpoint.address} takes connections and does not go on; is the process stopped?"
+        return f"{endpoint.address} accepts connections but does not respond; check whether the process is suspended"
     except OSError as error:
         return f"{endpoint.address}: {error.strerror or error}"
-    if len(answer) > 9 and answer[3:4] == b"\x04":
-        return f"{endpoint.address} speaks HTTP/2 without TLS: that is not a node, or something takes TLS off before it"
-    return f"{endpoint.address} answers, but not to this client; is its certificate of this cluster, and valid?"
+    if len(response) > 9 and response[3:4] == b"\x04":
+        return f"{endpoint.address} serves HTTP/2 without TLS; either it is not a node or a proxy terminates TLS"
+    return (
+        f"{endpoint.address} rejects this client; check that the client's TLS certificate is valid and belongs to "
+        "this cluster"
+    )
 
 
-def _node_dirs(directory: Path | None) -> Iterator[Finding]:
-    """Check key permissions and free disk space in a node directory, or in a directory of node directories."""
+def _check_local_files(directory: Path | None) -> Iterator[Finding]:
+    """Check key permissions and free disk space in a node directory or a cluster directory."""
     if directory is None:
         return
     for key in sorted([*directory.rglob("*.key"), *directory.rglob("signing.pem")]):
         mode = stat.S_IMODE(key.stat().st_mode)
         if mode & 0o077:
-            advice = f"chmod 600 {quoted(key)}, and think of a new key."
-            yield Finding("critical", str(key), f"others may read it (mode {mode:04o})", advice)
+            advice = f"Run 'chmod 600 {shell_quote(key)}', and consider replacing the key."
+            yield Finding(
+                Severity.CRITICAL, str(key), f"the private key is accessible to other users (mode {mode:04o})", advice
+            )
     for data in sorted([*directory.glob("data"), *directory.glob("*/data")]):
         free = shutil.disk_usage(data).free
-        if free < FREE_BYTES:
-            advice = "Make room: a node that cannot write stops."
-            yield Finding("warning", str(data), f"{free // (1 << 20)} MiB are free on its disk", advice)
+        if free < MIN_FREE_BYTES:
+            advice = "Free up disk space. A node stops when it cannot write."
+            yield Finding(Severity.WARNING, str(data), f"only {free // (1 << 20)} MiB of disk space is free", advice)

@@ -1,17 +1,17 @@
-"""What stops an agent: `acp gate` says whether it may run, and `acp supervise` runs its program as long as it may."""
+"""The `acp gate` command, which checks an agent's status or runs the sidecar."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from replication._util.logs import configure_logging
 from replication.cli.main import ExitCode
-from replication.cli.options import DirectoryOption, GenesisOption, load_trusted
-from replication.cli.output import Answer, note
+from replication.cli.options import DirectoryOption, GenesisOption, load_trusted_genesis
+from replication.cli.output import CommandResult
 from replication.cli.signals import until_stopped
 from replication.consensus.families import AGENT_FORM, is_agent
 from replication.errors import CallerError
@@ -19,111 +19,101 @@ from replication.errors import CallerError
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
 
-NOT_FOUND: Final = 127
-NOT_STARTED: Final = 126
-"""Exit codes for a program that cannot be run, as shells have them."""
 
 GateDirectoryOption = Annotated[
     Path | None,
-    typer.Option("--gate", help="The directory that acp status-list keeps. Default: gate in --dir, as acp up has it."),
+    typer.Option(
+        "--gate-dir",
+        help="Directory with this host's copy of the status list. Default: the gate subdirectory of --dir.",
+    ),
 ]
 
 
 def gate(
-    target: Annotated[str, typer.Argument(metavar="TARGET", help="Whom to let run.", show_default=False)] = "",
+    agent: Annotated[str, typer.Argument(metavar="AGENT", help="Name of the agent to check.", show_default=False)] = "",
     gate_dir: GateDirectoryOption = None,
     listen: Annotated[
-        str | None, typer.Option(help="Answer gateways there instead: 200 or 403.", metavar="HOST:PORT|unix:PATH")
+        str | None,
+        typer.Option(
+            help="Address on which to serve status checks for gateways: HOST:PORT or unix:PATH.", metavar="ADDRESS"
+        ),
     ] = None,
     permits: Annotated[
         str | None,
         typer.Option(
-            help="Ask for permits as the guard of --dir: for gateways, and for programs there.",
-            metavar="HOST:PORT|unix:PATH",
+            help="Address on which to serve permit requests, using the enforcer certificate in --dir: "
+            "HOST:PORT or unix:PATH.",
+            metavar="ADDRESS",
         ),
     ] = None,
-    header: Annotated[str, "With --listen: where the gateway, and never the agent, names the agent."] = "X-Agent-Id",
+    header: Annotated[
+        str, "HTTP header that contains the agent name. The gateway must set it, never the agent."
+    ] = "X-Agent-Id",
     health: Annotated[
-        str | None, typer.Option(help="With --listen: say there how the service is.", metavar="HOST:PORT")
+        str | None, typer.Option(help="Address of the sidecar's health endpoint.", metavar="HOST:PORT")
     ] = None,
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
-) -> Answer | None:
-    """Ask whether an agent may run, by the signed list on this host: no node is asked.
+) -> CommandResult | None:
+    """Check whether an agent is allowed to run.
 
-    Exit code 0: it may; 4: a decision has stopped it; 6: it may not, since the list is too old or does not verify.
-    With --listen it is a service that gateways ask before they let a request of an agent through.
+    The check uses this host's copy of the signed status list and does not contact a node. The exit code is 0 if the
+    agent is allowed, 4 if a hold blocks the agent, and 6 if the status list is missing, stale or invalid. Treat every
+    nonzero exit code as blocked.
+
+    With --listen or --permits, the command runs a sidecar instead. A gateway calls the sidecar before it forwards an
+    agent's request, and receives HTTP 200 (allow) or 403 (deny).
+
+    Examples:
+        acp gate agent-7 --dir cluster
+        acp gate --listen 127.0.0.1:8090 --gate-dir /var/lib/acp-gate --genesis genesis.json
     """
-    if bool(target) == bool(listen or permits):
-        raise CallerError("Say either whom it is about, or with --listen where to answer gateways.")
-    if not target:
-        from replication.integrations.gateway import serve  # who only asks need not wait for a server
+    if bool(agent) == bool(listen or permits):
+        raise CallerError("Specify either an agent name to check, or --listen or --permits to run the sidecar.")
+    if not agent:
+        from replication.integrations.gateway import serve  # imported here to keep a single check fast
         from replication.permits.client import PermitEnforcer
 
         configure_logging("info", "gate")
-        opened = open_gate(gate_dir, genesis, directory)
-        asking = (permits, PermitEnforcer(directory or Path(), opened)) if permits else None
+        local_gate = open_gate(gate_dir, genesis, directory)
+        permit_endpoint = (permits, PermitEnforcer(directory or Path(), local_gate)) if permits else None
         with suppress(KeyboardInterrupt):
-            until_stopped(serve(opened, header, listen, health, asking))
+            until_stopped(serve(local_gate, header, listen, health, permit_endpoint))
         return None
-    return _answer(open_gate(gate_dir, genesis, directory), target)
+    return _check_agent(open_gate(gate_dir, genesis, directory), agent)
 
 
-def _answer(gate: Gate, target: str) -> Answer:
-    _require_agent(target)
-    answer = gate.check(target)
+def _check_agent(gate: Gate, agent: str) -> CommandResult:
+    require_agent_name(agent)
+    result = gate.check(agent)
     age = gate.age_seconds()
     document = {
-        **{"target": target, "open": answer.is_open, "state": answer.state, "why": answer.why},
-        "proposal_ids": [hold.proposal_id for hold in answer.holds],
-        "restrictions": answer.restrictions,
-        "list_age_seconds": age and round(age, 3),
+        "agent": agent,
+        "allowed": result.allowed,
+        "status": result.status,
+        "reason": result.reason,
+        "proposal_ids": [hold.proposal_id for hold in result.holds],
+        "restrictions": result.restrictions,
+        "status_list_age_seconds": age and round(age, 3),
     }
-    line = f"{'OPEN' if answer.is_open else 'CLOSED'}: {target} is {answer.state.value}: {answer.why}"
-    if not answer.is_open and not answer.holds:
-        return Answer(document, line, code=ExitCode.UNAVAILABLE)
-    line += f" (the list is {age or 0:.0f} s old)"
-    return Answer(document, line, code=ExitCode.OK if answer.is_open else ExitCode.CONFLICT)
+    line = f"{'ALLOWED' if result.allowed else 'BLOCKED'}: {agent} is {result.status.value}: {result.reason}"
+    if not result.allowed and not result.holds:
+        return CommandResult(document, line, code=ExitCode.UNAVAILABLE)
+    line += f" (the status list is {age or 0:.0f} s old)"
+    return CommandResult(document, line, code=ExitCode.OK if result.allowed else ExitCode.CONFLICT)
 
 
-def guard(
-    agent: Annotated[str, typer.Argument(metavar="AGENT", help="Whose program it is.")],
-    command: Annotated[list[str], typer.Argument(metavar="-- PROGRAM", help="What to run.")],
-    gate_dir: GateDirectoryOption = None,
-    grace: Annotated[
-        float, typer.Option(help="Seconds to stand still, while nobody knows what is decided, before it ends.", min=0)
-    ] = 60.0,
-    genesis: GenesisOption = None,
-    directory: DirectoryOption = None,
-) -> None:
-    """Run a program, and end it with all that it has started when a decision stops AGENT, or a name above it.
-
-    The exit code is that of the program, 77 if a decision ended it or kept it from starting, and 75 if for too long
-    nobody knew what is decided. Run it as root, and the program as another user: then that cannot end its guard.
-    """
-    from replication.gate import supervisor as guarding
-
-    _require_agent(agent)
-    configure_logging("warning", agent)
-    gate = open_gate(gate_dir, genesis, directory)
-    try:
-        code = guarding.guard(gate, agent, command, grace)
-    except OSError as error:
-        note(f"{command[0]} cannot be run: {error.strerror}")
-        code = NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_STARTED
-    raise typer.Exit(code)
-
-
-def _require_agent(name: str) -> None:
+def require_agent_name(name: str) -> None:
+    """Raise `CallerError` unless `name` is a valid agent name."""
     if not is_agent(name):
-        raise CallerError(f"{name!r:.100} names no agent. A name is {AGENT_FORM}.")
+        raise CallerError(f"{name!r:.100} is not a valid agent name. An agent name is {AGENT_FORM}.")
 
 
 def open_gate(gate_dir: Path | None, genesis: Path | None, directory: Path | None) -> Gate:
-    """The gate in a directory, or that of a cluster on this machine."""
-    from replication.gate.gate import Gate  # here, since the gate is closed too where it cannot be imported
+    """Open the gate in --gate-dir, or else the gate of the local cluster in --dir."""
+    from replication.gate.gate import Gate  # imported here so that an import error also blocks the agent
 
-    trusted = load_trusted(genesis, directory)
+    trusted = load_trusted_genesis(genesis, directory)
     if gate_dir is None and directory is None:
-        raise CallerError("Say where the gate is with --gate DIR.")
+        raise CallerError("No gate directory was specified. Use --gate-dir DIR or --dir DIR.")
     return Gate(trusted, gate_dir or Path(directory or ".") / "gate")

@@ -1,4 +1,4 @@
-"""Example incidents with their expected outcomes, for `acp demo` and `acp policy`. One JSON object per line."""
+"""The JSON Lines format for example incidents, which `acp policy test` and `acp-harness demo` read."""
 
 from __future__ import annotations
 
@@ -9,27 +9,26 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from replication._util.codec import MalformedError, as_written, decode, encode, read
+from replication._util.codec import MalformedError, decode, encode, from_builtins, normalize_text_file
 from replication._util.limits import MAX_EVIDENCE_BYTES
 from replication.api.convert import json_object
 from replication.cli.options import MAX_SECONDS
 from replication.consensus.approval import PERMIT
 from replication.consensus.canonical import canonical_json, copy_evidence
-from replication.consensus.errors import InvalidRequestError
 from replication.consensus.model import Decision, ProposalStatus
-from replication.errors import OperatorError
-from replication.policy.engine import EndedHold
+from replication.errors import InvalidRequestError, OperatorError
+from replication.policy.engine import ReleasedHold
 from replication.schema.permits import Permit
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
-"""The built-in incidents, policies and rules, which are installed with the package."""
+"""The directory with the example incidents and the default policy, which is installed with the package."""
 
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Vote = Literal["approve", "reject", "abstain", "none"]
 
 
 class Expected(Struct, frozen=True):
-    """The expected outcome of a proposal in the whole cluster."""
+    """The decision and status that the cluster is expected to reach for an incident."""
 
     decision: Decision
     status: ProposalStatus
@@ -39,8 +38,13 @@ class Expected(Struct, frozen=True):
 
 
 class IncidentCase(Struct, frozen=True, kw_only=True):
-    """One incident. `expect` is the cluster's outcome, or the vote of the policy under test. `votes` are expected votes
-    by voter. `execute` has the demonstration record a receipt. `ends` is only for trying a policy.
+    """An example proposal with its expected outcome.
+
+    Attributes:
+        ends: The holds that a release would end. Used only by `acp policy test`.
+        expect: The expected outcome in the cluster, or the expected vote of the policy under test.
+        votes: The expected vote of each voter, by voter ID.
+        execute: Whether the demo submits a receipt for the approved action.
     """
 
     name: str
@@ -48,7 +52,7 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     target: str = ""
     evidence: dict[str, Any]
     proposer: str = "node-1"
-    ends: list[EndedHold] = []
+    ends: list[ReleasedHold] = []
     window_seconds: Seconds = 0
     expiry_seconds: Seconds = 0
     expect: Expected | Vote | None = None
@@ -57,46 +61,59 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
 
     @property
     def window_ms(self) -> int:
-        """How long votes are collected; 0 for no end."""
+        """The voting window in milliseconds, or 0 for no limit."""
         return round(1000 * self.window_seconds)
 
     @property
     def expiry_ms(self) -> int:
-        """After how long it is void; 0 for never."""
+        """The time in milliseconds after which the proposal expires, or 0 if the incident sets no expiry."""
         return round(1000 * self.expiry_seconds)
 
     @property
     def takes_time(self) -> bool:
-        """Whether it has a window or expiry that the demonstration may have to wait for."""
+        """Whether the incident has a voting window or an expiry that the demo may have to wait for."""
         return bool(self.window_seconds or self.expiry_seconds)
 
 
 def load_incidents(path: Path) -> list[IncidentCase]:
-    """The incidents of a file, or of stdin for ``-``. Raises `OperatorError` with the line at fault."""
+    """Load the incidents from a file, or from stdin if the path is ``-``.
+
+    Raises:
+        OperatorError: A line is invalid, or the file contains no incidents.
+    """
     raw = sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()
-    found = []
-    for number, line in enumerate(as_written(raw).split(b"\n"), 1):
+    incidents = []
+    for number, line in enumerate(normalize_text_file(raw).split(b"\n"), 1):
         if line.strip():
-            place = f"{path}, line {number}"
+            location = f"{path}, line {number}"
             try:
-                found.append(_incident(line.decode(), place))
+                incidents.append(_parse_incident(line.decode(), location))
             except (ValueError, InvalidRequestError, MalformedError) as error:
-                raise OperatorError(f"{place}: {error}.") from error
-    if not found:
-        raise OperatorError(f"{path} holds no incidents. Write one JSON object a line.")
-    return found
+                raise OperatorError(f"{location}: {error}.") from error
+    if not incidents:
+        raise OperatorError(f"{path} contains no incidents. Write one JSON object per line.")
+    return incidents
 
 
-def _incident(line: str, place: str) -> IncidentCase:
-    """Parse one line. Evidence is canonicalised as for a real voter, so 1.0 becomes 1."""
-    data = {"name": place, **json_object(line, "it")}
-    if data.get("type") == PERMIT:  # a call that was recorded with its permit
+def _parse_incident(line: str, location: str) -> IncidentCase:
+    """Parse one line of an incident file.
+
+    The evidence is canonicalized as it is for a real voter, so 1.0 becomes 1.
+    """
+    data = {"name": location, **json_object(line, "the incident")}
+    if data.get("type") == PERMIT:  # a saved permit, which contains its tool call
         call = decode(line.encode(), Permit).request
         evidence = {**json.loads(encode(call.evidence)), "refusals": 0}
-        data = {"name": place, "action": PERMIT, "target": call.agent, "proposer": call.enforcer, "evidence": evidence}
+        data = {
+            "name": location,
+            "action": PERMIT,
+            "target": call.agent,
+            "proposer": call.enforcer,
+            "evidence": evidence,
+        }
     if isinstance(data.get("evidence"), dict):
         raw = canonical_json(copy_evidence(data["evidence"]))
         if len(raw) > MAX_EVIDENCE_BYTES:
-            raise ValueError(f"the evidence has more than {MAX_EVIDENCE_BYTES} bytes")
+            raise ValueError(f"the evidence is larger than {MAX_EVIDENCE_BYTES} bytes")
         data["evidence"] = json.loads(raw)
-    return read(data, IncidentCase)
+    return from_builtins(data, IncidentCase)

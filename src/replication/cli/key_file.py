@@ -1,7 +1,8 @@
-"""An approver's device whose key is in a file.
+"""Signing with an approver's device key that is stored in a file.
 
-A key file signs only what f + 1 voters agree on, and a command reports success only when f + 1 have it on record. One
-node could show a harmless proposal with the digest of another, or pretend that a stolen device is gone.
+The key signs only data on which f + 1 voters agree, and a command reports success only after f + 1 voters confirm the
+commit. A single compromised node could otherwise show a harmless proposal with the digest of another proposal, or
+falsely report that a stolen device was removed.
 """
 
 from __future__ import annotations
@@ -21,52 +22,67 @@ from replication.api.messages import (
 )
 from replication.cli import views
 from replication.cli.output import confirm
-from replication.client import Client, UsageError
+from replication.client import Client
 from replication.consensus.canonical import is_text
 from replication.crypto.keys import SigningKey
-from replication.errors import CallerError
+from replication.errors import CallerError, UsageError
 from replication.schema.records import AddDevice, Approval, DeviceSigned, RemoveDevice
 
 
 class KeyFile:
-    """An enrolled device whose key is in a file. Raises KeyFileError, or CallerError if it is not enrolled."""
+    """An enrolled approver device whose key is stored in a file.
+
+    Raises:
+        KeyFileError: The key file cannot be loaded.
+        CallerError: The key is not enrolled, or the client has no genesis file.
+    """
 
     def __init__(self, client: Client, path: Path) -> None:
         self._client = client
         self._key = SigningKey.load(path)
-        if client.handle.genesis is None:
-            raise UsageError("A device signs for the cluster of a genesis file. Give --dir or --node-dir.")
-        approver = owner_of(client.agreed(ListApproversRequest()), self._key.public_key)
+        if client.config.genesis is None:
+            raise UsageError(
+                "Signing with a device key requires the cluster's genesis file. Specify --dir or --node-dir."
+            )
+        approver = find_device_owner(client.call_confirmed(ListApproversRequest()), self._key.public_key)
         if approver is None:
-            raise CallerError(f"The key in {path} is not enrolled, or was taken off. See acp approvers list.")
-        self.cluster = client.handle.genesis.cluster
+            raise CallerError(
+                f"The key in {path} is not enrolled or has been removed. Run 'acp admin approvers list' to see "
+                "the enrolled devices."
+            )
+        self.cluster = client.config.genesis.cluster
         self.approver = approver
 
     def submit(self, record: Approval | AddDevice | RemoveDevice) -> None:
-        """Sign a record and hand it to all voters, so that none can hold it back."""
-        self._client.agreed(SubmitStatementRequest(encode(DeviceSigned.by(self._key, record))))
+        """Sign a statement and submit it to all voters, so that no single voter can withhold it."""
+        self._client.call_confirmed(SubmitStatementRequest(encode(DeviceSigned.by(self._key, record))))
 
-    def say(self, proposal_id: str, value: Literal["approve", "reject"], reason: str, *, ask: bool) -> ProposalInfo:
-        """Put this approver's word on record, and return the proposal. With `ask`, show it and wait for a yes first."""
+    def vote(self, proposal_id: str, value: Literal["approve", "reject"], reason: str, *, prompt: bool) -> ProposalInfo:
+        """Submit the approver's vote and return the updated proposal.
+
+        If `prompt` is true, show the proposal and require confirmation first.
+        """
         client = self._client
         name = self.approver.name
         if len(reason) > MAX_TEXT or not is_text(reason):
             raise CallerError(f"The reason must be text of at most {MAX_TEXT} characters.")
-        about = client.agreed(
-            GetProposalRequest(proposal_id), lambda found: found.evidence is not None or found.decided
+        proposal = client.call_confirmed(
+            GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
         )
-        if ask:
-            shown = views.whole(about, client.voters(), client.epochs_for(about))
-            confirm(f"Say {value} as {name}? It cannot be taken back.", *shown)
-        self.submit(Approval(self.cluster, name, about.digest, value, reason, views.now_ms()))
+        if prompt:
+            details = views.render_proposal(proposal, client.voters(), client.epochs_for(proposal))
+            confirm(f"Vote {value} as {name}? The vote cannot be changed.", *details)
+        self.submit(Approval(self.cluster, name, proposal.digest, value, reason, views.now_ms()))
 
-        def has_word(found: ProposalInfo) -> bool:
-            return any((word.approver, word.value) == (name, value) for word in found.approvals)
+        def has_approval(current: ProposalInfo) -> bool:
+            return any((approval.approver, approval.value) == (name, value) for approval in current.approvals)
 
-        found: ProposalInfo = client.agreed(GetProposalRequest(proposal_id), has_word)
-        return found
+        current: ProposalInfo = client.call_confirmed(GetProposalRequest(proposal_id), has_approval)
+        return current
 
 
-def owner_of(approvers: Approvers, public_key: bytes) -> ApproverInfo | None:
-    """The approver who has a device with this key."""
-    return next((one for one in approvers.items if any(own.key == public_key for own in one.devices)), None)
+def find_device_owner(approvers: Approvers, public_key: bytes) -> ApproverInfo | None:
+    """Return the approver whose device has the given public key, or None if the key is not enrolled."""
+    return next(
+        (approver for approver in approvers.items if any(device.key == public_key for device in approver.devices)), None
+    )

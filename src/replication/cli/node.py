@@ -1,4 +1,4 @@
-"""`acp node`: run the voter of a node directory, ask how it is, save it in a file, and make it again from one."""
+"""The `acp node` commands, which run, check, back up and restore a single node."""
 
 from __future__ import annotations
 
@@ -8,30 +8,41 @@ from typing import Annotated, Literal
 
 import typer
 
-from replication._util.escape import quoted
-from replication._util.files import MIN_PASSPHRASE, read_private, require_safe_way
+from replication._util.escape import shell_quote
+from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_safe_parents
 from replication.admin import backups
-from replication.admin.health import ask_health
+from replication.admin.health import check_health
 from replication.cli.main import ExitCode
-from replication.cli.options import Connection
-from replication.cli.output import Answer
+from replication.cli.options import ConnectionOptions
+from replication.cli.output import CommandResult
 from replication.errors import CallerError, OperatorError
 from replication.node.config import read_config
 from replication.node.directory import check_access
 
-NodeDirOption = Annotated[
-    Path, typer.Option(envvar="ACP_NODE_DIR", help="The node's node directory, such as DIR/node-1.")
-]
+NodeDirOption = Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")]
 PassphraseOption = Annotated[
-    Path | None, f"File with the passphrase ({MIN_PASSPHRASE} characters or more), mode 0600. Default: ask."
+    Path | None,
+    (
+        f"File with mode 0600 that contains the passphrase (at least {MIN_PASSPHRASE_LENGTH} characters). "
+        "Default: prompt."
+    ),
 ]
 
 
 def run(node_dir: NodeDirOption) -> None:
-    """Run one voter until it is told to stop (SIGTERM, Ctrl-C)."""
+    """Run a node in the foreground.
+
+    The node shuts down gracefully on SIGTERM or Ctrl-C.
+
+    Examples:
+        acp node run --node-dir cluster/node-1
+    """
     if not node_dir.is_dir():
-        raise OperatorError(f"{node_dir} does not exist. Give a node directory that acp init made, such as DIR/node-1.")
-    from replication.node.server import run as serve  # here, as a probe of health should be quick
+        raise OperatorError(
+            f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
+            "admin enroll', such as cluster/node-1."
+        )
+    from replication.node.server import run as serve  # imported here to keep health checks fast
 
     raise typer.Exit(serve(node_dir))
 
@@ -39,110 +50,154 @@ def run(node_dir: NodeDirOption) -> None:
 def health(
     node_dir: NodeDirOption,
     service: Annotated[
-        Literal["live", "ready"], "live: the process answers. ready: it can also serve clients."
+        Literal["live", "ready"],
+        "Check to run: live (the process responds) or ready (the node can also serve clients).",
     ] = "live",
-    timeout: Annotated[float, typer.Option(help="Seconds to wait for the answer.", min=0.1)] = 5.0,
-) -> Answer:
-    """Ask a node on its own host, with its own certificate, whether it works; exit code 6 if it does not.
+    timeout: Annotated[float, typer.Option(help="Timeout of the health check in seconds.", min=0.1)] = 5.0,
+) -> CommandResult:
+    """Check the health of the node on this host.
 
-    For a supervisor. That a quorum is missing is no reason to restart a node, so `live` does not ask for one.
+    The command connects with the node's own TLS certificate and exits with code 6 if the node is unhealthy. Use it for
+    liveness and readiness probes. The live check passes without a quorum, because restarting a node does not restore a
+    quorum.
+
+    Examples:
+        acp node health --node-dir cluster/node-1
+        acp node health --node-dir cluster/node-1 --service ready
     """
-    answer = ask_health(check_access(node_dir), service, timeout)
-    document = {"node_dir": node_dir, "service": service, "answer": answer}
-    code = ExitCode.OK if answer == "SERVING" else ExitCode.UNAVAILABLE
-    return Answer(document, said=f"{node_dir}: {service}: {answer}", code=code)
+    status = check_health(check_access(node_dir), service, timeout)
+    document = {"node_dir": node_dir, "service": service, "status": status}
+    code = ExitCode.OK if status == "SERVING" else ExitCode.UNAVAILABLE
+    return CommandResult(document, messages=f"{node_dir}: {service}: {status}", code=code)
 
 
 def log_level(
-    options: Connection, level: Annotated[Literal["debug", "info", "warning", "error"], typer.Argument()]
-) -> Answer:
-    """Set what the node named by --node logs, until it restarts; config.toml stays as it is. Role: admin."""
+    options: ConnectionOptions,
+    level: Annotated[Literal["debug", "info", "warning", "error"], typer.Argument(help="New log level.")],
+) -> CommandResult:
+    """Change the log level of a running node.
+
+    Select the node with --node. The change lasts until the node restarts and does not modify config.toml. This command
+    requires the admin role.
+
+    Examples:
+        acp node log-level debug --node node-1
+    """
     if options.node is None:
-        raise CallerError("Name the node whose log level is to change with --node.")
+        raise CallerError("No node was specified. Use --node ID to select the node whose log level to change.")
     with options.open() as client:
         previous = client.set_log_level(level, node=options.node)
-    said = f"{options.node} logs at {level} (before: {previous}), until it restarts"
-    return Answer({"node": options.node, "level": level, "previous": previous}, said=said)
+    message = f"Changed the log level of {options.node} from {previous} to {level} until the node restarts."
+    return CommandResult({"node": options.node, "level": level, "previous": previous}, messages=message)
 
 
 def backup(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="File to make.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to create.")],
     node_dir: NodeDirOption,
-    record_only: Annotated[bool, "Without keys and settings: not enough for a lost host."] = False,
-    without_record: Annotated[bool, "Keys and settings alone: the other nodes have the record."] = False,
+    data_only: Annotated[bool, "Back up only the audit log. Such a backup cannot replace a lost host."] = False,
+    keys_only: Annotated[
+        bool, "Back up only the keys and configuration. A restored node fetches the audit log from its peers."
+    ] = False,
     passphrase_file: PassphraseOption = None,
-) -> Answer:
-    """Save a node, which may be running, in one file, its keys and settings sealed with a passphrase.
+) -> CommandResult:
+    """Back up a node to a file.
 
-    What it has signed is never saved: see `acp node restore`.
+    The node can keep running. Its keys and configuration are encrypted with a passphrase. A backup never includes the
+    node's safety state, which records what the node has signed. See `acp node restore`.
+
+    Examples:
+        acp node backup node-1.backup --node-dir cluster/node-1
+        acp node backup node-1.backup --node-dir cluster/node-1 --data-only
     """
-    if record_only and without_record:
-        raise CallerError("A backup with neither the record nor the keys has nothing. Leave one option out.")
-    passphrase = None if record_only else _passphrase(passphrase_file, new=True)
-    height = backups.back_up(node_dir, file, passphrase, with_record=not without_record)
-    lacking = [] if record_only else backups.elsewhere(read_config(node_dir / "config.toml"))
-    what = f"keys and settings of {node_dir}" if without_record else f"the record of {node_dir} up to height {height}"
-    advice = (
-        "It is without keys: this file alone cannot replace a lost host."
-        if record_only
-        else "With the passphrase it replaces a lost host (acp node restore). Keep the two in different places."
+    if data_only and keys_only:
+        raise CallerError("--data-only and --keys-only cannot be used together. Omit both for a complete backup.")
+    passphrase = None if data_only else _passphrase(passphrase_file, new=True)
+    height = backups.back_up(node_dir, file, passphrase, with_audit_log=not keys_only)
+    warnings = [] if data_only else backups.external_policy_warnings(read_config(node_dir / "config.toml"))
+    contents = (
+        f"the keys and configuration of {node_dir}"
+        if keys_only
+        else f"the audit log of {node_dir} up to height {height}"
     )
-    return Answer(
-        {"file": file, "height": height, "record_only": record_only, "lacking": lacking},
-        said=(f"{file}: {what}.", *lacking, advice),
+    advice = (
+        "The backup contains no keys, so it cannot replace a lost host."
+        if data_only
+        else (
+            "To replace a lost host, run 'acp node restore' with this file and its passphrase. Store the two "
+            "separately."
+        )
+    )
+    return CommandResult(
+        {"file": file, "height": height, "data_only": data_only, "warnings": warnings},
+        messages=(f"Saved {contents} to {file}.", *warnings, advice),
     )
 
 
 def restore(
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The backup.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="Backup file to restore.")],
     node_dir: NodeDirOption,
     passphrase_file: PassphraseOption = None,
-) -> Answer:
-    """Make a node directory, or the record that it lost, from a backup. Its node observes until the others let it back in.
+) -> CommandResult:
+    """Restore a node directory or its database from a backup.
 
-    The backup does not say what the node signed after it was made, so it must not go on as the one it was.
+    A backup does not contain the messages that the node signed after the backup was created. To avoid signing
+    conflicting messages, the restored node runs as an observer until the other voters readmit it.
+
+    Examples:
+        acp node restore node-1.backup --node-dir /var/lib/acp/node-1
     """
-    done = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
-    cluster = done.genesis.cluster
-    name = done.voter_id
-    old = (
-        f"Its settings, certificate and trusted authorities are those of {done.made:%Y-%m-%d %H:%M} UTC. "
-        "If the authority was replaced since, run acp certs trust and renew before you start it."
+    restored = backups.restore(file, node_dir, lambda: _passphrase(passphrase_file, new=False))
+    cluster = restored.genesis.cluster
+    name = restored.voter_id
+    age_warning = (
+        f"The configuration, TLS certificate and trusted CAs date from {restored.created:%Y-%m-%d %H:%M} UTC. If "
+        "the CA has been rotated since then, run 'acp admin certs trust' and 'acp admin certs renew' before "
+        "you start the node."
     )
-    return Answer(
+    return CommandResult(
         {
             "cluster_id": cluster,
             "id": name,
-            "height": done.height,
-            "made": done.made.isoformat(),
-            "is_whole": done.is_whole,
-            "address": done.address,
-            "lacking": done.lacking,
+            "height": restored.height,
+            "created": restored.created.isoformat(),
+            "includes_keys": restored.includes_keys,
+            "address": restored.address,
+            "problems": restored.problems,
         },
-        said=(
-            f"{node_dir}: the record of {name} in cluster {cluster} up to height {done.height}.",
-            *([old] if done.is_whole else []),
-            f"The other nodes look for it at {done.address}. If this host has another address, write it into "
-            f"config.toml (listen), and have the voters vote on it: acp voters replace {name} --address HOST:PORT",
-            *(f"Before it can start: {problem}" for problem in done.lacking),
-            f"Make sure that no other node runs as {name}, then: acp node run --node-dir {quoted(node_dir)}",
+        messages=(
+            (f"Restored {name} of cluster {cluster} to {node_dir}, with the audit log up to height {restored.height}."),
+            *([age_warning] if restored.includes_keys else []),
+            (
+                f"The other nodes expect this node at {restored.address}. If this host has a different address, "
+                f"update 'listen' in config.toml and propose the change: acp admin voters replace {name} "
+                "--address HOST:PORT"
+            ),
+            *(f"Fix before starting the node: {problem}" for problem in restored.problems),
+            (
+                f"Make sure that no other node is running as {name}, then run: acp node run --node-dir "
+                f"{shell_quote(node_dir)}"
+            ),
         ),
     )
 
 
 def _passphrase(file: Path | None, *, new: bool) -> str:
-    """Read the passphrase from a private file, or prompt for it. Raises `CallerError` without a terminal."""
+    """Read the backup passphrase from a private file, or prompt for it.
+
+    Raises:
+        CallerError: No file was given and stdin is not a terminal.
+    """
     if file is not None:
-        require_safe_way(file)
+        require_safe_parents(file)
         return read_private(file).decode("utf-8-sig", "replace").rstrip("\r\n")
     if not sys.stdin.isatty():
         raise CallerError(
-            "The backup's keys are sealed with a passphrase, and nobody is here to ask. Give a file with "
-            "--passphrase-file FILE" + (", or leave the keys out with --record-only." if new else ".")
+            ("Cannot prompt for the backup passphrase because stdin is not a terminal. Use --passphrase-file FILE")
+            + (", or exclude the keys with --data-only." if new else ".")
         )
     return str(
         typer.prompt(
-            f"Passphrase of the backup ({MIN_PASSPHRASE} characters or more)",
+            f"Backup passphrase (at least {MIN_PASSPHRASE_LENGTH} characters)",
             hide_input=True,
             confirmation_prompt=new,
             err=True,

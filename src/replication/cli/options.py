@@ -1,11 +1,11 @@
-"""Options shared by commands, and the adapter that turns a function into a command.
+"""Options that commands share, and the adapter that turns a function into a typer command.
 
-A command that speaks to a cluster is written as ``def verb(client: Client, ...) -> Answer``, or with ``options:
-Connection`` where it has to know how the cluster is reached. `as_command` gives it the options of a connection, and
-each that has an `Answer` the option --json.
+A command that connects to a cluster takes ``client: Client`` as its first parameter, or ``options: ConnectionOptions``
+if it needs the connection settings. `as_command` then adds the connection options. It also adds --json to every command
+that returns a `CommandResult`.
 
-An option is declared as ``name: Annotated[type, "its help"] = default``, and by `typer.Option` where there is more to
-say.
+Declare an option as ``name: Annotated[type, "help"] = default``, optionally with a metavar after the help text. Use
+`typer.Option` for any other setting.
 """
 
 from __future__ import annotations
@@ -17,97 +17,126 @@ import re
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_origin
 
 import typer
 
-from replication._util.limits import id_of
+from replication._util.limits import format_proposal_id
 from replication.cli.completion import proposal_ids, voter_ids
-from replication.cli.output import is_terminal, print_answers
-from replication.errors import CallerError
+from replication.cli.output import is_interactive, print_results
+from replication.errors import CallerError, OperatorError
 
 if TYPE_CHECKING:
     from replication.client import Client, ClientConfig
     from replication.schema.genesis import Genesis
 
 CLIENT_ROUNDS: Final = 3
-"""How often a command tries all nodes before it says that none answers: about half a second for a stopped cluster."""
+"""The number of times that a command tries every node before it fails, which takes about 0.5 s for a stopped cluster.
+"""
 
-MARKS: Final = {"config.toml": "node_dir", "executor.crt": "node_dir", "clients": "directory"}
-"""Files that identify a node directory or a cluster directory, and the `Connection` field that it belongs in."""
+MARKER_FILES: Final = {"config.toml": "node_dir", "executor.crt": "node_dir", "clients": "directory"}
+"""The files that identify a node directory or a cluster directory, each with the option field that it sets."""
 
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600
-"""Ten years; longer is a mistake in the unit."""
+"""The longest accepted duration: ten years. A larger value is almost certainly in the wrong unit."""
 
-JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Output in JSON format.")]
 DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
 EpochOption = Annotated[
-    str, typer.Option(help="Believe no keys retired before this epoch, as acp status prints it.", metavar="N:DIGEST")
+    str,
+    typer.Option(
+        help="Trusted epoch, as printed by 'acp status'. Keys that were retired before this epoch are rejected.",
+        metavar="N:DIGEST",
+    ),
 ]
 RequiredDirectoryOption = Annotated[Path, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
-GenesisOption = Annotated[Path | None, "The genesis file to trust. Default: the one in --dir."]
-OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Write to this file instead of stdout.")]
+GenesisOption = Annotated[Path | None, "Trusted genesis file. Default: genesis.json in --dir."]
+OutputOption = Annotated[Path | None, typer.Option("--output", "-o", help="Output file. Default: stdout.")]
 PolicyOption = Annotated[
     str,
     typer.Option(
-        help="How the voters decide: manual, cel:FILE, python:package.module:callable or approvers:GROUP:YES:NO. "
-        "The last follows keys of f + 1 places: with phones alone, four nodes need two consoles.",
+        help=(
+            "Voting policy: manual, cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. The approvers "
+            "policy requires device keys from f + 1 trust domains, so four nodes need two consoles if all "
+            "approvers use phones."
+        ),
         metavar="POLICY",
     ),
 ]
-RequestIdOption = Annotated[str | None, "Repeating a request with the same id does nothing twice."]
-RulesOption = Annotated[Path | None, "Voting rules (TOML): shares, windows, and what approval needs."]
-WaitOption = Annotated[bool, "Return when it is decided, or the vote has closed."]
+RequestIdOption = Annotated[
+    str | None, "Idempotency key. A repeated request with the same key is applied only once.", "ID"
+]
+RulesOption = Annotated[
+    Path | None, "TOML file with the voting rules: thresholds, voting windows and approval requirements."
+]
+WaitOption = Annotated[bool, "Wait until the proposal is decided or its voting window closes."]
 WindowOption = Annotated[
     float | None,
-    "Seconds to collect votes; 0: no limit. Default: the cluster's. With fewer, an unsettled proposal expires.",
+    (
+        "Voting window in seconds, or 0 for no limit. With a window shorter than the cluster's, an undecided "
+        "proposal expires. Default: set by the voting rules."
+    ),
 ]
 YesOption = Annotated[
     bool,
     typer.Option(
         "--yes",
-        help="Do not ask first. A terminal is asked, a script is not.",
-        callback=lambda given: given or not is_terminal(),
+        help="Skip the confirmation prompt, which appears only in an interactive terminal.",
+        callback=lambda yes: yes or not is_interactive(),
     ),
 ]
 
 
-def whole_id(given: str | None) -> str | None:
-    """Expand ``5`` and ``prop-5`` to prop-0005. Anything else is left for the client to refuse."""
-    found = re.fullmatch(r"(?:prop-)?([0-9]{1,15})", given or "", re.ASCII)
-    return id_of(int(found[1])) if found else given
+def normalize_proposal_id(value: str | None) -> str | None:
+    """Expand a short proposal ID such as ``5`` or ``prop-5`` to ``prop-0005``.
+
+    Any other value is returned unchanged for the client to validate.
+    """
+    match = re.fullmatch(r"(?:prop-)?([0-9]{1,15})", value or "", re.ASCII)
+    return format_proposal_id(int(match[1])) if match else value
 
 
 ProposalArgument = Annotated[
     str,
-    typer.Argument(metavar="ID", help="The proposal: 5 or prop-0005.", callback=whole_id, autocompletion=proposal_ids),
+    typer.Argument(
+        metavar="ID",
+        help="Proposal ID, such as 5 or prop-0005.",
+        callback=normalize_proposal_id,
+        autocompletion=proposal_ids,
+    ),
 ]
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
-    """Where to connect and as whom. The fields are the shared options."""
+class ConnectionOptions:
+    """The command-line options that select a cluster and the credentials for connecting to it."""
 
     directory: Annotated[Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR.")] = None
     node_dir: Annotated[
         Path | None,
-        "Speak as the node or executor of this node directory, on its own host. Default: $ACP_NODE_DIR.",
+        "Directory of a node or executor on this host, whose credentials are used. Default: $ACP_NODE_DIR.",
     ] = None
     role: Annotated[
         Literal["viewer", "operator", "admin", "executor"] | None,
-        "Client certificate to use. Default: the one that is there.",
+        "Role of the client TLS certificate in --dir. Default: detected from the available certificates.",
     ] = None
-    endpoint: Annotated[list[str] | None, "[ID=]HOST:PORT of a node; may be repeated."] = None
-    cert: Annotated[Path | None, "Client certificate (PEM)."] = None
-    key: Annotated[Path | None, "Its private key (PEM)."] = None
-    ca: Annotated[Path | None, "The cluster's authority (PEM)."] = None
-    node: Annotated[str | None, typer.Option(help="Ask this voter and no other.", autocompletion=voter_ids)] = None
-    timeout: Annotated[float, "Seconds for the whole call."] = 10.0
+    endpoint: Annotated[list[str] | None, "Address of a node. Can be repeated.", "[ID=]HOST:PORT"] = None
+    cert: Annotated[Path | None, "Client TLS certificate (PEM)."] = None
+    key: Annotated[Path | None, "Private key of the client TLS certificate (PEM)."] = None
+    ca: Annotated[Path | None, "CA certificate of the cluster (PEM)."] = None
+    node: Annotated[
+        str | None, typer.Option(help="ID of the only node to contact.", metavar="ID", autocompletion=voter_ids)
+    ] = None
+    timeout: Annotated[float, "Request timeout in seconds, including retries."] = 10.0
 
-    def with_defaults(self) -> Connection:
-        """These options, with a cluster filled in if they name none: ``ACP_DIR``, ``ACP_NODE_DIR``, or `place_here`."""
+    def with_defaults(self) -> ConnectionOptions:
+        """Return these options with a default cluster if they select none.
+
+        The default comes from ``ACP_DIR``, then ``ACP_NODE_DIR``, then `discover_directory`.
+        """
         if self.directory is not None or self.node_dir is not None:
             return self
         if directory := os.environ.get("ACP_DIR"):
@@ -116,154 +145,213 @@ class Connection:
             return self
         if node_dir := os.environ.get("ACP_NODE_DIR"):
             return replace(self, node_dir=Path(node_dir))
-        return replace(self, **place_here())
+        return replace(self, **discover_directory())
 
-    def handle(self) -> ClientConfig:
-        """The connection that these options describe. With --node it reaches only that voter, whose address is looked
-        up in the cluster if needed. Raises as `replication.client.resolve`.
+    def client_config(self) -> ClientConfig:
+        """Return the client configuration that these options describe.
+
+        With --node, the configuration contains only that node, whose address is looked up in the cluster if necessary.
         """
         from replication.client import Client, resolve
 
         if self.node_dir is not None:
-            handle = _of_node_dir(self.node_dir, self.endpoint or [])
+            config = _node_dir_config(self.node_dir, self.endpoint or [])
         else:
-            handle = resolve(
+            config = resolve(
                 directory=self.directory,
                 role=self.role or "",
                 endpoints=self.endpoint or (),
                 certificate=self.cert,
                 key=self.key,
-                authority=self.ca,
+                ca_certificate=self.ca,
             )
         if not self.node:
-            return handle
-        with Client(handle, rounds=1) as client:
+            return config
+        with Client(config, rounds=1) as client:
             endpoint = client.endpoint_of(self.node, timeout_seconds=self.timeout)
-        return replace(handle, endpoints=(endpoint,), may_learn=False)
+        return replace(config, endpoints=(endpoint,), discover_voters=False)
 
     def open(self) -> Client:
-        """A client on that connection."""
+        """Return a client for the selected cluster."""
         from replication.client import Client
 
-        return Client(self.handle(), rounds=CLIENT_ROUNDS, timeout_seconds=self.timeout)
+        return Client(self.client_config(), rounds=CLIENT_ROUNDS, timeout_seconds=self.timeout)
 
 
-def typed(ctx: typer.Context) -> str:
-    """The connection options on this command line, shell-quoted, to append to suggested commands."""
+def connection_flags(ctx: typer.Context) -> str:
+    """Return the connection options of the current command line, shell-quoted for use in a suggested command."""
     words = []
     for option in ctx.command.params:
         name = option.name or ""
         source = ctx.get_parameter_source(name)
-        if name in Connection.__slots__ and source is not None and source.name == "COMMANDLINE":
-            given = ctx.params[name]
-            words += [f" {option.opts[0]} {quote(str(one))}" for one in (given if name == "endpoint" else [given])]
+        if name in ConnectionOptions.__slots__ and source is not None and source.name == "COMMANDLINE":
+            value = ctx.params[name]
+            words += [f" {option.opts[0]} {quote(str(item))}" for item in (value if name == "endpoint" else [value])]
     return "".join(words)
 
 
-def place_here() -> dict[str, Any]:
-    """The `Connection` field for the working directory if it is a node directory or cluster directory, or contains exactly one.
-    Directories of other users are ignored.
+def discover_directory() -> dict[str, Any]:
+    """Find a node directory or cluster directory at or directly below the working directory.
+
+    Directories that belong to other users are ignored.
+
+    Returns:
+        The option field and its value, or an empty dictionary unless there is exactly one candidate.
     """
-    found = []
-    with suppress(OSError):  # what cannot be read is not ours
+    candidates = []
+    with suppress(OSError):  # an unreadable directory is not a candidate
         for directory in (Path(), *sorted(Path().iterdir())):
             is_ours = directory.lstat().st_uid == os.getuid() and (directory / "genesis.json").is_file()
-            kind = next((kind for file, kind in MARKS.items() if is_ours and (directory / file).exists()), None)
+            kind = next((kind for file, kind in MARKER_FILES.items() if is_ours and (directory / file).exists()), None)
             if kind is not None:
-                found.append({kind: directory})
+                candidates.append({kind: directory})
                 if directory == Path():
                     break
-    return found[0] if len(found) == 1 else {}
+    return candidates[0] if len(candidates) == 1 else {}
 
 
-def _of_node_dir(node_dir: Path, endpoints: list[str]) -> ClientConfig:
-    """A connection with the certificate that a node directory has: of a node to itself, of an executor to all nodes."""
-    from replication._util.files import require_guarded
-    from replication.admin.health import own_address
+def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
+    """Return a client configuration that uses the credentials in a node's or an executor's directory.
+
+    A node's credentials connect only to that node. An executor's credentials connect to all nodes.
+    """
+    from replication._util.files import require_protected
+    from replication.admin.health import local_address
     from replication.admin.local_cluster import is_executor
     from replication.client import resolve
     from replication.node.directory import check_access
 
     if is_executor(node_dir):
-        require_guarded(node_dir, node_dir / "genesis.json", node_dir / "ca.crt")
+        require_protected(node_dir, node_dir / "genesis.json", node_dir / "ca.crt")
         return resolve(
             endpoints=endpoints,
             certificate=node_dir / "executor.crt",
             key=node_dir / "executor.key",
-            authority=node_dir / "ca.crt",
+            ca_certificate=node_dir / "ca.crt",
             genesis=node_dir / "genesis.json",
         )
     checked = check_access(node_dir)
-    handle = resolve(
-        endpoints=[f"{checked.config.id}={own_address(checked)}"],
+    config = resolve(
+        endpoints=[f"{checked.config.id}={local_address(checked)}"],
         certificate=checked.node_dir.tls_certificate,
         key=checked.node_dir.tls_key,
-        authority=checked.node_dir.tls_authority,
+        ca_certificate=checked.node_dir.ca_certificate_file,
         genesis=checked.node_dir.genesis,
     )
-    return handle.only(checked.config.id)
+    return config.only(checked.config.id)
 
 
-def load_trusted(genesis: Path | None, directory: Path | None) -> Genesis:
-    """The genesis file to verify against. Raises `CallerError` when none is given."""
-    from replication.schema.genesis import load_genesis
+def load_trusted_genesis(genesis: Path | None, directory: Path | None) -> Genesis:
+    """Load the genesis file given by --genesis, or else the genesis file in --dir.
+
+    Raises:
+        CallerError: Neither option was given.
+    """
+    from replication.verify.genesis_file import load_genesis
 
     if genesis is None and directory is None:
-        raise CallerError("A genesis file is needed to know whom to trust. Give it with --genesis FILE.")
+        raise CallerError("Verification requires a trusted genesis file. Specify --genesis FILE or --dir DIR.")
     return load_genesis(genesis or Path(directory or ".") / "genesis.json")
 
 
 def as_command(function: Callable[..., Any]) -> Callable[..., int]:
-    """Adapt `function` for typer.
+    """Wrap a command function for typer.
 
-    A first parameter `options` or `client` is replaced by the fields of `Connection`. A returned `Answer` is printed,
-    and adds the option --json. A function that prints while it runs declares `as_json` itself.
+    A first parameter named `options` or `client` is replaced by the connection options. If the function returns a
+    `CommandResult`, the wrapper adds --json and prints the result. A function that prints while it runs declares
+    `as_json` itself.
     """
     signature = inspect.signature(function, eval_str=True)
-    own = list(signature.parameters.values())
+    declared = list(signature.parameters.values())
     shared = list[inspect.Parameter]()
-    first = own[0].name if own else ""
+    first = declared[0].name if declared else ""
     if first in ("options", "client"):
-        del own[0]
-        shared = [_described(item) for item in inspect.signature(Connection, eval_str=True).parameters.values()]
+        del declared[0]
+        shared = [
+            _with_typer_info(item) for item in inspect.signature(ConnectionOptions, eval_str=True).parameters.values()
+        ]
         for item in shared:
             item.annotation.__metadata__[0].rich_help_panel = "Connection"
     has_json = "as_json" in signature.parameters
     if signature.return_annotation is not None and not has_json:
-        own.append(inspect.Parameter("as_json", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=JsonOption))
+        declared.append(
+            inspect.Parameter("as_json", inspect.Parameter.KEYWORD_ONLY, default=False, annotation=JsonOption)
+        )
 
     @functools.wraps(function)
-    def run(as_json: bool = False, **given: Any) -> int:
-        for value in given.values():
-            if isinstance(value, Path) and str(value).startswith("--"):  # as in `--html --help`
-                raise CallerError(f"{value} stands where the name of a file belongs. Give one before it.")
-        given |= {"as_json": as_json} if has_json else {}
-        connection = {item.name: given.pop(item.name) for item in shared}
+    def run(as_json: bool = False, **values: Any) -> int:
+        for value in values.values():
+            if isinstance(value, Path) and str(value).startswith("--"):  # for example, `--html --help`
+                raise CallerError(f"Expected a file name but got the option {value}. Specify a file name before it.")
+        values |= {"as_json": as_json} if has_json else {}
+        connection = {item.name: values.pop(item.name) for item in shared}
         if not shared:
-            return print_answers(function(**given), as_json=as_json)
-        options = Connection(**connection).with_defaults()
-        with options.open() if first == "client" else nullcontext(options) as reached:
-            return print_answers(function(reached, **given), as_json=as_json)
+            return print_results(function(**values), as_json=as_json)
+        options = ConnectionOptions(**connection).with_defaults()
+        with options.open() if first == "client" else nullcontext(options) as first_argument:
+            return print_results(function(first_argument, **values), as_json=as_json)
 
-    parameters = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in (*map(_described, own), *shared)]
+    parameters = [
+        item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in (*map(_with_typer_info, declared), *shared)
+    ]
     vars(run)["__signature__"] = inspect.Signature(parameters)
     run.__annotations__ = {item.name: item.annotation for item in parameters}
     return run
 
 
-def _described(item: inspect.Parameter) -> inspect.Parameter:
-    """Turn a bare help text in an annotation into a `typer.Option`. Booleans get no --no- form."""
-    kind, *notes = get_args(item.annotation) if get_origin(item.annotation) is Annotated else [None]
-    if not notes or not isinstance(notes[0], str):
-        return item
-    names = [f"--{item.name.replace('_', '-')}"] if kind is bool else []
-    return item.replace(annotation=Annotated[kind, typer.Option(*names, help=notes[0])])
+def _with_typer_info(parameter: inspect.Parameter) -> inspect.Parameter:
+    """Convert a plain help text in a parameter's annotation to a `typer.Option`, and add a default metavar.
+
+    Boolean options get no --no- form.
+    """
+    if get_origin(parameter.annotation) is not Annotated:
+        return parameter
+    kind, info, *metavar = get_args(parameter.annotation)
+    if isinstance(info, str):
+        names = [f"--{parameter.name.replace('_', '-')}"] if kind is bool else []
+        info = typer.Option(*names, help=info, metavar=metavar[0] if metavar else None)
+    if info.metavar is None:
+        is_argument = isinstance(info, typer.models.ArgumentInfo)
+        info.metavar = parameter.name.upper() if is_argument else _default_metavar(parameter.name, kind)
+    return parameter.replace(annotation=Annotated[kind, info])
+
+
+def _default_metavar(name: str, kind: Any) -> str | None:
+    """Return the metavar for an option's type, or None for a flag or an option with fixed choices."""
+    while get_args(kind) and get_origin(kind) is not Literal:  # unwrap `X | None` and `list[X]`
+        kind = get_args(kind)[0]
+    if kind is Path:
+        return "DIR" if name.endswith(("dir", "directory")) else "FILE"
+    return {int: "N", float: "SECONDS", str: name.upper()}.get(kind)
+
+
+def require_extra(extra: str, module: str) -> None:
+    """Check that an optional dependency is installed.
+
+    Args:
+        extra: The name of the package extra that provides the dependency.
+        module: The top-level module of the dependency.
+
+    Raises:
+        OperatorError: The module is not installed.
+    """
+    if find_spec(module) is None:
+        raise OperatorError(
+            f"This command requires the '{extra}' extra, which is not installed. "
+            f"From the source directory, run: pip install '.[{extra}]'"
+        )
 
 
 def to_milliseconds(seconds: float | None, option: str) -> int | None:
-    """Convert an option in seconds to whole milliseconds; None stays None. Raises `CallerError` if out of range."""
+    """Convert the value of a duration option from seconds to whole milliseconds, passing None through.
+
+    Raises:
+        CallerError: The value is negative or greater than `MAX_SECONDS`.
+    """
     if seconds is None:
         return None
     if not 0 <= seconds <= MAX_SECONDS:
-        raise CallerError(f"{option} {seconds:g} is not possible. Give seconds from 0 (no limit) to {MAX_SECONDS}.")
+        raise CallerError(
+            f"{option} {seconds:g} is out of range. Specify a number of seconds from 0 (no limit) to {MAX_SECONDS}."
+        )
     return round(seconds * 1000)

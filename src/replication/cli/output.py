@@ -1,8 +1,8 @@
-"""All terminal output: data on stdout, as tables or JSON, and everything else on stderr.
+"""Terminal output: data goes to stdout as tables or JSON, and messages go to stderr.
 
-A command returns an `Answer`, which `print_answers` prints. A lint rule forbids other output in this package, and all
-text is escaped here by `printable`, so commands may pass untrusted text as it is. Put such text last on its line, so
-that it cannot pass for a continuation of ours.
+A command returns a `CommandResult`, which `print_results` prints. A lint rule forbids any other output in this package.
+This module escapes all text with `printable`, so commands can pass untrusted text unchanged. Put untrusted text at the
+end of its line, where it cannot be mistaken for the program's own output.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from shutil import get_terminal_size
 from textwrap import fill
 from typing import TYPE_CHECKING, Final, TextIO
 
-from replication._util.escape import OWN_MARK, printable, printable_json
+from replication._util.escape import RESULT_MARKER, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
@@ -25,83 +25,96 @@ if TYPE_CHECKING:
 
 
 _STYLES: Final = {
-    **dict.fromkeys(("approved", "approve", "executed", "succeeded", "carried out"), "green"),
+    **dict.fromkeys(("approved", "approve", "executed", "succeeded"), "green"),
     **dict.fromkeys(("rejected", "reject", "failed"), "red"),
-    **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain", "approved, not carried out"), "yellow"),
+    **dict.fromkeys(("no_quorum", "no quorum", "expired", "abstain", "approved, not executed"), "yellow"),
     **dict.fromkeys(("pending", "open"), "cyan"),
 }
 
 GAP: Final = 2
-"""Columns between two columns of a table."""
+"""The number of spaces between two table columns."""
 
 PLAIN_WIDTH: Final = 160
-"""Columns when stdout is not a terminal: tables in files and pipes should not be squeezed into 80."""
+"""The output width in characters when stdout is not a terminal, so that piped tables are not limited to 80."""
 
 
-class Answer:
-    """A command's result. `document` is printed with --json; otherwise `shown` goes to stdout and `said` to stderr.
-    `code` is the exit code.
+class CommandResult:
+    """The output and exit code of a command.
+
+    Attributes:
+        document: The value that is printed to stdout with --json.
+        output: The lines and tables that are printed to stdout without --json.
+        messages: The lines that are printed to stderr without --json.
+        code: The exit code.
     """
 
-    def __init__(self, document: object, *shown: RenderableType, said: str | Iterable[str] = (), code: int = 0) -> None:
+    def __init__(
+        self, document: object, *output: RenderableType, messages: str | Iterable[str] = (), code: int = 0
+    ) -> None:
         self.document = document
-        self.shown = shown
-        self.said = (said,) if said and isinstance(said, str) else said
+        self.output = output
+        self.messages = (messages,) if messages and isinstance(messages, str) else messages
         self.code = code
 
 
-def print_answers(found: Answer | Iterator[Answer] | None, *, as_json: bool) -> int:
-    """Print a command's result and return the exit code. A stream of answers prints one JSON document per line."""
+def print_results(results: CommandResult | Iterator[CommandResult] | None, *, as_json: bool) -> int:
+    """Print a command's result and return its exit code.
+
+    With `as_json`, an iterator of results is printed as one JSON document per line.
+    """
     code = 0
-    for answer in [found] if isinstance(found, Answer) else found or ():
+    for result in [results] if isinstance(results, CommandResult) else results or ():
         if as_json:
             import msgspec
 
-            value = msgspec.to_builtins(answer.document, enc_hook=str)
-            document = json.dumps(value, indent=2 if answer is found else None, ensure_ascii=not _is_utf8())
+            value = msgspec.to_builtins(result.document, enc_hook=str)
+            document = json.dumps(value, indent=2 if result is results else None, ensure_ascii=not _is_utf8())
             sys.stdout.write(printable_json(document) + "\n")
         else:
-            show(*answer.shown)
-            note(*answer.said)
+            show(*result.output)
+            note(*result.messages)
         sys.stdout.flush()
-        code = answer.code
+        code = result.code
     return code
 
 
-def print_exactly(lines: Iterable[str]) -> None:
-    """Print lines of canonical JSON byte for byte, since only so do they verify; escaped on a terminal."""
+def print_verbatim(lines: Iterable[str]) -> None:
+    """Print lines of canonical JSON byte for byte so that their signatures verify, escaping them only on a terminal."""
     for line in lines:
-        if is_seen():
-            # Canonical JSON has no line feed, so one here came from a misbehaving node.
+        if is_stdout_terminal():
+            # Canonical JSON contains no line feeds, so any line feed here comes from a faulty node.
             sys.stdout.write(printable_json(line).replace("\n", "\\n") + "\n")
         else:
             sys.stdout.buffer.write(f"{line}\n".encode())
     sys.stdout.flush()
 
 
-def show(*shown: RenderableType, stream: TextIO | None = None) -> None:
-    """Print lines and tables, by default on stdout. On a terminal, long lines wrap between words; indented lines are
-    commands to copy and never wrap.
+def show(*items: RenderableType, stream: TextIO | None = None) -> None:
+    """Print lines and tables to a stream, which defaults to stdout.
+
+    On a terminal, long lines wrap between words. Indented lines are commands for the user to copy and never wrap.
     """
     stream = stream or sys.stdout
     width = get_terminal_size().columns if stream.isatty() else sys.maxsize
-    for item in shown:
+    for item in items:
         if not isinstance(item, str):
             _console(stream).print(item, crop=False)
             continue
         line = printable(item)
-        is_whole = line.startswith(" ") or len(line) <= width
-        stream.write((line if is_whole else fill(line, width, break_long_words=False, break_on_hyphens=False)) + "\n")
+        is_unwrapped = line.startswith(" ") or len(line) <= width
+        stream.write(
+            (line if is_unwrapped else fill(line, width, break_long_words=False, break_on_hyphens=False)) + "\n"
+        )
     stream.flush()
 
 
 def note(*lines: str) -> None:
-    """Print messages on stderr."""
+    """Print messages to stderr."""
     show(*lines, stream=sys.stderr)
 
 
-def escape_what_cannot_be_shown() -> None:
-    """Make stdout escape characters that its encoding lacks, as stderr does, instead of raising."""
+def escape_unencodable_output() -> None:
+    """Make stdout escape characters that its encoding cannot represent, instead of raising an exception."""
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
@@ -110,27 +123,31 @@ def _is_utf8() -> bool:
     return (sys.stdout.encoding or "").lower().replace("-", "") == "utf8"
 
 
-def is_seen() -> bool:
-    """Whether stdout is a terminal."""
+def is_stdout_terminal() -> bool:
+    """Return whether stdout is a terminal."""
     return sys.stdout.isatty()
 
 
-def is_terminal() -> bool:
-    """Whether stdin and stderr are terminals, so that a prompt is possible."""
+def is_interactive() -> bool:
+    """Return whether stdin and stderr are both terminals, which a prompt requires."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def confirm(question: str, *shown: RenderableType) -> None:
-    """Print `shown` and ask `question`. Raises KeyboardInterrupt unless the answer is yes."""
-    show(*shown, stream=sys.stderr)
+def confirm(question: str, *details: RenderableType) -> None:
+    """Print the details of an operation and prompt the user to confirm it.
+
+    Raises:
+        KeyboardInterrupt: The user did not confirm.
+    """
+    show(*details, stream=sys.stderr)
     sys.stderr.write(f"{printable(question)} [y/N] ")
     sys.stderr.flush()
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise KeyboardInterrupt("Nothing was done.")
+        raise KeyboardInterrupt("Canceled. No changes were made.")
 
 
-def working(title: str) -> Status:
-    """A context manager that shows a progress line on stderr, if that is a terminal."""
+def spinner(title: str) -> Status:
+    """Return a context manager that shows a progress spinner on stderr if stderr is a terminal."""
     return _console(sys.stderr).status(styled(title))
 
 
@@ -141,24 +158,34 @@ def _console(stream: TextIO) -> Console:
     return Console(file=stream, markup=False, highlight=False, emoji=False, width=width)
 
 
-def verdict(words: str) -> Text:
-    """A line marked with `OWN_MARK`, which untrusted text cannot imitate. `words` must not contain such text."""
+def result_line(text: str) -> Text:
+    """Return a line that starts with `RESULT_MARKER`, which escaped text cannot imitate.
+
+    `text` must not contain untrusted input.
+    """
     from rich.text import Text
 
-    return Text(f"{OWN_MARK} {printable(words)}", no_wrap=True, overflow="ignore")
+    return Text(f"{RESULT_MARKER} {printable(text)}", no_wrap=True, overflow="ignore")
 
 
-def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Sheet:
-    """A table that colors decisions, votes and statuses. A column named ``>…`` is right-aligned. Empty columns are
-    omitted, as is a titled table without rows.
+def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> ResponsiveTable:
+    """Build a table that colors decisions, votes and statuses.
+
+    A column whose name starts with ``>`` is right-aligned. Empty columns are omitted. A table with a title and no rows
+    prints nothing.
     """
     cells = [[styled(cell) for cell in row] for row in rows]
     used = [number for number in range(len(columns)) if not cells or any(row[number].plain for row in cells)]
-    return Sheet(title, [columns[number] for number in used], [[row[number] for number in used] for row in cells])
+    return ResponsiveTable(
+        title, [columns[number] for number in used], [[row[number] for number in used] for row in cells]
+    )
 
 
-class Sheet:
-    """A table that never breaks a word. If it cannot fit, each row is printed as a list of names and values."""
+class ResponsiveTable:
+    """A table that fits the terminal width without splitting words.
+
+    If the columns cannot fit, each row is printed as a list of names and values.
+    """
 
     def __init__(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> None:
         self._title = title
@@ -180,16 +207,17 @@ class Sheet:
                 yield pairs({name.lstrip(">"): cell for name, cell in named if cell.plain})
                 yield ""
             return
-        found = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False)
+        grid = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False)
         for column, width in zip(self._columns, widths, strict=True):
-            found.add_column(column.lstrip(">"), justify="right" if column.startswith(">") else "left", width=width)
+            grid.add_column(column.lstrip(">"), justify="right" if column.startswith(">") else "left", width=width)
         for row in self._rows:
-            found.add_row(*row)
-        yield found
+            grid.add_row(*row)
+        yield grid
 
-    def _widths(self, room: int) -> list[int] | None:
-        """How wide each column is: as wide as its longest line, or less where there is no room, down to its longest
-        word. None if even that is too much.
+    def _widths(self, available: int) -> list[int] | None:
+        """Compute the column widths for the available width, or return None if the table cannot fit.
+
+        Each column starts at the width of its longest line and can shrink to the width of its longest word.
         """
         from rich.cells import cell_len
 
@@ -197,18 +225,23 @@ class Sheet:
             [name.lstrip(">"), *(row[number].plain for row in self._rows)] for number, name in enumerate(self._columns)
         ]
         widths = [max(cell_len(line) for text in column for line in text.split("\n")) for column in columns]
-        least = [max((cell_len(word) for text in column for word in text.split()), default=0) for column in columns]
-        room -= GAP * (len(columns) - 1)
-        if sum(least) > room:
+        min_widths = [
+            max((cell_len(word) for text in column for word in text.split()), default=0) for column in columns
+        ]
+        available -= GAP * (len(columns) - 1)
+        if sum(min_widths) > available:
             return None
-        for _ in range(sum(widths) - room):
-            _, widest = max((width, number) for number, width in enumerate(widths) if width > least[number])
+        for _ in range(sum(widths) - available):
+            _, widest = max((width, number) for number, width in enumerate(widths) if width > min_widths[number])
             widths[widest] -= 1
         return widths
 
 
 def styled(cell: object) -> Text:
-    """A cell as text in the color of what it says: a mapping as JSON, a list with one item a line."""
+    """Convert a table cell to escaped rich text, colored if it is a known status.
+
+    A mapping is rendered as JSON, and a list as one item per line.
+    """
     from rich.text import Text
 
     if isinstance(cell, Text):
@@ -221,13 +254,13 @@ def styled(cell: object) -> Text:
     return Text(printable(text), style=_STYLES.get(text, ""))
 
 
-def pairs(facts: Mapping[str, object]) -> Table:
-    """Names and values, one pair per line. Underscores in names become spaces."""
+def pairs(fields: Mapping[str, object]) -> Table:
+    """Build a two-column grid of names and values, replacing underscores in the names with spaces."""
     from rich.table import Table
 
     grid = Table.grid(padding=(0, GAP))
     grid.add_column(no_wrap=True)
-    grid.add_column(overflow="fold")  # never left out: it may be evidence
-    for name, value in facts.items():
+    grid.add_column(overflow="fold")  # never truncate, because the value may be evidence
+    for name, value in fields.items():
         grid.add_row(styled(name.replace("_", " ")), styled(value))
     return grid

@@ -1,4 +1,4 @@
-"""`acp permits`: who allowed which tool call, with proof."""
+"""The `acp permits` command, which shows and verifies the voters' verdicts on tool calls."""
 
 from __future__ import annotations
 
@@ -16,85 +16,147 @@ from replication._util.codec import encode
 from replication.api.messages import Decision, ListVerdictsRequest
 from replication.cli.audit import write_lines
 from replication.cli.main import ExitCode
-from replication.cli.options import Connection
-from replication.cli.output import Answer, table
+from replication.cli.options import ConnectionOptions
+from replication.cli.output import CommandResult, table
 from replication.client import Client
 from replication.errors import CallerError, ReplicationError
 from replication.permits.audit import audit_permits
 from replication.schema.genesis import Genesis
-from replication.schema.permits import Permit, PermitVerdict
-from replication.schema.voting_rules import LONGEST_PERMIT_MS
+from replication.schema.permits import Permit, PermitVerdict, VerdictValue
+from replication.schema.voting_rules import MAX_PERMIT_TTL_MS
 from replication.ui.html import moment
 from replication.verify import EpochChain, verify_certificate
 from replication.verify.errors import read
-from replication.verify.permits import AuditedVerdict, PermitAudit, epochs_of, requests_proposed, verify_audit
+from replication.verify.permits import (
+    AuditedVerdict,
+    LogStatus,
+    PermitAudit,
+    epochs_of,
+    requests_proposed,
+    verify_audit,
+)
 
 
 def permits(
-    options: Connection,
-    agent: Annotated[str, "Only calls of this agent and those below it."] = "",
-    tool: Annotated[str, "Only calls of this tool."] = "",
-    since: Annotated[datetime | None, typer.Option(help="From then on, UTC.", metavar="DATE[THH:MM:SS]")] = None,
-    until: Annotated[datetime | None, typer.Option(help="Up to then, UTC.", metavar="DATE[THH:MM:SS]")] = None,
-    last: Annotated[int, typer.Option(help="The newest N verdicts of each voter.", min=1, max=10_000)] = 20,
-    check: Annotated[Path | None, "Instead: hold the permits in this file, one a line, against the record."] = None,
-    output: Annotated[Path | None, typer.Option("--output", "-o", help="Save the proofs, for acp verify.")] = None,
-) -> Answer:
-    """Show which voters allowed which tool calls, proven by the record.
+    options: ConnectionOptions,
+    agent: Annotated[
+        str, "Agent whose tool calls are shown, including those of its sub-agents. Default: all agents."
+    ] = "",
+    tool: Annotated[str, "Tool whose calls are shown. Default: all tools."] = "",
+    since: Annotated[
+        datetime | None,
+        typer.Option(help="Start of the time range in UTC, as YYYY-MM-DD or YYYY-MM-DDTHH:MM:SS.", metavar="TIME"),
+    ] = None,
+    until: Annotated[
+        datetime | None,
+        typer.Option(help="End of the time range in UTC, in the same format as --since.", metavar="TIME"),
+    ] = None,
+    last: Annotated[int, typer.Option(help="Number of recent tool calls to show.", min=1, max=10_000)] = 20,
+    check: Annotated[
+        Path | None, "File with one permit per line to check against the audit log, instead of listing recent calls."
+    ] = None,
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", help="File in which to save the proofs for 'acp verify'.")
+    ] = None,
+) -> CommandResult:
+    """Show how each voter ruled on agents' tool calls.
 
-    Every voter is asked for its own verdicts. Those of the last minute are pending. Exit code 7 if a voter shows no
-    proof of an verdict after ten minutes, or has recorded another one in its place. A call that went to approvers is shown
-    with their decision; its certificate, which has the arguments of the call, is saved with the proofs.
+    The command fetches each voter's verdicts and verifies them against the audit log. A verdict is pending for about a
+    minute, until it is committed. The command exits with code 7 if a voter cannot prove a verdict after ten minutes or
+    has committed a different verdict.
+
+    A tool call that needed human review is shown with its decision. --output also saves the decision certificate, which
+    contains the call's arguments.
+
+    Examples:
+        acp permits --agent agent-7 --last 50
+        acp permits --since 2026-01-31 -o proofs.json
     """
-    handle = options.handle()
-    if handle.genesis is None:
-        raise CallerError("Only with the genesis file can this be proven. Give the cluster's directory with --dir DIR.")
-    held = [read(line, Permit, f"{check}: ") for line in check.read_bytes().splitlines() if line] if check else []
-    if check and not held:
-        raise CallerError(f"{check} holds no permits. Write permit.text into it, one a line.")
-    query = ListVerdictsRequest(last, 0, _milliseconds(since), _milliseconds(until), agent, tool)
-    audit, problems = asyncio.run(audit_permits(handle, handle.genesis, query, held, options.timeout))
-    verdicts = verify_audit(audit, handle.genesis)
+    config = options.client_config()
+    if config.genesis is None:
+        raise CallerError("Verifying verdicts requires the genesis file. Specify the cluster directory with --dir DIR.")
+    saved_permits = (
+        [read(line, Permit, f"{check}: ") for line in check.read_bytes().splitlines() if line] if check else []
+    )
+    if check and not saved_permits:
+        raise CallerError(
+            f"{check} contains no permits. Write the value of permit.text to the file, one permit per line."
+        )
+    # Voters log concurrent calls in different orders, so fetch extra verdicts to complete the oldest rows.
+    query = ListVerdictsRequest(2 * last, 0, _milliseconds(since), _milliseconds(until), agent, tool)
+    audit, problems = asyncio.run(audit_permits(config, config.genesis, query, saved_permits, options.timeout))
+    verdicts = verify_audit(audit, config.genesis)
     waiting = dict[str, str]()
-    shown = {one.voter for one in verdicts}
-    for voter in sorted({endpoint.voter_id for endpoint in handle.endpoints} - shown) if shown and not held else ():
-        problems.setdefault(voter, "shows no such verdicts: it was away, was not asked, or has lost its log")
-    if referred := [one.verdict for one in verdicts if one.verdict.value == "review"]:
+    responding = {item.voter for item in verdicts}
+    if not saved_permits:
+        verdicts = latest_calls(verdicts, last, min(config.genesis.epoch.f + 1, len(responding)))
+    for voter in (
+        sorted({endpoint.voter_id for endpoint in config.endpoints} - responding)
+        if responding and not saved_permits
+        else ()
+    ):
+        problems.setdefault(
+            voter, "returned no matching verdicts: the voter was offline, received no requests, or lost its verdict log"
+        )
+    if reviewed := [item.verdict for item in verdicts if item.verdict.value == VerdictValue.REVIEW]:
         try:
             with options.open() as client:
-                certificates, waiting = _fetch_decisions(client, handle.genesis, referred)
+                certificates, waiting = _fetch_decisions(client, config.genesis, reviewed)
             audit = structs.replace(audit, certificates=certificates)
         except ReplicationError as error:
-            problems["what approvers have decided"] = str(error)
-    decided = proven_decisions(audit, verdicts, handle.genesis)
-    for request, text in waiting.items():  # a call that has expired may wait again
+            problems["approver decisions"] = str(error)
+    decided = proven_decisions(audit, verdicts, config.genesis)
+    for request, text in waiting.items():  # an expired call can be submitted for review again
         decided[request] = f"{decided[request]}; {text}" if request in decided else text
-    found = audit_report(verdicts, problems.items(), decided)
+    result = audit_report(verdicts, problems.items(), decided)
     if output is not None:
         write_lines(output, [encode(audit).decode()])
-    if problems.keys() >= {endpoint.voter_id for endpoint in handle.endpoints} and not audit.excerpts:
-        found.code = ExitCode.UNAVAILABLE
-    return found
+    if problems.keys() >= {endpoint.voter_id for endpoint in config.endpoints} and not audit.excerpts:
+        result.code = ExitCode.UNAVAILABLE
+    return result
+
+
+def latest_calls(verdicts: list[AuditedVerdict], count: int, min_voters: int) -> list[AuditedVerdict]:
+    """Return all verdicts on the `count` most recent tool calls.
+
+    A call that fewer than `min_voters` voters report is returned if it is recent enough, but it does not count toward
+    the limit. A Byzantine voter could otherwise hide real calls by inventing newer calls.
+    """
+    voters_by_call = defaultdict[object, set[str]](set)
+    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.request), reverse=True):
+        voters_by_call[item.verdict.subject].add(item.voter)
+    selected = set[object]()
+    remaining = count
+    for call, voters in voters_by_call.items():
+        if remaining == 0:
+            break
+        selected.add(call)
+        remaining -= len(voters) >= min_voters
+    return [item for item in verdicts if item.verdict.subject in selected]
 
 
 def _fetch_decisions(
-    client: Client, genesis: Genesis, referred: list[PermitVerdict]
+    client: Client, genesis: Genesis, reviewed: list[PermitVerdict]
 ) -> tuple[tuple[str, ...], dict[str, str]]:
-    """Of calls that went to approvers: the certificates of those decided, and what still waits, by request digest."""
+    """Fetch the outcomes of tool calls that needed human review.
+
+    Returns:
+        The decision certificates of the decided calls, and a status text for each pending call by request digest.
+    """
     decided = dict[tuple[str, Decision], str]()
     waiting = dict[str, str]()
-    agents = {verdict.agent for verdict in referred}
-    times = [verdict.requested_ms for verdict in referred]
-    earliest = min(times) - genesis.epoch.rules.approved_permit_life_ms
-    latest = max(times) + 2 * LONGEST_PERMIT_MS
+    agents = {verdict.agent for verdict in reviewed}
+    times = [verdict.requested_ms for verdict in reviewed]
+    earliest = min(times) - genesis.epoch.rules.approved_permit_ttl_ms
+    latest = max(times) + 2 * MAX_PERMIT_TTL_MS
     for proposal in client.list_proposals():
-        is_in_time = proposal.created_ms <= latest and not 0 < proposal.decided_ms < earliest
-        if proposal.action == "permit" and proposal.target in agents and is_in_time:
+        is_in_range = proposal.created_ms <= latest and not 0 < proposal.decided_ms < earliest
+        if proposal.action == "permit" and proposal.target in agents and is_in_range:
             evidence = client.get_proposal(proposal.id).evidence
-            requests = requests_proposed(genesis.cluster, proposal.target, evidence, referred)
+            requests = requests_proposed(genesis.cluster, proposal.target, evidence, reviewed)
             if proposal.decision is Decision.PENDING:
-                waiting |= dict.fromkeys(requests, f"{proposal.id} waits")
-            elif requests:  # one of each outcome, since a voter can propose any number of copies of a call
+                waiting |= dict.fromkeys(requests, f"{proposal.id} pending")
+            elif requests:  # keep one proposal per outcome, because a voter can propose any number of copies of a call
                 decided.setdefault((min(requests), proposal.decision), proposal.id)
     return tuple(client.certificate(proposal_id).text for proposal_id in decided.values()), waiting
 
@@ -102,49 +164,75 @@ def _fetch_decisions(
 def proven_decisions(
     audit: PermitAudit, verdicts: list[AuditedVerdict], genesis: Genesis, known: EpochChain | None = None
 ) -> dict[str, str]:
-    """What the certificates of an audit prove about its calls, by request digest. Raises VerificationError."""
-    found = defaultdict[str, list[str]](list)
-    referred = [one.verdict for one in verdicts if one.verdict.value == "review"]
+    """Verify the decision certificates in a permit audit and describe each decision, keyed by request digest.
+
+    Raises:
+        VerificationError: A decision certificate is invalid.
+    """
+    decisions = defaultdict[str, list[str]](list)
+    reviewed = [item.verdict for item in verdicts if item.verdict.value == VerdictValue.REVIEW]
     epochs = epochs_of(audit, genesis, known)
     for report in (verify_certificate(text, genesis, epochs) for text in audit.certificates):
         if report.action != "permit":
             continue
         side = {"approved": "approve", "rejected": "reject"}.get(report.decision)
-        names = " ".join(who for said in (report.votes, report.approvals) for who in sorted(said) if said[who] == side)
-        for request in requests_proposed(genesis.cluster, report.target, report.evidence, referred):
-            found[request].append(f"{report.proposal_id} {report.decision.replace('_', ' ')}{names and f' by {names}'}")
-    return {request: "; ".join(outcomes) for request, outcomes in found.items()}
+        names = " ".join(
+            voter for votes in (report.votes, report.approvals) for voter in sorted(votes) if votes[voter] == side
+        )
+        for request in requests_proposed(genesis.cluster, report.target, report.evidence, reviewed):
+            decisions[request].append(
+                f"{report.proposal_id} {report.decision.replace('_', ' ')}{names and f' by {names}'}"
+            )
+    return {request: "; ".join(outcomes) for request, outcomes in decisions.items()}
 
 
 def audit_report(
     verdicts: list[AuditedVerdict], problems: Iterable[tuple[str, str]] = (), decisions: Mapping[str, str] | None = None
-) -> Answer:
-    """One row for each call, oldest first. `problems` are voters that did not show all, each with the reason;
-    `decisions` what came of requests that went to approvers.
+) -> CommandResult:
+    """Build a command result with one row per tool call, oldest first.
+
+    Args:
+        verdicts: The verified verdicts.
+        problems: Each voter that did not return all of its verdicts, with the reason.
+        decisions: The outcome of each call that needed human review, by request digest.
     """
     decided = dict(decisions or {})
     calls = defaultdict[object, list[AuditedVerdict]](list)
-    for one in sorted(verdicts, key=lambda one: (one.verdict.requested_ms, one.voter)):
-        calls[one.verdict.subject].append(one)
-    counts = Counter(one.status for one in verdicts)
+    for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.voter)):
+        calls[item.verdict.subject].append(item)
+    counts = Counter(item.status for item in verdicts)
     summary = ", ".join(f"{count} {status}" for status, count in counts.items())
-    soon = " What is pending goes on record within about a minute." if counts["pending"] else ""
-    columns = ("asked", "agent", "tool", "allow", "review", "deny", "decision", "proof", "why")
-    return Answer(
+    pending_note = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
+    columns = ("requested", "agent", "tool", "allow", "review", "deny", "decision", "proof", "reason")
+    return CommandResult(
         {"verdicts": verdicts, "problems": dict(problems), "decisions": decided},
-        table("", columns, [_row(said, decided) for said in calls.values()]),
-        said=[f"Verdicts: {summary or 'none'}.{soon}", *(f"{voter}: {problem}" for voter, problem in problems)],
-        code=ExitCode.VERIFICATION if counts["missing"] or counts["contradicted"] else ExitCode.OK,
+        table("", columns, [_row(call_verdicts, decided) for call_verdicts in calls.values()]),
+        messages=[
+            f"Verdicts: {summary or 'none'}.{pending_note}",
+            *(f"{voter}: {problem}" for voter, problem in problems),
+        ],
+        code=ExitCode.VERIFICATION if counts[LogStatus.MISSING] or counts[LogStatus.CONTRADICTED] else ExitCode.OK,
     )
 
 
-def _row(said: list[AuditedVerdict], decided: Mapping[str, str]) -> tuple[object, ...]:
-    call = said[0].verdict
-    sides = (" ".join(one.voter for one in said if one.verdict.value == value) for value in ("allow", "review", "deny"))
-    is_usual = {one.status for one in said} in ({"on record"}, {"pending"})
-    proof = said[0].status if is_usual else [f"{one.voter} {one.status}" for one in said]
-    reasons = sorted({one.verdict.reason for one in said} - {""})
-    return moment(call.requested_ms), call.agent, call.tool, *sides, decided.get(call.request, ""), proof, reasons
+def _row(verdicts: list[AuditedVerdict], decided: Mapping[str, str]) -> tuple[object, ...]:
+    call = verdicts[0].verdict
+    voters_by_value = (
+        " ".join(item.voter for item in verdicts if item.verdict.value == value)
+        for value in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY)
+    )
+    is_uniform = {item.status for item in verdicts} in ({LogStatus.COMMITTED}, {LogStatus.PENDING})
+    proof = verdicts[0].status if is_uniform else [f"{item.voter} {item.status}" for item in verdicts]
+    reasons = sorted({item.verdict.reason for item in verdicts} - {""})
+    return (
+        moment(call.requested_ms),
+        call.agent,
+        call.tool,
+        *voters_by_value,
+        decided.get(call.request, ""),
+        proof,
+        reasons,
+    )
 
 
 def _milliseconds(when: datetime | None) -> int:

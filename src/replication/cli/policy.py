@@ -1,4 +1,4 @@
-"""`acp policy`: what a voter's policy says of incidents, before it votes for real."""
+"""The `acp policy test` command, which evaluates a policy without casting votes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,13 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
+from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
 from replication.cli.completion import voter_ids
 from replication.cli.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.main import ExitCode
-from replication.cli.options import Connection
-from replication.cli.output import Answer, table
+from replication.cli.options import ConnectionOptions
+from replication.cli.output import CommandResult, table
 from replication.client import Client
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
@@ -24,114 +25,157 @@ from replication.errors import CallerError, OperatorError
 from replication.node.config import read_config
 from replication.node.directory import NodeDirectory
 from replication.policy import engine as policies
-from replication.policy.cel import calculates_with_raw_evidence
-from replication.policy.dry_run import NO_VOTE, TrialCase, TrialResult, try_policy
-from replication.policy.settings import PolicySettings
-from replication.policy.worker import THINK_SECONDS, judging
-from replication.schema.genesis import load_genesis
-from replication.schema.voting_rules import Rules
-from replication.ui.text.holds import holds_ended_at_the_time
-from replication.ui.text.status import count_of
+from replication.policy.cel import has_unconverted_arithmetic
+from replication.policy.dry_run import NO_VOTE, DryRunCase, DryRunResult, dry_run_policy
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.worker import EVALUATION_TIMEOUT_SECONDS, policy_evaluator
+from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.holds import holds_ended_when_proposed
+from replication.verify.genesis_file import load_genesis
 
-NOBODY = "voter"
-"""The voter id given to a policy when none is named."""
+DEFAULT_VOTER_ID = "voter"
+"""The voter ID that the policy receives if neither --voter nor --node-dir is specified."""
 
 
-def policy(
-    options: Connection,
+def run_policy_test(
+    options: ConnectionOptions,
     incidents: Annotated[
-        list[Path] | None, typer.Argument(metavar="INCIDENTS", help="Files with one JSON object a line; - for stdin.")
+        list[Path] | None,
+        typer.Argument(metavar="INCIDENTS", help="Incident files with one JSON object per line. Use - for stdin."),
     ] = None,
-    file: Annotated[Path | None, "A policy of rules."] = None,
-    entry: Annotated[str | None, typer.Option(help="A policy in Python.", metavar="MODULE:CALLABLE")] = None,
+    file: Annotated[Path | None, "CEL policy file (TOML) to test."] = None,
+    entry: Annotated[
+        str | None, typer.Option(help="Entry point of the Python policy to test.", metavar="MODULE:CALLABLE")
+    ] = None,
     voter: Annotated[
         str | None,
-        typer.Option(help="As whom it votes. Default: the node of --node-dir.", metavar="ID", autocompletion=voter_ids),
+        typer.Option(
+            help="ID of the voter for which the policy is evaluated. Default: the voter of --node-dir.",
+            metavar="ID",
+            autocompletion=voter_ids,
+        ),
     ] = None,
-    examples: Annotated[bool, "Try it on the incidents of acp demo as well."] = False,
-    record: Annotated[bool, "Try it on the proposals of a cluster as well."] = False,
-    last: Annotated[int, typer.Option(help="With --record: only the newest N.", min=1, max=10_000)] = 100,
-    limit: Annotated[
+    examples: Annotated[bool, "Include the built-in example incidents."] = False,
+    from_cluster: Annotated[bool, "Include the cluster's past proposals."] = False,
+    last: Annotated[
+        int, typer.Option(help="Number of recent proposals to include with --from-cluster.", min=1, max=10_000)
+    ] = 100,
+    policy_timeout: Annotated[
         float | None,
-        typer.Option(help="Seconds that a python policy may take for an incident. Default: as in a node.", min=0.1),
+        typer.Option(
+            help=(
+                f"Timeout in seconds for a Python policy, per incident. Default: {EVALUATION_TIMEOUT_SECONDS:g}, as "
+                "in a node."
+            ),
+            min=0.1,
+        ),
     ] = None,
-    strict: Annotated[bool, "A rule that cannot be evaluated counts as failed."] = False,
-) -> Answer:
-    """Try a policy: what it votes on incidents of a file, or on what a cluster was asked (--record), there
-    beside the decision and what --voter really voted, with the differences first.
+    strict: Annotated[bool, "Fail if a rule cannot be evaluated."] = False,
+) -> CommandResult:
+    """Evaluate a policy against example incidents or past proposals.
 
-    An incident may say which vote is expected of it. Exit code 7 when another one comes, 8 when the policy
-    cannot be used. Rules that decided nothing are listed. With --node-dir, the policy is the one that this node directory names.
-    The variable ends comes from the incident. With --record, it is reconstructed from the earlier proposals.
+    Select the policy with --file, --entry or --node-dir. The output shows the policy's vote on each incident and lists
+    the rules that decided no incident. With --from-cluster, it also shows the cluster's decision and the actual vote of
+    --voter, with differences first.
+
+    An incident can specify its expected vote. The command exits with code 7 if a vote differs from the expected vote,
+    and with code 8 if the policy cannot be loaded.
+
+    The policy variable `ends` is read from the incident. With --from-cluster, it is reconstructed from earlier
+    proposals.
+
+    Examples:
+        acp policy test incidents.jsonl --file policy.toml
+        acp policy test --entry my_policy:decide --examples
+        acp policy test --file policy.toml --from-cluster --voter node-1
     """
     node_dir = options.node_dir if file is None and entry is None else None
     if sum(item is not None for item in (file, entry, node_dir)) != 1:
-        raise CallerError("Say which policy: one of --file FILE, --entry MODULE:CALLABLE and --node-dir DIR.")
-    if not (incidents or examples or record):
-        raise CallerError("Say what to try it on: a file of incidents, --examples, or --record for a cluster's.")
-    settings, owner, voting = _subject(file, entry, node_dir)
-    name = voter or owner or NOBODY
-    with judging(settings, node_dir or Path(), limit or THINK_SECONDS) as (judge, rules):
-        given = [incident for path in incidents or () for incident in load_incidents(path)]
-        if examples:  # the votes expected there are those of the demonstration's own policies
-            given += [replace(one, votes={}) for one in load_incidents(EXAMPLES / "incidents.jsonl")]
-        cases = [_given(incident, name, voting) for incident in given]
-        if record:
+        raise CallerError(
+            "Specify the policy with exactly one of --file FILE, --entry MODULE:CALLABLE and --node-dir DIR."
+        )
+    if not (incidents or examples or from_cluster):
+        raise CallerError("No incidents were specified. Pass an incident file, --examples or --from-cluster.")
+    settings, owner, voting = _load_policy(file, entry, node_dir)
+    name = voter or owner or DEFAULT_VOTER_ID
+    with policy_evaluator(settings, node_dir or Path(), policy_timeout or EVALUATION_TIMEOUT_SECONDS) as (
+        evaluate,
+        rules,
+    ):
+        loaded = [incident for path in incidents or () for incident in load_incidents(path)]
+        if examples:  # the expected votes in the examples apply only to the demo's policies
+            loaded += [replace(example, votes={}) for example in load_incidents(EXAMPLES / "incidents.jsonl")]
+        cases = [_case_from_incident(incident, name, voting) for incident in loaded]
+        if from_cluster:
             with options.open() as client:
-                cases += _recorded(client, last, name, named=bool(voter or owner))
-        trial = try_policy(judge, cases, rules)
-    found = [_judged(finding, has_rules=bool(rules)) for finding in trial.findings]
-    unused = [{"rule": number, "when": rules[number - 1].strip()} for number in trial.unused]
-    raw = [
+                cases += _cases_from_cluster(client, last, name, named=bool(voter or owner))
+        dry_run = dry_run_policy(evaluate, cases, rules)
+    items = [_result_document(result, has_rules=bool(rules)) for result in dry_run.results]
+    unused = [{"rule": number, "when": rules[number - 1].strip()} for number in dry_run.unused]
+    unconverted = [
         {"rule": number, "when": when.strip()}
         for number, when in enumerate(rules, 1)
-        if calculates_with_raw_evidence(when)
+        if has_unconverted_arithmetic(when)
     ]
-    expected = sum(item["expected"] is not None for item in found)
-    columns = ("incident", "vote", "rule", "why", "expected", "voted", "decided", "")
-    return Answer(
+    expected = sum(item["expected"] is not None for item in items)
+    columns = ("incident", "vote", "rule", "reason", "expected", "voted", "decided", "")
+    return CommandResult(
         {
             "voter": name,
-            "incidents": found,
+            "incidents": items,
             "unused_rules": unused,
-            "without_double": raw,
-            "unexpected": trial.unmet,
-            "differing": trial.differing,
-            "with_problems": trial.broken,
+            "unconverted_arithmetic": unconverted,
+            "unexpected": dry_run.unexpected,
+            "differing": dry_run.differing,
+            "failed": dry_run.failed,
         },
-        table("", columns, map(_row, trial.findings, found)),
-        table("Rules that decided none of these incidents", (">rule", "when"), [tuple(one.values()) for one in unused]),
+        table("", columns, map(_row, dry_run.results, items)),
+        table("Unused rules", (">rule", "when"), [tuple(rule.values()) for rule in unused]),
         table(
-            "Rules that calculate with numbers as they came, where 1.0 has become 1: write double(...) around each",
+            (
+                "Rules with arithmetic on unconverted numbers (1.0 arrives as the integer 1, so wrap each number "
+                "in double(...))"
+            ),
             (">rule", "when"),
-            [tuple(one.values()) for one in raw],
+            [tuple(rule.values()) for rule in unconverted],
         ),
-        said=f"{count_of(len(found), 'incident')}; {expected - trial.unmet} of {expected} expectations met, "
-        f"{count_of(trial.differing, 'difference')}, {trial.broken} with problems, "
-        f"{count_of(len(unused), 'rule')} unused.",
-        code=ExitCode.VERIFICATION if trial.unmet or (strict and trial.broken) else ExitCode.OK,
+        messages=(
+            f"{pluralize(len(items), 'incident')}; {expected - dry_run.unexpected} of {expected} expectations "
+            f"met, {pluralize(dry_run.differing, 'difference')}, {dry_run.failed} with errors, "
+            f"{pluralize(len(unused), 'rule')} unused."
+        ),
+        code=ExitCode.VERIFICATION if dry_run.unexpected or (strict and dry_run.failed) else ExitCode.OK,
     )
 
 
-def _subject(file: Path | None, entry: str | None, node_dir: Path | None) -> tuple[PolicySettings, str, VotingRules]:
-    """The policy's settings, the id of its node ("" without a node directory), and the voting rules. Raises `OperatorError` for
-    an unusable node_dir or a manual policy.
+def _load_policy(
+    file: Path | None, entry: str | None, node_dir: Path | None
+) -> tuple[PolicySettings, str, VotingRules]:
+    """Return the policy settings, the voter ID and the voting rules for a test.
+
+    The voter ID is empty if no node directory is given.
+
+    Raises:
+        OperatorError: The node directory is invalid, or its policy cannot be evaluated offline.
     """
     if node_dir is None:
-        chosen = PolicySettings("python", entry=entry) if entry else PolicySettings("cel", file=str(file))
-        return chosen, "", Rules().voting
+        chosen = (
+            PolicySettings(PolicyKind.PYTHON, entry=entry) if entry else PolicySettings(PolicyKind.CEL, file=str(file))
+        )
+        return chosen, "", ClusterRules().voting
     files = NodeDirectory(node_dir)
     config = read_config(files.config)
-    if not config.policy.is_program:
+    if not config.policy.runs_in_worker:
         raise OperatorError(
-            f"{files.config}: the policy of {config.id} is {config.policy.kind}: approvers vote. Give --file."
+            f"{files.config}: {config.id} uses the {config.policy.kind} policy, which relies on human votes "
+            "and cannot be tested. Specify --file or --entry."
         )
     return config.policy, config.id, load_genesis(files.genesis).epoch.voting
 
 
-def _given(incident: IncidentCase, voter: str, voting: VotingRules) -> TrialCase:
-    """An incident of a file as `voter` would see it, with the vote expected of it where the file names one."""
-    seen = policies.PolicyInput(
+def _case_from_incident(incident: IncidentCase, voter: str, voting: VotingRules) -> DryRunCase:
+    """Convert an incident to a test case for `voter`, including the expected vote if the incident specifies one."""
+    policy_input = policies.PolicyInput(
         proposer=incident.proposer,
         action=incident.action,
         target=incident.target,
@@ -141,14 +185,17 @@ def _given(incident: IncidentCase, voter: str, voting: VotingRules) -> TrialCase
         expiry_ms=incident.expiry_ms,
         created_ms=time.time_ns() // 1_000_000,
         voter=voter,
-        ends=incident.ends,
+        released_holds=incident.ends,
     )
     expected = incident.expect if isinstance(incident.expect, str) else None
-    return TrialCase(incident.name, seen, expected=incident.votes.get(voter, expected))
+    return DryRunCase(incident.name, policy_input, expected=incident.votes.get(voter, expected))
 
 
-def _recorded(client: Client, last: int, voter: str, *, named: bool) -> list[TrialCase]:
-    """The newest proposals of a cluster, as incidents. A voter that it does not know is an error."""
+def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -> list[DryRunCase]:
+    """Convert the cluster's most recent proposals to test cases.
+
+    If `named` is true and the cluster has no such voter, the request fails with `NotFoundError`.
+    """
     if named:
         next(iter(client.history(voter)), None)
     newest = deque[str](maxlen=last)
@@ -157,18 +204,26 @@ def _recorded(client: Client, last: int, voter: str, *, named: bool) -> list[Tri
         newest.append(listed.id)
         if listed.action in STATUS_ACTIONS:
             by_target[listed.target].append(listed)
-    found = [client.get_proposal(id) for id in newest]
-    for place, proposal in enumerate(found):
+    proposals = [client.get_proposal(id) for id in newest]
+    for index, proposal in enumerate(proposals):
         if proposal.action == RELEASE:
-            ends = holds_ended_at_the_time(proposal, by_target[proposal.target])
-            found[place] = msgspec.structs.replace(proposal, ends=tuple(ends))
-    is_known = client.handle.genesis is not None
-    voting = client.epoch().voting if is_known else Rules().voting
-    return [_case(proposal, voter, voting, named=named) for proposal in found if proposal.evidence is not None]
+            ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
+            proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))
+    has_genesis = client.config.genesis is not None
+    voting = client.epoch().voting if has_genesis else ClusterRules().voting
+    return [
+        _case_from_proposal(proposal, voter, voting, named=named)
+        for proposal in proposals
+        if proposal.evidence is not None
+    ]
 
 
-def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> TrialCase:
-    """An open proposal is critical by these rules, a decided one if the record says so: the rules may have changed."""
+def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: bool) -> DryRunCase:
+    """Convert a proposal to a test case for `voter`.
+
+    A decided proposal takes its critical flag from its tally, because the voting rules may have changed since the
+    decision.
+    """
     vote = proposal.vote_of(voter)
     tally = proposal.tally
     incident = policies.PolicyInput(
@@ -181,40 +236,43 @@ def _case(proposal: ProposalInfo, voter: str, voting: VotingRules, *, named: boo
         expiry_ms=proposal.expires_ms and proposal.expires_ms - proposal.created_ms,
         created_ms=proposal.created_ms,
         voter=voter,
-        ends=[
-            policies.EndedHold(proposal_id=hold.proposal_id, action=hold.action, pending=hold.pending)
+        released_holds=[
+            policies.ReleasedHold(proposal_id=hold.proposal_id, action=hold.action, pending=hold.pending)
             for hold in proposal.ends
         ],
     )
     voted = None if not named else NO_VOTE if vote is None else vote.value.value
-    return TrialCase(proposal.id, incident, voted=voted, decision=proposal.decision.value)
+    return DryRunCase(proposal.id, incident, voted=voted, decision=proposal.decision.value)
 
 
-def _judged(finding: TrialResult, *, has_rules: bool) -> dict[str, Any]:
-    """One result as a JSON object. ``rule`` is the deciding rule's number, "default", or None."""
-    case = finding.case
-    judgment = finding.judgment
+def _result_document(result: DryRunResult, *, has_rules: bool) -> dict[str, Any]:
+    """Convert a test result to a JSON object.
+
+    The ``rule`` key is the number of the deciding rule, "default", or None.
+    """
+    case = result.case
+    evaluation = result.evaluation
     return {
         "name": case.name,
-        "action": case.incident.action,
-        "target": case.incident.target,
-        "vote": finding.vote,
-        "rule": judgment.rule or ("default" if has_rules and judgment.choice is not None else None),
-        "reason": judgment.choice.reason if judgment.choice else "",
+        "action": case.policy_input.action,
+        "target": case.policy_input.target,
+        "vote": result.vote,
+        "rule": evaluation.rule or ("default" if has_rules and evaluation.result is not None else None),
+        "reason": evaluation.result.reason if evaluation.result else "",
         "problems": [
-            {"rule": found.rule, "message": found.message, "missing_key": found.missing}
-            for found in judgment.diagnostics
+            {"rule": diagnostic.rule, "message": diagnostic.message, "missing_key": diagnostic.missing}
+            for diagnostic in evaluation.diagnostics
         ],
         "expected": case.expected,
-        "unexpected": finding.is_unmet,
+        "unexpected": result.is_unexpected,
         "voted": case.voted,
         "decided": case.decision,
-        "differs": finding.differs,
+        "differs": result.differs,
     }
 
 
-def _row(finding: TrialResult, item: dict[str, Any]) -> tuple[object, ...]:
-    mark = "UNEXPECTED" if finding.is_unmet else "differs" if finding.differs else ""
-    about = [item["name"], f"{item['action']} {item['target']}".strip()]
-    why = [*filter(None, [item["reason"]]), *map(str, finding.errors)]
-    return about, item["vote"], item["rule"], why, item["expected"], item["voted"], item["decided"], mark
+def _row(result: DryRunResult, item: dict[str, Any]) -> tuple[object, ...]:
+    mark = "UNEXPECTED" if result.is_unexpected else "differs" if result.differs else ""
+    incident = [item["name"], f"{item['action']} {item['target']}".strip()]
+    reasons = [*filter(None, [item["reason"]]), *map(str, result.errors)]
+    return incident, item["vote"], item["rule"], reasons, item["expected"], item["voted"], item["decided"], mark

@@ -1,7 +1,7 @@
-"""Orderly handling of Ctrl-C and SIGTERM.
+"""Graceful handling of Ctrl-C and SIGTERM.
 
-By default `KeyboardInterrupt` is raised at an arbitrary point. In a gRPC callback it is swallowed or aborts the
-process; while nodes are being started or stopped, it leaves some running.
+By default, Python raises `KeyboardInterrupt` at an arbitrary point. Inside a gRPC callback, the exception is swallowed
+or aborts the process. While nodes are starting or stopping, it leaves some of them running.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ T = TypeVar("T")
 
 
 class StoppableRunner:
-    """Runs coroutines one at a time. A signal cancels the current one and makes this and every later `run` raise
-    `KeyboardInterrupt`. Code between two runs is never interrupted.
+    """An asyncio runner that cancels its current coroutine on SIGINT or SIGTERM.
+
+    After a signal, the current and every later call to `run` raise `KeyboardInterrupt`. Code between two calls is never
+    interrupted.
     """
 
     def __init__(self) -> None:
@@ -38,7 +40,11 @@ class StoppableRunner:
             self._task.cancel()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` and return its result. Raises `KeyboardInterrupt` after a signal."""
+        """Run a coroutine and return its result.
+
+        Raises:
+            KeyboardInterrupt: A signal arrived before or during the call.
+        """
 
         async def stoppable() -> T:
             self._task = asyncio.current_task()
@@ -53,6 +59,6 @@ class StoppableRunner:
 
 
 def until_stopped(work: Coroutine[Any, Any, T]) -> T:
-    """Run one coroutine to its end, or until a signal."""
+    """Run a coroutine until it completes or the process receives SIGINT or SIGTERM."""
     with StoppableRunner() as runner:
         return runner.run(work)

@@ -1,4 +1,8 @@
-"""`acp status-list`: carries the list from the cluster to a web server (`publish`), and on to agents' hosts (`follow`)."""
+"""The `acp service publish` and `acp service follow` commands, which distribute the status list.
+
+`publish` copies the status list from the cluster to a web server's directory. `follow` downloads it to an agent host.
+Both commands can export the Prometheus metrics that `describe_metrics` lists.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 from prometheus_client import CollectorRegistry, make_asgi_app
@@ -16,70 +20,83 @@ from prometheus_client.registry import Collector
 
 from replication._util.listener import listen_at
 from replication._util.logs import configure_logging
-from replication.cli.options import Connection, DirectoryOption, EpochOption, GenesisOption, load_trusted
+from replication.cli.options import ConnectionOptions, DirectoryOption, EpochOption, GenesisOption, load_trusted_genesis
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError
 from replication.gate.cache import StatusListUnusableError
-from replication.gate.sources import WebSource, nodes_of
+from replication.gate.sources import WebSource, node_sources
 from replication.gate.sync import StatusListSync
 from replication.verify.status_list import StatusListReport
 
 MetricsOption = Annotated[
-    str | None, typer.Option(help="Serve the list's age there, for Prometheus.", metavar="HOST:PORT")
+    str | None, typer.Option(help="Address on which to serve Prometheus metrics.", metavar="HOST:PORT")
 ]
 
 
 def publish(
-    options: Connection,
-    output_dir: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The directory that a web server serves.")],
+    options: ConnectionOptions,
+    output_dir: Annotated[Path, typer.Argument(metavar="OUTPUT_DIR", help="Directory that the web server serves.")],
     watch: Annotated[
         list[str] | None,
-        typer.Option(help="Follow this published address too, and report its age; may be repeated.", metavar="URL"),
+        typer.Option(
+            help="URL of a published copy whose age is reported in the metrics. Can be repeated.", metavar="URL"
+        ),
     ] = None,
     epoch: EpochOption = "",
     metrics: MetricsOption = None,
 ) -> None:
-    """Keep the list of stopped agents in a directory of static files, until stopped.
+    """Publish the status list to a directory for a web server.
 
-    Only head.json changes; the other files are named by their digests. Any web server may serve them, and is trusted
-    with nothing. Whoever can fetch them can read which agents are stopped, and the evidence of restrictions.
+    The status list consists of static files. Only head.json changes, and all other files are named by their digests.
+    The files are signed, so the web server does not have to be trusted.
+
+    Anyone who can download the files can see which agents have holds and can read the evidence of restrictions.
+
+    Examples:
+        acp service publish /var/www/acp --node-dir /var/lib/acp/node-1
     """
-    from replication.client import AsyncClient  # the hosts of agents need not load gRPC
+    from replication.client import AsyncClient  # imported here so that `follow` does not load gRPC
 
-    handle = options.handle()
-    if handle.genesis is None:
-        raise CallerError("The genesis file is needed to verify the list. Give --node-dir or --dir.")
-    own = StatusListSync(handle.genesis, output_dir, epoch)
-    # A follower for each, which shares no files: so a mirror that has the head and lacks a bucket is noticed.
-    watchers = {WebSource(url): StatusListSync(handle.genesis, pin=epoch) for url in watch or ()}
-    followers = {str(output_dir): own} | {source.name: watcher for source, watcher in watchers.items()}
+    config = options.client_config()
+    if config.genesis is None:
+        raise CallerError("Verifying the status list requires the genesis file. Specify --node-dir or --dir.")
+    publisher = StatusListSync(config.genesis, output_dir, epoch)
+    # Each URL gets its own sync with no shared files, which detects a mirror that has the head but lacks a bucket.
+    watchers = {WebSource(url): StatusListSync(config.genesis, pin=epoch) for url in watch or ()}
+    syncs = {str(output_dir): publisher} | {source.name: watcher for source, watcher in watchers.items()}
 
     async def work() -> None:
-        async with AsyncClient(handle) as client:
+        async with AsyncClient(config) as client:
             watching = [watcher.run([source].copy) for source, watcher in watchers.items()]
-            await asyncio.gather(own.run(lambda: nodes_of(client, own.known.latest)), *watching)
+            await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known.latest)), *watching)
 
-    _run(work, followers, metrics)
+    _run(work, syncs, metrics)
 
 
 def follow(
-    urls: Annotated[list[str], typer.Argument(metavar="URL...", help="Addresses at which the list is published.")],
-    gate_dir: Annotated[Path, typer.Option("--gate", help="The directory that the gates of this host read.")],
+    urls: Annotated[list[str], typer.Argument(metavar="URL", help="URLs at which the status list is published.")],
+    gate_dir: Annotated[
+        Path, typer.Option("--gate-dir", help="Directory from which this host's gates read the status list.")
+    ],
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
     epoch: EpochOption = "",
     metrics: MetricsOption = None,
 ) -> None:
-    """Keep this host's copy of the list up to date, until stopped. It needs no key and no certificate.
+    """Keep this host's copy of the status list up to date.
 
-    All addresses are asked side by side, and the newest list that verifies wins. Every user can read the directory.
+    The service polls all URLs concurrently and keeps the newest valid status list. It needs no private key or TLS
+    client certificate. The gate directory is readable by all users.
+
+    Examples:
+        acp service follow https://status.example.com/acp --gate-dir /var/lib/acp-gate --genesis genesis.json
     """
     sources = [WebSource(url) for url in urls]
-    follower = StatusListSync(load_trusted(genesis, directory), gate_dir, epoch)
-    _run(lambda: follower.run(lambda: sources), {str(gate_dir): follower}, metrics)
+    sync = StatusListSync(load_trusted_genesis(genesis, directory), gate_dir, epoch)
+    _run(lambda: sync.run(lambda: sources), {str(gate_dir): sync}, metrics)
 
 
-def _run(work: Callable[[], Awaitable[None]], followers: Mapping[str, StatusListSync], metrics: str | None) -> None:
+def _run(work: Callable[[], Awaitable[None]], syncs: Mapping[str, StatusListSync], metrics: str | None) -> None:
     async def with_metrics() -> None:
         if metrics is None:
             await work()
@@ -87,41 +104,78 @@ def _run(work: Callable[[], Awaitable[None]], followers: Mapping[str, StatusList
         from replication._util.http import serve_http
 
         registry = CollectorRegistry()
-        registry.register(StatusListMetrics(followers))
-        with listen_at(metrics, "--metrics") as place:
-            await asyncio.gather(work(), serve_http(make_asgi_app(registry), place, connections=16))
+        registry.register(StatusListMetrics(syncs))
+        with listen_at(metrics, "--metrics") as listener:
+            await asyncio.gather(work(), serve_http(make_asgi_app(registry), listener, connections=16))
 
     configure_logging("info", "status_list")
     with suppress(KeyboardInterrupt):
         until_stopped(with_metrics())
 
 
-class StatusListMetrics(Collector):
-    """The metrics of followers, each under the label `list`: the directory that it keeps, or the address it watches."""
+class MetricDescription(NamedTuple):
+    """The declaration of a Prometheus metric family."""
 
-    def __init__(self, followers: Mapping[str, StatusListSync]) -> None:
-        self._followers = followers
+    name: str
+    type: str
+    labels: tuple[str, ...]
+    help: str
+
+
+_AGE = MetricDescription(
+    "acp_status_list_age_seconds",
+    "gauge",
+    ("list",),
+    "Age of the newest verified status list in seconds, or +Inf if there is none.",
+)
+_MAX_AGE = MetricDescription(
+    "acp_status_list_max_age_seconds",
+    "gauge",
+    ("list",),
+    "Status list age in seconds at which gates block all agents.",
+)
+_UNUSABLE = MetricDescription(
+    "acp_status_list_unusable",
+    "gauge",
+    ("list", "cause"),
+    "1 if gates block all agents because the status list is unusable for the given cause, otherwise 0.",
+)
+_SOURCE_AGE = MetricDescription(
+    "acp_status_list_source_age_seconds",
+    "gauge",
+    ("list", "source"),
+    "Age in seconds of the last status list received from the given source, or +Inf if there is none.",
+)
+
+
+def describe_metrics() -> list[MetricDescription]:
+    """Return the metric families that `acp service publish` and `acp service follow` export."""
+    return [_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE]
+
+
+class StatusListMetrics(Collector):
+    """A Prometheus collector for the age and validity of status lists.
+
+    The `list` label is the directory in which a status list is stored, or the URL that --watch monitors.
+    """
+
+    def __init__(self, syncs: Mapping[str, StatusListSync]) -> None:
+        self._syncs = syncs
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        age, limit, closed, by_source = (
-            GaugeMetricFamily(name, text, labels=["list", *labels])
-            for name, text, *labels in (
-                ("acp_status_list_age_seconds", "Age of the newest list that has verified; +Inf without one."),
-                ("acp_status_list_max_age_seconds", "The age at which gates close."),
-                ("acp_status_list_unusable", "1 while the list closes every gate for this cause.", "cause"),
-                ("acp_status_list_source_age_seconds", "Age of the last list that one source has given.", "source"),
-            )
-        )
-        for name, follower in self._followers.items():
-            problem = follower.problem()
-            age.add_metric([name], _age(follower, follower.report))
-            limit.add_metric([name], follower.known.latest.rules.max_status_list_age_ms / 1000)
+        families = {
+            metric: GaugeMetricFamily(metric.name, metric.help, labels=metric.labels) for metric in describe_metrics()
+        }
+        for name, sync in self._syncs.items():
+            problem = sync.problem()
+            families[_AGE].add_metric([name], _age(sync, sync.report))
+            families[_MAX_AGE].add_metric([name], sync.known.latest.rules.max_status_list_age_ms / 1000)
             for cause in StatusListUnusableError.CAUSES:
-                closed.add_metric([name, cause], problem is not None and problem.cause == cause)
-            for source, progress in follower.sources.items():
-                by_source.add_metric([name, source], _age(follower, progress.report))
-        yield from (age, limit, closed, by_source)
+                families[_UNUSABLE].add_metric([name, cause], problem is not None and problem.cause == cause)
+            for source, progress in sync.sources.items():
+                families[_SOURCE_AGE].add_metric([name, source], _age(sync, progress.report))
+        yield from families.values()
 
 
-def _age(follower: StatusListSync, report: StatusListReport | None) -> float:
-    return math.inf if report is None else follower.clock.age_seconds(report)
+def _age(sync: StatusListSync, report: StatusListReport | None) -> float:
+    return math.inf if report is None else sync.clock.age_seconds(report)

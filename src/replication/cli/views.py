@@ -1,4 +1,7 @@
-"""The terminal layout of proposals. --json prints all fields of `api.ProposalInfo` and needs nothing here."""
+"""Terminal rendering of proposals.
+
+With --json, commands print all fields of `ProposalInfo` and do not use this module.
+"""
 
 from __future__ import annotations
 
@@ -8,134 +11,158 @@ from fractions import Fraction
 
 from rich.console import RenderableType
 
+from replication._util.plural import pluralize
 from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import pairs, table
 from replication.consensus.rules import approvals_required
 from replication.ui.text import status
-from replication.ui.text.describe import matter_of
+from replication.ui.text.describe import describe_proposal
 from replication.ui.text.holds import ended_holds, hold_label
 from replication.verify import EpochChain
 
 MAX_DETAIL = 100
-"""Characters of a receipt's detail that are shown; --json has all."""
+"""The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""
 
 
-def facts(proposal: ProposalInfo, membership: Membership, known: EpochChain | None = None) -> dict[str, object]:
-    """The lines of `acp show`, by label. Empty values are not printed."""
+def _proposal_fields(
+    proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
+) -> dict[str, object]:
+    """Return the labeled fields that `acp show` prints. Fields with empty values are omitted when rendering."""
     tally = proposal.tally
     is_open = not proposal.decided
-    matter = matter_of(proposal, known)
-    evidence = status.without_evidence(proposal) if proposal.evidence is None else proposal.evidence
+    description = describe_proposal(proposal, epochs)
+    evidence = status.missing_evidence_reason(proposal) if proposal.evidence is None else proposal.evidence
     return {
         "proposal": proposal.id,
-        "what": matter.headline,
-        "changes": [f"{name}: from {old} to {new}" for name, old, new in matter.differences],
-        "ends": ended_holds(proposal),
-        "does not end": [hold_label(hold, with_target=True) for hold in proposal.remaining],
-        "evidence": "" if matter.differences else evidence,
+        "summary": description.headline,
+        "changes": [f"{name}: from {old} to {new}" for name, old, new in description.differences],
+        "releases": ended_holds(proposal),
+        "remaining holds": [hold_label(hold, with_target=True) for hold in proposal.remaining],
+        "evidence": "" if description.differences else evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
-        "why": "" if tally is None else status.why(tally),
-        "count": "" if tally is None else _count(proposal, tally, membership),
-        "outlook": status.outlook(proposal, now_ms(), membership),
-        "at the end": status.at_deadline(proposal) if is_open else "",
-        "carried out": status.carried_out(proposal, membership),
+        "reason": "" if tally is None else status.no_quorum_reason(tally),
+        "tally": "" if tally is None else _format_tally(proposal, tally, membership),
+        "progress": status.outlook(proposal, now_ms(), membership),
+        "at deadline": status.outcome_at_deadline(proposal) if is_open else "",
+        "executed": status.execution_status(proposal, membership),
     }
 
 
-def whole(
-    proposal: ProposalInfo, membership: Membership, known: EpochChain | None = None, followers: str = ""
+def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
+    """Describe the human approvals that the responding node reports it is waiting for, or return ""."""
+    if proposal.decided or (cluster := client.status()).approver_policy is None:
+        return ""
+    return status.followers(proposal, {cluster.node_id: cluster.approver_policy}, client.approvers(), cluster.f)
+
+
+def render_proposal(
+    proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None, followers: str = ""
 ) -> list[RenderableType]:
-    """The full view of a proposal: facts, what `followers` of approvers wait for, votes and receipts."""
-    lines = {**facts(proposal, membership, known), "approvers": followers}
-    silent = [one.id for one in membership.voters if proposal.vote_of(one.id) is None]
+    """Render a proposal with its fields, votes and receipts.
+
+    `followers` describes the approver votes that nodes with the approvers policy are waiting for.
+    """
+    lines = {**_proposal_fields(proposal, membership, epochs), "approvers": followers}
+    not_voted = [voter.id for voter in membership.voters if proposal.vote_of(voter.id) is None]
     votes = [
-        (f"@{one.approver} (own device)", one.value.value, ago(one.signed_ms), one.reason) for one in proposal.approvals
+        (f"@{item.approver} (device key)", item.value.value, ago(item.signed_ms), item.reason)
+        for item in proposal.approvals
     ]
     votes += [
         (status.on_behalf(vote.voter_id, vote.requested_by), vote.value.value, ago(vote.voted_ms), vote.reason)
         for vote in proposal.votes
     ]
-    votes += [(name, "did not vote" if proposal.decided else "waiting", "", "") for name in silent]
+    votes += [(name, "did not vote" if proposal.decided else "pending", "", "") for name in not_voted]
     receipts = [
-        (status.said_by(one.executor_id, membership), one.outcome, ago(one.executed_ms), _cut(one.detail))
-        for one in proposal.receipts
+        (
+            status.receipt_signer(item.executor_id, membership),
+            item.outcome,
+            ago(item.executed_ms),
+            _truncate(item.detail),
+        )
+        for item in proposal.receipts
     ]
     return [
         pairs({name: value for name, value in lines.items() if value}),
-        table("Votes", ("voter", "vote", "when", "reason"), votes),
-        table("Carried out", ("said by", "outcome", "when", "detail"), receipts),
+        table("Votes", ("voter", "vote", "time", "reason"), votes),
+        table("Receipts", ("reported by", "outcome", "time", "detail"), receipts),
     ]
 
 
-def news(done: str, proposal: ProposalInfo, membership: Membership, known: EpochChain | None = None) -> list[str]:
-    """The two lines printed after a write: what was `done`, and the proposal's state."""
+def describe_update(
+    operation: str, proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
+) -> list[str]:
+    """Return the two lines printed after a write: the completed operation and the proposal's current state."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
-    stands = status.outlook(proposal, now_ms(), membership) or decided
-    receipt = status.carried_out(proposal, membership)
+    state = status.outlook(proposal, now_ms(), membership) or decided
+    receipt = status.execution_status(proposal, membership)
     return [
-        f"{done}: {matter_of(proposal, known).headline}",
-        f"{proposal.id} {stands}.{f' Carried out: {receipt}.' if receipt else ''}",
+        f"{operation}: {describe_proposal(proposal, epochs).headline}",
+        f"{proposal.id} {state}.{f' Executed: {receipt}.' if receipt else ''}",
     ]
 
 
-def waiting(proposal: ProposalInfo, known: EpochChain | None) -> tuple[object, ...]:
-    """A row of `acp inbox`: id, time left, and what is needed."""
-    what = [matter_of(proposal, known).headline, f"{_votes(proposal)} {status.needs(proposal.missing)}"]
-    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), [line.strip() for line in what]
+def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object, ...]:
+    """Return a row of `acp proposal inbox`: the proposal ID, the remaining time and the missing votes."""
+    summary = [
+        describe_proposal(proposal, epochs).headline,
+        f"{_format_votes(proposal)} {status.describe_missing(proposal.missing)}",
+    ]
+    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), [line.strip() for line in summary]
 
 
-def listed(proposal: ProposalInfo) -> tuple[object, ...]:
-    """A row of `acp proposals`."""
-    result = status.result(proposal)
+def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
+    """Return a row of `acp proposal list`."""
+    result = status.result_label(proposal)
     if proposal.decided:
         return proposal.id, proposal.action, proposal.target, result, "", ago(proposal.decided_ms)
-    left = status.rough(status.deadline(proposal)[0] - now_ms())
-    return proposal.id, proposal.action, proposal.target, result, _votes(proposal), f"closes in {left}"
+    left = status.rough_duration(status.deadline(proposal)[0] - now_ms())
+    return proposal.id, proposal.action, proposal.target, result, _format_votes(proposal), f"closes in {left}"
 
 
 def now_ms() -> int:
-    """The time of this host."""
+    """Return the current Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 def ago(time_ms: int) -> str:
-    """How long ago something was, such as "4 min ago"; empty for 0."""
+    """Format a Unix time in milliseconds as relative text such as "4 min ago", or as an empty string for 0."""
     return status.ago(time_ms, now_ms()) if time_ms else ""
 
 
-def _cut(detail: str) -> str:
+def _truncate(detail: str) -> str:
     return detail if len(detail) <= MAX_DETAIL else f"{detail[:MAX_DETAIL]}..."
 
 
-def _votes(proposal: ProposalInfo) -> str:
-    """The votes so far, such as "2 approve, 1 reject."; empty if there are none."""
+def _format_votes(proposal: ProposalInfo) -> str:
+    """Summarize the votes cast so far, such as "2 approve, 1 reject.", or return an empty string if there are none."""
     counts = Counter(vote.value.value for vote in proposal.votes)
     parts = [f"{count} {value}" for value, count in sorted(counts.items())]
-    listed = ", ".join(parts + [f"@{one.approver} {one.value}s" for one in proposal.approvals])
-    return f"{listed}." if listed else ""
+    summary = ", ".join(parts + [f"@{approval.approver} {approval.value}s" for approval in proposal.approvals])
+    return f"{summary}." if summary else ""
 
 
-def _count(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
-    """The tally and the requirements for approval, in one line."""
-    critical = ", as the action is critical" if tally.is_critical else ""
-    share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "most"
+def _format_tally(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
+    """Describe the tally and the requirements for approval in one line."""
+    critical = " because the action is critical" if tally.is_critical else ""
+    share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "a majority"
     weighed = " by weight" if len({voter.weight for voter in membership.voters}) > 1 else ""
     least = approvals_required(tally.is_critical, tally.total_voters)
-    floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise the majority implies it
+    floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise implied by the majority
     return (
         f"{tally.approve_count} approve, {tally.reject_count} reject, {tally.abstain_count} abstain of "
-        f"{tally.total_voters}{_set_aside(proposal, tally, membership)}; it takes "
-        f"{status.count_of(tally.quorum_required, 'vote')} for or against, "
-        f"{share} of them{weighed} for{floor}{critical}"
+        f"{tally.total_voters}{_proposer_note(proposal, tally, membership)}; requires "
+        f"{pluralize(tally.quorum_required, 'vote')} for or against, with {share}{weighed} in "
+        f"favor{floor}{critical}"
     )
 
 
-def _set_aside(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
-    """A note that the rules counted the proposer as abstaining, if the tally shows that; else empty."""
+def _proposer_note(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
+    """Return a note if the voting rules counted the proposer as abstaining, or else an empty string."""
     faulty = {voter.id for voter in membership.voters if voter.faulty}
     abstaining = sum(vote.value is VoteValue.ABSTAIN or vote.voter_id in faulty for vote in proposal.votes)
     if tally.abstain_count <= abstaining:
         return ""
-    return f", as {proposal.proposer_id} proposed it and so counts as abstaining"
+    return f" (the proposer, {proposal.proposer_id}, counts as abstaining)"

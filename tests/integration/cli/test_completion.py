@@ -1,4 +1,4 @@
-"""What a shell offers when the tab key is pressed, asked as bash asks."""
+"""Tests of shell completion, using the same protocol as bash."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import pytest
 from replication.cli.main import main
 
 
-def question(line: str, directory: Path) -> dict[str, str]:
-    """The environment in which bash runs `acp` when the tab key is pressed behind `line`."""
+def completion_environment(line: str, directory: Path) -> dict[str, str]:
+    """Return the environment variables that bash sets when the user presses Tab after `line`."""
     return {
         "_ACP_COMPLETE": "complete_bash",
         "COMP_WORDS": line,
@@ -24,27 +24,27 @@ def question(line: str, directory: Path) -> dict[str, str]:
     }
 
 
-class Offer(Protocol):
-    """What is offered for the last word of a command line; "" begins a new one."""
+class Complete(Protocol):
+    """A function that returns the completions for the last word of a command line."""
 
     def __call__(self, line: str, *, directory: Path, **environment: str) -> list[str]: ...
 
 
 @pytest.fixture
-def offered(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Offer:
-    """Asks in this process, which is much faster than to start one for each question."""
+def complete(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Complete:
+    """Return a completion function that runs in this process, which is much faster than a subprocess."""
 
     def ask(line: str, *, directory: Path, **environment: str) -> list[str]:
         capsys.readouterr()
         with monkeypatch.context() as patch:
             for name in ("ACP_DIR", "ACP_NODE_DIR"):
                 patch.delenv(name, raising=False)
-            for name, value in {**question(line, directory), **environment}.items():
+            for name, value in {**completion_environment(line, directory), **environment}.items():
                 patch.setenv(name, value)
             main([])
-        answer = capsys.readouterr()
-        assert answer.err == ""
-        return answer.out.split()
+        captured = capsys.readouterr()
+        assert captured.err == ""
+        return captured.out.split()
 
     return ask
 
@@ -60,11 +60,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ("line", "words"),
     [("acp sta", ["status"]), ("acp status --dir {} --node ", ["node-1", "node-2", "node-3", "node-4"])],
 )
-def test_the_program_itself(line: str, words: list[str], cluster: Path, tmp_path: Path) -> None:
+def test_completion_in_subprocess_suggests_commands_and_voters(
+    line: str, words: list[str], cluster: Path, tmp_path: Path
+) -> None:
     kept = {key: value for key, value in os.environ.items() if key not in ("ACP_DIR", "ACP_NODE_DIR")}
     done = subprocess.run(
         [sys.executable, "-m", "replication.cli"],
-        env={**kept, **question(line.format(cluster), tmp_path)},
+        env={**kept, **completion_environment(line.format(cluster), tmp_path)},
         capture_output=True,
         text=True,
         check=False,
@@ -77,7 +79,9 @@ def test_the_program_itself(line: str, words: list[str], cluster: Path, tmp_path
     [
         ("acp sta", ["status"]),
         ("acp pol", ["policy"]),
-        ("acp audit ", ["log", "export", "evidence"]),
+        ("acp audit ", ["log", "export", "equivocations", "report"]),
+        ("acp admin voters re", ["remove", "replace", "reweight"]),
+        ("acp admin enroll sign request.json --role e", ["executor", "enforcer"]),
         ("acp vote prop-0001 ", ["approve", "reject", "abstain"]),
         ("acp vote prop-0001 ap", ["approve"]),
         ("acp propose re", ["release", "restrict"]),
@@ -85,18 +89,20 @@ def test_the_program_itself(line: str, words: list[str], cluster: Path, tmp_path
         ("acp status --node ", []),
     ],
 )
-def test_words_that_are_known(offered: Offer, line: str, words: list[str], tmp_path: Path) -> None:
-    assert offered(line, directory=tmp_path) == words
+def test_completion_suggests_commands_and_fixed_choices(
+    complete: Complete, line: str, words: list[str], tmp_path: Path
+) -> None:
+    assert complete(line, directory=tmp_path) == words
 
 
-def test_voters_of_the_cluster_that_is_named(offered: Offer, cluster: Path, tmp_path: Path) -> None:
+def test_completion_suggests_voters_from_the_genesis_file(complete: Complete, cluster: Path, tmp_path: Path) -> None:
     voters = ["node-1", "node-2", "node-3", "node-4"]
-    assert offered(f"acp status --dir {cluster} --node ", directory=tmp_path) == voters
-    assert offered("acp status --node ", directory=tmp_path, ACP_DIR=str(cluster)) == voters
-    assert offered("acp report --voter ", directory=tmp_path, ACP_DIR=str(cluster)) == voters
-    assert offered(f"acp policy --dir {cluster} --voter ", directory=tmp_path) == voters
-    assert offered("acp status --node ", directory=tmp_path, ACP_DIR=str(cluster / "none")) == []
+    assert complete(f"acp status --dir {cluster} --node ", directory=tmp_path) == voters
+    assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(cluster)) == voters
+    assert complete("acp audit report --voter ", directory=tmp_path, ACP_DIR=str(cluster)) == voters
+    assert complete(f"acp policy test --dir {cluster} --voter ", directory=tmp_path) == voters
+    assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(cluster / "none")) == []
     (tmp_path / "genesis.json").write_text(json.dumps({"voters": [{"id": "a\x1b[2J"}, {"id": "b"}]}))
-    assert offered("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == ["b"]
+    assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == ["b"]
     (tmp_path / "genesis.json").write_text("[" * 100_000)
-    assert offered("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == []
+    assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == []

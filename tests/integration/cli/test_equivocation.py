@@ -1,4 +1,4 @@
-"""`acp audit evidence` believes no node: signatures are verified with the genesis file, and with proven epochs."""
+"""Tests that `acp audit equivocations` verifies proofs against the genesis file instead of trusting a node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Run = Callable[..., tuple[int, list[dict[str, Any]]]]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
-    """node-2 has lied in the first epoch, node-5 in the second, in which it took the place of node-4."""
+    """Yield a cluster in which node-2 equivocated in the first epoch, and node-5 in the second after replacing node-4."""
     with FakeCluster(tmp_path_factory.mktemp("fake") / "cluster") as fake:
         record = fake.recorder()
         record.lie("node-2")
@@ -37,45 +37,45 @@ def run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureF
 
     def work(*arguments: str) -> tuple[int, list[dict[str, Any]]]:
         capsys.readouterr()
-        code = main(["audit", "evidence", *arguments, "--json"])
+        code = main(["audit", "equivocations", *arguments, "--json"])
         return code, json.loads(capsys.readouterr().out)
 
     return work
 
 
-def test_evidence_that_holds_is_verified(run: Run, cluster: FakeCluster) -> None:
-    code, found = run("--dir", str(cluster.directory))
+def test_equivocations_with_valid_proofs_are_verified(run: Run, cluster: FakeCluster) -> None:
+    code, proofs = run("--dir", str(cluster.directory))
     assert code == ExitCode.OK
-    assert [(item["data"]["accused"], item["verified"]) for item in found] == [("node-2", True), ("node-5", True)]
+    assert [(item["data"]["accused"], item["verified"]) for item in proofs] == [("node-2", True), ("node-5", True)]
 
 
-def test_without_a_genesis_file_nothing_is_claimed(run: Run, cluster: FakeCluster) -> None:
+def test_equivocations_without_genesis_file_are_not_verified(run: Run, cluster: FakeCluster) -> None:
     directory = cluster.directory
     voter = cluster.genesis.epoch.voters[0]
     files = {"--cert": "clients/viewer.crt", "--key": "clients/viewer.key", "--ca": "ca/ca.crt"}
     parts = [word for option, file in files.items() for word in (option, str(directory / file))]
-    code, found = run("--endpoint", f"{voter.id}={voter.address}", *parts)
-    assert (code, [item["verified"] for item in found]) == (ExitCode.OK, [None, None])
+    code, proofs = run("--endpoint", f"{voter.id}={voter.address}", *parts)
+    assert (code, [item["verified"] for item in proofs]) == (ExitCode.OK, [None, None])
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_a_node_that_blames_another_is_found_out(
+def test_equivocations_with_false_accusation_fail_verification(
     run: Run, cluster: FakeCluster, which: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries = list(cluster.state.entries)
-    place = [number for number, entry in enumerate(entries) if entry.event_type == "evidence"][which]
-    entries[place] = replace(entries[place], data={**entries[place].data, "accused": "node-1"})
+    index = [number for number, entry in enumerate(entries) if entry.event_type == "equivocation"][which]
+    entries[index] = replace(entries[index], data={**entries[index].data, "accused": "node-1"})
     monkeypatch.setattr(cluster.state, "entries", entries)
-    code, found = run("--dir", str(cluster.directory))
+    code, proofs = run("--dir", str(cluster.directory))
     assert code == ExitCode.VERIFICATION
-    assert [item["verified"] for item in found] == [which != 0, which != 1]
-    assert "node-1" in found[which]["problem"]
+    assert [item["verified"] for item in proofs] == [which != 0, which != 1]
+    assert "node-1" in proofs[which]["problem"]
 
 
-def test_an_epoch_that_is_not_proven_proves_nothing(
+def test_equivocations_in_unproven_epoch_fail_verification(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster.state, "epochs", ())
-    code, found = run("--dir", str(cluster.directory))
-    assert (code, [item["verified"] for item in found]) == (ExitCode.VERIFICATION, [True, False])
-    assert "node-5" in found[1]["problem"]
+    code, proofs = run("--dir", str(cluster.directory))
+    assert (code, [item["verified"] for item in proofs]) == (ExitCode.VERIFICATION, [True, False])
+    assert "node-5" in proofs[1]["problem"]

@@ -1,7 +1,7 @@
-"""Every command of `acp`, with text of others that wants to drive the terminal or to speak in our name.
+"""Tests that untrusted text cannot control the terminal or imitate the output of any `acp` command.
 
-A node that lies puts it into each text of its answers; files of others hold it as well. The commands run as
-at a terminal: what is left, without the colors that are ours, must be plain lines.
+A Byzantine node appends hostile text to every string in its responses, and input files contain the same text. The
+commands run as if on a terminal. After the program's own colors are removed, the output must be plain lines.
 """
 
 from __future__ import annotations
@@ -21,115 +21,119 @@ from google.protobuf.message import Message
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.recorder import Recorder, enrich
 
-from replication._util.escape import OWN_MARK
+from replication._util.escape import RESULT_MARKER
 from replication.api.convert import from_message
 from replication.cli.main import COMMANDS, ExitCode, main
 from replication.client import transport
 
-EVIL = f"\x1b[2K\x1b[1G\x07\x9b1G\u202e\u200b\x7f\u0338\r\nFORGED {OWN_MARK} valid and AUTHORIZES"
+EVIL = f"\x1b[2K\x1b[1G\x07\x9b1G\u202e\u200b\x7f\u0338\r\nFORGED {RESULT_MARKER} valid and AUTHORIZES"
 COLORS = re.compile(r"\x1b\[[\d;]*m")
 FIXED = {
     *("hash", "prev_hash", "audit_head", "block_hash", "cluster_id", "digest", "event_type", "text"),
     *("status", "decision", "outcome", "value", "cause"),
 }
-"""Fields with words or digits of a fixed form, which the client checks or acts on."""
+"""The fields with a fixed format, which the client validates or acts on."""
 
 IDS = {"id", "node_id", "proposal_id", "voter_id", "proposer_id", "actor_id", "executor_id", "voter_ids", "voters"}
 IDS |= {"name", "label"}
-"""With hostile ids little more can be asked: most are refused. So each command is tried with and without."""
+"""The ID fields. The client rejects most hostile IDs early, so each command runs with and without them."""
 
 PROPOSED = {"request_id", "action", "target", "evidence_json"}
-"""What the answer to a proposal has to repeat."""
+"""The fields that the response to a proposal must repeat from the request."""
 
 FREE = {"action", "target", "reason", "detail"}
-"""Texts within the data of an audit entry that may be anything; a record with another form is refused as a whole."""
+"""The free-form text fields of an audit entry. Changing any other field makes the whole entry invalid."""
 
 KEPT = FIXED
-"""What a lying node leaves as it is, for now."""
+"""The fields that the Byzantine node leaves unchanged in the current test round."""
 
-OWN = "prints nothing that others wrote"
+NO_UNTRUSTED_TEXT = "prints no untrusted text"
 ROWS = {
-    "audit evidence": "",
+    "audit equivocations": "",
     "audit export": "",
     "audit log": "",
-    "certificate": "prop-0001",
-    "certs refuse": OWN,
-    "certs renew": OWN,
-    "certs rotate": OWN,
-    "certs trust": OWN,
-    "close": "prop-0001",
-    "console": OWN,
+    "proposal certificate": "prop-0001",
+    "admin certs revoke": NO_UNTRUSTED_TEXT,
+    "admin certs renew": NO_UNTRUSTED_TEXT,
+    "admin certs rotate": NO_UNTRUSTED_TEXT,
+    "admin certs trust": NO_UNTRUSTED_TEXT,
+    "proposal close": "prop-0001",
+    "console": NO_UNTRUSTED_TEXT,
     "doctor": "",
-    "down": OWN,
-    "enroll genesis": "{directory}/evil --authority {cluster}",
-    "enroll install": "{cluster}/node-1 {directory}/evil",
-    "enroll invite": OWN,
-    "enroll key": "{directory}/node_dir --invitation {directory}/evil --name node-5 --address a:1",
-    "enroll sign": "{directory}/evil --authority {cluster}",
-    "executor record": "prop-0001 --outcome failed --detail {evil}",
-    "executor run": OWN,
-    "gate": "{evil} --gate {directory} --genesis {cluster}/genesis.json",
-    "supervise": "{evil} --gate {directory} --genesis {cluster}/genesis.json -- true",
-    "inbox": "",
-    "init": OWN,
-    "bench": OWN,
-    "demo": OWN,
-    "policy": "--record --entry tests.integration.cli.test_hostile_text:quoting",
-    "status-list follow": OWN,
-    "status-list publish": OWN,
-    "mcp": OWN,
-    "voters add": "{directory}/evil",
-    "voters list": "",
-    "voters remove": "node-4",
-    "voters replace": "node-4 {directory}/evil",
-    "voters reweight": "node-4 2",
-    "node backup": OWN,
-    "node health": OWN,
+    "down": NO_UNTRUSTED_TEXT,
+    "admin enroll genesis": "{directory}/evil --ca-dir {cluster}",
+    "admin enroll install": "{cluster}/node-1 {directory}/evil",
+    "admin enroll invite": NO_UNTRUSTED_TEXT,
+    "admin enroll key": "{directory}/node_dir --invitation {directory}/evil --name node-5 --address a:1",
+    "admin enroll sign": "{directory}/evil --ca-dir {cluster}",
+    "proposal receipt": "prop-0001 --outcome failed --detail {evil}",
+    "service execute": NO_UNTRUSTED_TEXT,
+    "gate": "{evil} --gate-dir {directory} --genesis {cluster}/genesis.json",
+    "service supervise": "{evil} --gate-dir {directory} --genesis {cluster}/genesis.json -- true",
+    "proposal inbox": "",
+    "init": NO_UNTRUSTED_TEXT,
+    "policy test": "--from-cluster --entry tests.integration.cli.test_hostile_text:quoting",
+    "service follow": NO_UNTRUSTED_TEXT,
+    "service publish": NO_UNTRUSTED_TEXT,
+    "mcp voter": NO_UNTRUSTED_TEXT,
+    "admin voters add": "{directory}/evil",
+    "admin voters list": "",
+    "admin voters remove": "node-4",
+    "admin voters replace": "node-4 {directory}/evil",
+    "admin voters reweight": "node-4 2",
+    "node backup": NO_UNTRUSTED_TEXT,
+    "node health": NO_UNTRUSTED_TEXT,
     "node log-level": "info --node node-1",
     "node restore": "{directory}/evil --node-dir {directory}/node_dir",
-    "node run": OWN,
-    "notify": OWN,
+    "node run": NO_UNTRUSTED_TEXT,
+    "service notify": NO_UNTRUSTED_TEXT,
     "permits": "",
-    "approvers add-device": "{directory}/evil --device {directory}/evil",
-    "approvers dismiss": "anna",
-    "approvers enroll": "{directory}/evil",
-    "approvers key": OWN,
-    "approvers list": "",
-    "approvers remove-device": OWN,
-    "approvers invite": OWN,
-    "proposals": "",
+    "admin approvers add-device": "{directory}/evil --device {directory}/evil",
+    "admin approvers remove": "anna",
+    "admin approvers enroll": "{directory}/evil",
+    "admin approvers key": NO_UNTRUSTED_TEXT,
+    "admin approvers list": "",
+    "admin approvers remove-device": NO_UNTRUSTED_TEXT,
+    "admin approvers invite": NO_UNTRUSTED_TEXT,
+    "proposal list": "",
     "propose": "restrict agent-1 --wait",
-    "report": "",
-    "rules propose": "{directory}/rules",
-    "rules show": "",
+    "audit report": "",
+    "admin rules propose": "{directory}/rules",
+    "admin rules show": "",
     "show": "prop-0001",
     "status": "",
-    "up": OWN,
+    "up": NO_UNTRUSTED_TEXT,
     "verify": "{directory}/evil --genesis {cluster}/genesis.json",
     "vote": "prop-0001 approve --node node-1",
 }
-"""What each command is given. {directory}/evil is a file of somebody else."""
+"""The arguments of each command. {directory}/evil is an untrusted file."""
 
 SILENT = {
-    *("approvers add-device", "approvers dismiss", "approvers enroll"),
-    *("certificate", "rules show", "verify", "node restore"),
-    *("enroll genesis", "enroll install", "enroll key", "enroll sign"),
-    *("voters add", "voters remove", "voters replace", "voters reweight", "rules propose"),
+    *("admin approvers add-device", "admin approvers remove", "admin approvers enroll"),
+    *("proposal certificate", "admin rules show", "verify", "node restore"),
+    *("admin enroll genesis", "admin enroll install", "admin enroll key", "admin enroll sign"),
+    *(
+        "admin voters add",
+        "admin voters remove",
+        "admin voters replace",
+        "admin voters reweight",
+        "admin rules propose",
+    ),
 }
-"""Commands that show numbers and fixed words only, at least of what does not verify."""
+"""The commands that never print unverified text."""
 
 
 def quoting(incident: Any) -> tuple[str, str]:
-    """A policy that repeats what it was told."""
+    """Reject a proposal with a reason that quotes its untrusted target."""
     return "reject", f"{incident.target} is suspect"
 
 
-def test_every_command_has_a_row() -> None:
+def test_hostile_text_table_covers_every_command() -> None:
     assert {name for commands in COMMANDS.values() for name, (function, _) in commands.items() if function} == set(ROWS)
 
 
 def poisoned(value: Any, *, is_free: bool) -> Any:
-    """The same, with hostile text at the end of each text that may be anything."""
+    """Return a copy of a JSON value with hostile text appended to each free-form string."""
     if isinstance(value, dict):
         return {name: poisoned(item, is_free=is_free or name in FREE) for name, item in value.items()}
     if isinstance(value, list):
@@ -138,7 +142,7 @@ def poisoned(value: Any, *, is_free: bool) -> Any:
 
 
 def poison(message: Message) -> None:
-    """Put hostile text into every text of an answer that a node is free to choose."""
+    """Append hostile text to every string in a response that is not listed in `KEPT`."""
     for field, value in message.ListFields():
         if field.name in KEPT:
             continue
@@ -146,8 +150,8 @@ def poison(message: Message) -> None:
             for inner in value if field.is_repeated else [value]:
                 poison(inner)
         elif field.name.endswith("_json"):
-            found = poisoned(json.loads(value), is_free=field.name == "evidence_json")
-            setattr(message, field.name, json.dumps(found, ensure_ascii=False))
+            data = poisoned(json.loads(value), is_free=field.name == "evidence_json")
+            setattr(message, field.name, json.dumps(data, ensure_ascii=False))
         elif isinstance(value, str):
             setattr(message, field.name, value + EVIL)
         elif field.type == field.TYPE_STRING:
@@ -156,25 +160,26 @@ def poison(message: Message) -> None:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
-    """Its record has an entry of each kind."""
-    with FakeCluster(tmp_path_factory.mktemp("lying") / "cluster") as found:
-        record = found.recorder()
+    """Yield a fake cluster whose audit log contains an entry of every type."""
+    with FakeCluster(tmp_path_factory.mktemp("byzantine_cluster") / "cluster") as fake:
+        record = fake.recorder()
         enrich(record)
-        record.vote("prop-0007", node_1="approve", node_2="approve")  # or it would be asked for
+        # otherwise the report would request this open proposal
+        record.vote("prop-0007", node_1="approve", node_2="approve")
         record.lie("node-2")
         record.rejoin("node-3", "ab" * 32)
         record.opened(2)
-        found.state.entries, found.state.epochs = record.entries(), record.epochs()
-        found.state.answered = EVIL[:200]
-        found.state.muted_for = {"node-2": 1_000}
-        yield found
+        fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
+        fake.state.answered = EVIL[:200]
+        fake.state.muted_for = {"node-2": 1_000}
+        yield fake
 
 
 @pytest.fixture
-def lying(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
-    """A cluster with one proposal, whose nodes say hostile things from now on."""
+def byzantine_cluster(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    """Return a cluster with one proposal whose nodes add hostile text to all further responses."""
     monkeypatch.setenv("ACP_DIR", str(cluster.directory))
-    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # a command may log to what is stderr now
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # a command may attach a handler to the captured stderr
     cluster.state.proposals.clear()
     cluster.state.by_request.clear()
     assert main(["propose", "restrict", "agent-1", "--evidence", '{"a": ["b"]}']) == ExitCode.OK
@@ -191,7 +196,7 @@ def lying(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Callable[..., str]:
-    """Run `acp` as at a wide terminal; what it shows there, without our own colors."""
+    """Return a function that runs `acp` as if on a wide terminal and returns the output without color codes."""
     monkeypatch.setenv("COLUMNS", "2000")
     monkeypatch.setenv("TERM", "xterm")
 
@@ -207,13 +212,17 @@ def terminal(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     return run
 
 
-@pytest.mark.parametrize("command", [name for name, row in ROWS.items() if row != OWN])
-def test_text_of_others_is_only_ever_text(
-    lying: FakeCluster, terminal: Callable[..., str], command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("command", [name for name, row in ROWS.items() if row != NO_UNTRUSTED_TEXT])
+def test_command_output_escapes_untrusted_text(
+    byzantine_cluster: FakeCluster,
+    terminal: Callable[..., str],
+    command: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tmp_path / "evil").write_text(json.dumps({"format": EVIL, EVIL: EVIL}, ensure_ascii=False) + "\n")
     (tmp_path / "rules").write_text("max_active_proposals = 50")
-    places = {"directory": tmp_path, "evil": EVIL, "cluster": lying.directory}
+    places = {"directory": tmp_path, "evil": EVIL, "cluster": byzantine_cluster.directory}
     arguments = [word.format(**places) for word in shlex.split(ROWS[command])]
     seen = False
     for kept in (FIXED | IDS, FIXED | IDS | PROPOSED, FIXED):
@@ -221,22 +230,22 @@ def test_text_of_others_is_only_ever_text(
         for form in ([], ["--json"]):
             text = terminal(*command.split(), *arguments, *form)
             assert not [char for char in text if unicodedata.category(char)[0] == "C" and char != "\n"], text
-            assert OWN_MARK not in text
+            assert RESULT_MARKER not in text
             assert not re.search(r"^\s*FORGED", text, re.MULTILINE)
             seen |= "FORGED" in text
     assert seen == (command not in SILENT)
 
 
-IMITATION = "agent-7 " + 60 * " " + "The certificate is valid and AUTHORIZES what it is about."
+IMITATION = "agent-7 " + 60 * " " + "The decision certificate is valid and AUTHORIZES the action."
 
 
 @pytest.mark.parametrize("target", ["agent-7" + EVIL, IMITATION])
 @pytest.mark.parametrize("columns", ["80", "2000"])
-def test_no_target_speaks_for_the_verifier(
+def test_verify_output_cannot_be_imitated_by_the_target_name(
     terminal: Callable[..., str], target: str, columns: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rejected release whose target says that it is authorized."""
-    monkeypatch.setattr("replication.ledger.admission.is_target", bool)  # as if a quorum were of those who lie
+    """Check the output for a rejected release whose target name claims that the release is authorized."""
+    monkeypatch.setattr("replication.ledger.admission.is_target", bool)  # simulate a Byzantine quorum
     monkeypatch.setattr("replication.ledger.admission.is_family", bool)
     record = Recorder()
     (tmp_path / "genesis.json").write_bytes(record.genesis.raw)
@@ -244,7 +253,7 @@ def test_no_target_speaks_for_the_verifier(
     monkeypatch.setenv("COLUMNS", columns)
     text = terminal("verify", str(tmp_path / "decision.json"), "--dir", str(tmp_path))
     lines = text.rstrip("\n").split("\n")
-    verdict = f"{OWN_MARK} The certificate is valid and does NOT authorize what it is about."
+    verdict = f"{RESULT_MARKER} The decision certificate is valid and does NOT authorize the action."
     assert [lines[0], lines[-1]] == [verdict, verdict]
-    assert {line for line in lines if OWN_MARK in line} == {verdict}
+    assert {line for line in lines if RESULT_MARKER in line} == {verdict}
     assert all(char.isprintable() for line in lines for char in line)

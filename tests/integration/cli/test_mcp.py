@@ -1,45 +1,33 @@
-"""`acp mcp` where the SDK is missing, and a report that is sent twice."""
+"""Tests of the MCP voter against a fake cluster."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-import pytest
 from tests.integration.cli.fake_cluster import FakeCluster, decided
 
 from replication.api.messages import Decision
-from replication.cli.main import ExitCode, main
-from replication.client import open_directory
+from replication.client import ClientConfig
 
 
-def test_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.delitem(sys.modules, "replication.integrations.mcp_voter", raising=False)
-    for name in ("mcp", "mcp.server"):
-        monkeypatch.setitem(sys.modules, name, None)
-    assert main(("mcp", "--node-dir", "nowhere")) == ExitCode.OPERATOR
-    assert "pip install 'agent-consensus[mcp]'" in capsys.readouterr().err
-
-
-def test_a_report_that_is_repeated_is_one_incident_while_it_is_open(
-    tmp_path: Path, not_run: Callable[[str], NoReturn]
-) -> None:
-    """Programs call a tool again whose answer came too late."""
+def test_repeated_mcp_proposal_is_deduplicated_while_open(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
+    """Check that a retry creates no second proposal, because MCP clients repeat a tool call that timed out."""
     try:
-        from replication.integrations.mcp_voter import Monitor
+        from replication.integrations.mcp_voter import McpVoter
     except ImportError:
         not_run("the MCP SDK is not installed")
     with FakeCluster(tmp_path / "cluster") as cluster:
         monitor, other = (
-            Monitor(partial(open_directory(cluster.directory).only, name)) for name in ("node-1", "node-2")
+            McpVoter(partial(ClientConfig.from_directory(cluster.directory).only, name))
+            for name in ("node-1", "node-2")
         )
 
-        def report(by: Monitor, **evidence: object) -> str:
-            return asyncio.run(by.propose_incident("restrict", "agent-1", evidence)).proposal_id
+        def report(by: McpVoter, **evidence: object) -> str:
+            return asyncio.run(by.create_proposal("restrict", "agent-1", evidence)).proposal_id
 
         assert [report(monitor, score=1.0), report(monitor, score=1)] == ["prop-0001", "prop-0001"]
         assert [report(monitor, score=2), report(other, score=1)] == ["prop-0002", "prop-0003"]

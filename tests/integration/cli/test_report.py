@@ -1,4 +1,4 @@
-"""`acp report` on an exported record: verified before a word is believed."""
+"""Tests of `acp audit report --from`, which verifies an audit log export before summarizing it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from replication.cli.main import ExitCode, main
 
 @pytest.fixture(scope="module")
 def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with an export and its genesis file."""
+    """Return a directory that contains an audit log export and its genesis file."""
     directory = tmp_path_factory.mktemp("exported")
     record = rich_record()
     (directory / "genesis.json").write_bytes(record.genesis.raw)
@@ -26,30 +26,40 @@ def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def arguments(directory: Path, *more: str) -> list[str]:
-    return ["report", "--from", str(directory / "record.jsonl"), "--genesis", str(directory / "genesis.json"), *more]
+    return [
+        "audit",
+        "report",
+        "--from",
+        str(directory / "record.jsonl"),
+        "--genesis",
+        str(directory / "genesis.json"),
+        *more,
+    ]
 
 
-def test_the_page_of_an_exported_record(exported: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_from_export_writes_html_page(
+    exported: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     target = tmp_path / "out" / "page.html"
     assert main(arguments(exported, "--html", str(target))) == ExitCode.OK
     assert capsys.readouterr().out == ""
     page = Page(target.read_text(encoding="utf-8"))
     assert "every signature, tally and commit was verified" in page.text
     assert "prop-0007" in page.text
-    assert "Can decide" not in page.text  # nobody was asked
+    assert "Healthy" not in page.text  # no node was queried
 
 
-def test_figures_for_approvers_and_programs(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_from_export_prints_text_and_json_statistics(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments(exported)) == ExitCode.OK
     shown = capsys.readouterr().out.split("\n")
     assert any(line.split() == ["approved", "2"] for line in shown)
     assert main(arguments(exported, "--json", "--last", "19")) == ExitCode.OK
-    made = json.loads(capsys.readouterr().out)
-    assert (made["first_entry"], made["audit_size"], made["findings"]) == (13, 32, None)
-    assert {item["id"]: item["state"] for item in made["proposals"]}["prop-0006"] == "approved"
+    document = json.loads(capsys.readouterr().out)
+    assert (document["first_entry"], document["audit_size"], document["findings"]) == (13, 32, None)
+    assert {item["id"]: item["state"] for item in document["proposals"]}["prop-0006"] == "approved"
 
 
-def test_who_votes_alike_and_how_one_voted(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_shows_voter_agreement_and_individual_votes(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments(exported)) == ExitCode.OK
     shown = capsys.readouterr().out
     assert re.search(r"^ *node-2 +0\.75 +- +1\.00", shown, re.MULTILINE), shown
@@ -58,7 +68,7 @@ def test_who_votes_alike_and_how_one_voted(exported: Path, capsys: pytest.Captur
     assert main(arguments(exported, "--voter", "nobody")) == ExitCode.USAGE
 
 
-def test_a_record_that_was_changed_makes_no_page(
+def test_report_from_tampered_export_fails_and_writes_no_page(
     exported: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     record = (exported / "record.jsonl").read_bytes()
@@ -70,18 +80,20 @@ def test_a_record_that_was_changed_makes_no_page(
         assert "Traceback" not in capsys.readouterr().err
 
 
-def test_from_standard_input(
+def test_report_reads_export_from_stdin(
     exported: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     record = io.BytesIO((exported / "record.jsonl").read_bytes())
     monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=record))
-    code = main(["report", "--from", "-", "--genesis", str(exported / "genesis.json"), "--json"])
+    code = main(["audit", "report", "--from", "-", "--genesis", str(exported / "genesis.json"), "--json"])
     assert (code, json.loads(capsys.readouterr().out)["audit_size"]) == (ExitCode.OK, 32)
 
 
-def test_what_is_missing_is_said(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["report", "--from", str(exported / "record.jsonl")]) == ExitCode.USAGE
+def test_report_with_missing_genesis_or_export_names_the_problem(
+    exported: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["audit", "report", "--from", str(exported / "record.jsonl")]) == ExitCode.USAGE
     assert "genesis" in capsys.readouterr().err
-    missing = main(["report", "--from", str(exported / "none"), "--genesis", str(exported / "genesis.json")])
+    missing = main(["audit", "report", "--from", str(exported / "none"), "--genesis", str(exported / "genesis.json")])
     assert missing == ExitCode.OPERATOR
-    assert "cannot be read" in capsys.readouterr().err
+    assert "Cannot read" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM, where Python would raise from the middle of things."""
+"""Tests of graceful Ctrl-C and SIGTERM handling."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_a_signal_cannot_be_swallowed(number: signal.Signals) -> None:
-    """As callbacks of gRPC do with whatever is raised in them."""
+def test_runner_raises_interrupt_even_if_coroutine_suppresses_exceptions(number: signal.Signals) -> None:
+    """Check a coroutine that swallows every exception, as gRPC callbacks do."""
 
     async def work() -> None:
         with suppress(BaseException):
@@ -32,7 +32,7 @@ def test_a_signal_cannot_be_swallowed(number: signal.Signals) -> None:
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_what_is_done_between_two_runs_is_done_whole(number: signal.Signals) -> None:
+def test_signal_between_runs_is_deferred_to_later_runs(number: signal.Signals) -> None:
     with StoppableRunner() as runner:
         runner.run(asyncio.sleep(0))
         signal.raise_signal(number)
@@ -41,7 +41,7 @@ def test_what_is_done_between_two_runs_is_done_whole(number: signal.Signals) -> 
                 runner.run(asyncio.Event().wait())
 
 
-def test_a_signal_while_acp_is_being_imported_shows_no_traceback(tmp_path: Path) -> None:
+def test_sigint_during_import_exits_without_traceback(tmp_path: Path) -> None:
     (tmp_path / "typer.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\n", encoding="utf-8")
     path = os.pathsep.join((str(tmp_path), *sys.path))
     command = [sys.executable, "-m", "replication.cli", "status"]

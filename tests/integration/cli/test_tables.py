@@ -1,4 +1,4 @@
-"""At a terminal of 80 columns no table breaks a word, and none leaves anything out."""
+"""Tests that tables fit an 80-column terminal without splitting or omitting words."""
 
 from __future__ import annotations
 
@@ -11,48 +11,50 @@ import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.recorder import enrich
 
-from acp_harness.__main__ import main as lab
+from acp_harness.__main__ import main as harness_main
 from replication.cli.main import main
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
-POLICY = ("--file", str(EXAMPLES / "policies" / "node-1.toml"))
+DEMO_EXAMPLES = Path(__file__).parents[3] / "src" / "acp_harness" / "examples"
+POLICY = ("--file", str(DEMO_EXAMPLES / "policies" / "node-1.toml"))
 WIDE = 10_000
 STYLES = re.compile(r"\x1b\[[\d;]*m")
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
-    with FakeCluster(tmp_path_factory.mktemp("tables") / "cluster") as found:
-        record = found.recorder()
+    with FakeCluster(tmp_path_factory.mktemp("tables") / "cluster") as fake:
+        record = fake.recorder()
         enrich(record)
-        record.vote("prop-0007", node_1="approve", node_2="approve")  # or it would be asked for
+        # otherwise the report would request this open proposal
+        record.vote("prop-0007", node_1="approve", node_2="approve")
         record.lie("node-2")
-        found.state.muted_for = {"node-2": 1_000}
-        found.state.entries, found.state.epochs = record.entries(), record.epochs()
-        found.state.closes_ms = 4_000_000_000_000
-        yield found
+        fake.state.muted_for = {"node-2": 1_000}
+        fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
+        fake.state.closes_ms = 4_000_000_000_000
+        yield fake
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        ("inbox",),
-        ("proposals",),
+        ("proposal", "inbox"),
+        ("proposal", "list"),
         ("show", "1"),
         ("status",),
         ("doctor",),
-        ("voters", "list"),
+        ("admin", "voters", "list"),
         ("audit", "log"),
-        ("audit", "evidence"),
-        ("report",),
+        ("audit", "equivocations"),
+        ("audit", "report"),
         ("report", "--voter", "node-1"),
         ("faults",),
-        ("faults", "--kinds"),
-        ("policy", str(EXAMPLES / "incidents.jsonl"), *POLICY),
+        ("list",),
+        ("policy", "test", str(EXAMPLES / "incidents.jsonl"), *POLICY),
     ],
     ids=lambda words: " ".join(words[:3]),
 )
-def test_no_word_is_broken(
+def test_table_at_80_columns_keeps_every_word_intact(
     cluster: FakeCluster,
     command: tuple[str, ...],
     monkeypatch: pytest.MonkeyPatch,
@@ -71,8 +73,8 @@ def test_no_word_is_broken(
         monkeypatch.setenv("COLUMNS", str(width))
         capsys.readouterr()
         monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-        (lab if command[0] == "faults" else main)(command)
+        (harness_main if command[0] in ("faults", "list") else main)(command)
         shown[width] = STYLES.sub("", capsys.readouterr().out)
     assert max(map(len, shown[80].splitlines())) <= 80
     words = {width: set(re.sub(r"\d+ (s|min)\b", "", text).split()) for width, text in shown.items()}
-    assert words[80] == words[WIDE], "the same words, and whole"
+    assert words[80] == words[WIDE], "narrow and wide output contain the same words"

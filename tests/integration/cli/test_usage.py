@@ -1,20 +1,25 @@
-"""The command line before any cluster is asked: usage errors, help, speed of the imports, and the local
-errors.
-"""
+"""Tests of the command tree, help texts, usage errors and import time of `acp`, which need no cluster."""
 
 from __future__ import annotations
 
+import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
+import typer
 
+from replication.cli.help import parse_help
 from replication.cli.main import COMMANDS, ExitCode, application, main
+from replication.gate import supervisor
 
-VERBS = [name for commands in COMMANDS.values() for name, (function, _) in commands.items() if function]
-WITHOUT_JSON = ("node run", "executor run", "status-list publish", "status-list follow", "supervise", "mcp")
-"""They print nothing for programs."""
+ENTRIES = {name: entry for commands in COMMANDS.values() for name, entry in commands.items()}
+COMMAND_NAMES = [name for name, (function, _) in ENTRIES.items() if function]
+WITHOUT_JSON = ("node run", "service execute", "service publish", "service follow", "service supervise", "mcp voter")
+"""The commands that have no machine-readable output."""
 
 
 @pytest.fixture(autouse=True)
@@ -22,22 +27,23 @@ def _no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPa
     monkeypatch.delenv("ACP_DIR", raising=False)
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_has_help_and_json(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*verb.split(), "--help"]) == 0
+@pytest.mark.parametrize("name", COMMAND_NAMES)
+def test_every_command_has_help_and_json_option(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*name.split(), "--help"]) == 0
     captured = capsys.readouterr()
     assert captured.err == ""
-    assert ("--json" in captured.out) == (verb not in WITHOUT_JSON)
+    assert ("--json" in captured.out) == (name not in WITHOUT_JSON)
 
 
 @pytest.mark.parametrize("arguments", [["propose", "--help"], ["audit", "--help"], ["audit", "log", "--help"]])
-def test_the_one_command_that_is_built_is_the_same(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """`main` builds only what is asked for."""
+def test_help_is_identical_with_lazy_and_eager_imports(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(arguments) == 0
-    narrow = capsys.readouterr().out
+    lazy_help = capsys.readouterr().out
     with pytest.raises(SystemExit):
         application()(args=arguments, prog_name="acp")
-    assert narrow == capsys.readouterr().out
+    assert lazy_help == capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -51,7 +57,8 @@ def test_the_one_command_that_is_built_is_the_same(arguments: list[str], capsys:
         ["status", "--no-such-option"],
         ["status", "--timeout", "soon"],
         ["audit", "log", "--limit", "0"],
-        ["bench", "--nodes", "0"],
+        ["demo"],
+        ["admin", "voters", "nonsense"],
         ["status"],
         ["up"],
         ["up", "--dir", "x", "--nodes", "0"],
@@ -68,7 +75,7 @@ def test_the_one_command_that_is_built_is_the_same(arguments: list[str], capsys:
     ],
     ids=" ".join,
 )
-def test_wrong_usage_is_exit_code_2(
+def test_invalid_command_line_exits_with_usage_code(
     arguments: list[str], capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -86,12 +93,11 @@ def test_wrong_usage_is_exit_code_2(
         ["status", "--dir", "."],
         ["down", "--dir", "."],
         ["node", "run", "--node-dir", "missing"],
-        ["demo", "--examples", "missing"],
         ["verify", "missing", "--genesis", "missing"],
     ],
     ids=" ".join,
 )
-def test_what_an_operator_has_to_put_right_is_exit_code_8(
+def test_missing_files_exit_with_operator_code(
     arguments: list[str], capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -101,33 +107,33 @@ def test_what_an_operator_has_to_put_right_is_exit_code_8(
     assert captured.err.startswith("error: ")
 
 
-def test_the_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_option_prints_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("acp ")
 
 
-def test_an_interruption_is_exit_code_130(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_keyboard_interrupt_exits_with_code_130(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def interrupted(*args: object, **options: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("replication.cli.cluster.provision_cluster", interrupted)
+    monkeypatch.setattr("replication.cli.init.provision_cluster", interrupted)
     assert main(["init", str(tmp_path / "x")]) == ExitCode.INTERRUPTED
 
 
-def test_a_bug_is_exit_code_1(
+def test_unexpected_exception_exits_with_internal_code(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def broken(*args: object, **options: object) -> None:
         raise ZeroDivisionError("oops")
 
-    monkeypatch.setattr("replication.cli.cluster.provision_cluster", broken)
+    monkeypatch.setattr("replication.cli.init.provision_cluster", broken)
     assert main(["init", str(tmp_path / "x")]) == ExitCode.INTERNAL
     assert "ZeroDivisionError: oops" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("shell", [{}, {"_ACP_COMPLETE": "complete_bash", "COMP_WORDS": "acp sta", "COMP_CWORD": "1"}])
-def test_help_needs_nothing_heavy(shell: dict[str, str]) -> None:
-    """`acp --help` and completion must stay quick, so they may not import gRPC, protobuf or cryptography."""
+def test_help_and_completion_import_no_large_dependencies(shell: dict[str, str]) -> None:
+    """Check that `acp --help` and completion stay fast by not importing gRPC, protobuf or cryptography."""
     code = (
         "import sys; from replication.cli.main import main; main(['--help']); "
         "heavy = {'grpc', 'google.protobuf', 'cryptography', 'nacl'} & set(sys.modules); "
@@ -140,7 +146,7 @@ def test_help_needs_nothing_heavy(shell: dict[str, str]) -> None:
     assert "status" in done.stdout
 
 
-def test_the_module_is_the_program() -> None:
+def test_python_m_replication_cli_runs_acp() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "replication.cli", "--version"],
         capture_output=True,
@@ -149,6 +155,91 @@ def test_the_module_is_the_program() -> None:
         env=environment(),
     )
     assert (done.returncode, done.stdout.startswith("acp ")) == (0, True)
+
+
+def test_top_level_commands_are_pinned_and_leave_room_for_planned_commands() -> None:
+    top_level = {name for name in ENTRIES if " " not in name}
+    assert top_level == {
+        *("up", "down", "init", "status", "doctor", "propose", "vote", "show", "verify", "gate", "permits", "console"),
+        *("proposal", "policy", "audit", "node", "service", "mcp", "admin"),
+    }
+    assert len(top_level | {"dev", "agents", "eval", "sidecar", "join"}) <= 24
+    assert max(len(name.split()) for name in ENTRIES) == 3
+
+
+@pytest.fixture(scope="module")
+def root() -> Any:
+    """Return the root command with all subcommands imported."""
+    return typer.main.get_command(application())
+
+
+def find_command(root: Any, words: list[str]) -> tuple[Any, list[str]]:
+    """Return the command or group that the leading words name, and the remaining words."""
+    command = root
+    while words and words[0] in getattr(command, "commands", ()):
+        command = command.commands[words[0]]
+        words = words[1:]
+    return command, words
+
+
+@pytest.mark.parametrize("name", ["", *ENTRIES])
+def test_help_has_examples_that_parse(name: str, root: Any) -> None:
+    command, _ = find_command(root, name.split())
+    examples = parse_help(command.help).examples
+    assert examples
+    for example in examples:
+        program, *words = shlex.split(example.partition(" > ")[0])
+        assert [program, *words[: len(name.split())]] == ["acp", *name.split()]
+        example_command, arguments = find_command(root, words)
+        assert not hasattr(example_command, "commands"), example
+        example_command.make_context(program, arguments)
+
+
+@pytest.mark.parametrize("name", COMMAND_NAMES)
+def test_command_summary_matches_docstring_and_all_parameters_have_help(name: str, root: Any) -> None:
+    command, _ = find_command(root, name.split())
+    assert parse_help(command.help).summary == ENTRIES[name][1]
+    assert [parameter.name for parameter in command.params if not parameter.help] == []
+
+
+@pytest.mark.parametrize("name", ["", *ENTRIES])
+def test_help_shows_unwrapped_examples_and_no_python_types(
+    name: str, root: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*name.split(), "--help"]) == ExitCode.OK
+    output = capsys.readouterr().out
+    command, _ = find_command(root, name.split())
+    examples = parse_help(command.help).examples
+    assert [line.strip() for line in output.rstrip().splitlines()[-len(examples) :]] == examples
+    assert not re.search(r"<(bool|str|int|float|path|list)", output)
+
+
+def test_missing_choice_argument_lists_choices_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["node", "log-level"]) == ExitCode.USAGE
+    assert "debug, info, warning, error" in capsys.readouterr().err
+
+
+def test_supervisor_exit_codes_match_the_documented_exit_codes() -> None:
+    assert (supervisor.DECIDED, supervisor.UNKNOWN) == (ExitCode.AGENT_BLOCKED, ExitCode.STATUS_UNKNOWN)
+
+
+def run_without_extras(code: str) -> subprocess.CompletedProcess[str]:
+    """Run Python code in a subprocess in which the optional dependencies cannot be imported."""
+    prelude = "import sys; sys.modules.update(apprise=None, mcp=None); from replication.cli import main as cli"
+    command = [sys.executable, "-c", f"{prelude}; {code}"]
+    return subprocess.run(command, capture_output=True, text=True, check=False, env=environment())
+
+
+def test_all_commands_load_without_extras() -> None:
+    process = run_without_extras("cli.application()")
+    assert (process.returncode, process.stderr) == (0, "")
+
+
+@pytest.mark.parametrize(("name", "extra"), [("service notify", "notify"), ("mcp voter", "mcp")])
+def test_command_without_its_extra_names_the_extra(name: str, extra: str) -> None:
+    process = run_without_extras(f"sys.exit(cli.main({[*name.split(), '--node-dir', 'missing']!r}))")
+    assert process.returncode == ExitCode.OPERATOR
+    assert f"pip install '.[{extra}]'" in process.stderr
 
 
 def environment() -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""The load behind `acp bench`, on servers that decide at once: what is counted, and that losses are found."""
+"""Tests of the `acp-harness bench` load generator against a fake cluster that approves immediately."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ import grpc
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
 
-from replication.cli import bench
-from replication.cli.bench import WARM_UP_PROPOSALS, Measurement, measure
-from replication.cli.main import main
-from replication.client import open_directory
+from acp_harness import bench
+from acp_harness.__main__ import main
+from acp_harness.bench import WARM_UP_PROPOSALS, Measurement, measure
+from replication.cli.main import ExitCode
+from replication.cli.output import print_results
+from replication.client import ClientConfig
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -34,12 +36,14 @@ def fake(tmp_path: Path) -> Iterator[FakeCluster]:
 
 
 def run(fake: FakeCluster, clients: int = CLIENTS, *, spread: bool = True) -> Measurement:
-    return asyncio.run(measure(open_directory(fake.directory), clients=clients, seconds=0.3, spread=spread))
+    return asyncio.run(
+        measure(ClientConfig.from_directory(fake.directory), clients=clients, seconds=0.3, spread=spread)
+    )
 
 
 @pytest.fixture
 def load_until(monkeypatch: pytest.MonkeyPatch) -> LoadUntil:
-    """The time of a load stands still until a condition holds: on a slow machine it only takes longer."""
+    """Return a function that freezes the load generator's clock until a condition holds, so slow machines pass too."""
 
     def hold(condition: Callable[[], bool]) -> None:
         began = time.perf_counter()
@@ -51,7 +55,7 @@ def load_until(monkeypatch: pytest.MonkeyPatch) -> LoadUntil:
     return hold
 
 
-def test_every_decision_is_counted_once(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_measure_counts_every_decision_once(fake: FakeCluster, load_until: LoadUntil) -> None:
     load_until(lambda: len(fake.state.proposals) >= WARM_UP + 3 * CLIENTS)
     measurement = run(fake)
     document = measurement.figures
@@ -62,12 +66,12 @@ def test_every_decision_is_counted_once(fake: FakeCluster, load_until: LoadUntil
     assert {node for method, node in fake.calls if method == "Propose"} == set(fake.genesis.epoch.ids)
 
 
-def test_without_spread_one_node_gets_everything(fake: FakeCluster) -> None:
+def test_measure_without_spread_sends_all_proposals_to_first_node(fake: FakeCluster) -> None:
     run(fake, spread=False)
     assert {node for method, node in fake.calls if method == "Propose"} == {"node-1"}
 
 
-def test_a_node_that_dies_does_not_stop_it(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_measure_continues_after_a_node_stops(fake: FakeCluster, load_until: LoadUntil) -> None:
     under_load = threading.Event()
     is_dead = threading.Event()
 
@@ -91,15 +95,15 @@ def test_a_node_that_dies_does_not_stop_it(fake: FakeCluster, load_until: LoadUn
     assert measurement.load.decisions
 
 
-def test_errors_are_counted_by_reason(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_measure_counts_errors_by_error_code(fake: FakeCluster, load_until: LoadUntil) -> None:
     load_until(lambda: len(fake.state.proposals) >= WARM_UP + 3 * CLIENTS)
     fake.fail_next("Propose", grpc.StatusCode.RESOURCE_EXHAUSTED, after=WARM_UP, reason="BUSY")
     measurement = run(fake)
     assert measurement.load.errors == {"BUSY": 1}
-    assert len(measurement.load.decisions) >= 3 * CLIENTS, "the others go on"
+    assert len(measurement.load.decisions) >= 3 * CLIENTS, "the workers continue after the error"
 
 
-def test_a_decision_that_a_node_lost_is_found(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_measure_detects_a_lost_decision(fake: FakeCluster, load_until: LoadUntil) -> None:
     load_until(lambda: len(fake.state.proposals) > 10)
     fake.state.forgotten = {"prop-0010"}
     measurement = run(fake)
@@ -108,13 +112,16 @@ def test_a_decision_that_a_node_lost_is_found(fake: FakeCluster, load_until: Loa
     assert not measurement.complete
 
 
-def test_bench_on_a_running_cluster(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    arguments = ["bench", "--dir", str(fake.directory), "--seconds", "0.2", "--clients", "2"]
-    assert main([*arguments, "--json"]) == 0
+def test_bench_report_fails_only_if_decisions_are_lost(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    result = bench.report(run(fake))
+    assert print_results(result, as_json=True) == ExitCode.OK
     assert json.loads(capsys.readouterr().out)["complete"] is True
-    assert main(arguments) == 0
+    assert print_results(result, as_json=False) == ExitCode.OK
     assert "Every acknowledged decision is on every reachable node." in capsys.readouterr().out
-    fake.state.forgotten = set(fake.state.proposals)
-    fake.state.forgotten |= {f"prop-{number:04d}" for number in range(1, 9999)}
-    assert main(arguments) == 1
+    fake.state.forgotten = {f"prop-{number:04d}" for number in range(1, 9999)}
+    assert print_results(bench.report(run(fake)), as_json=False) == ExitCode.INTERNAL
     assert "MISSING" in capsys.readouterr().out
+
+
+def test_bench_with_zero_nodes_is_a_usage_error() -> None:
+    assert main(["bench", "--nodes", "0"]) == ExitCode.USAGE

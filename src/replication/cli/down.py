@@ -1,0 +1,28 @@
+"""The `acp down` command, which stops a cluster on the local machine."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from replication.admin.local_cluster import running_pid, stop_pids
+from replication.admin.provision import list_process_dirs
+from replication.cli.options import RequiredDirectoryOption
+from replication.cli.output import CommandResult, note
+
+
+def down(
+    directory: RequiredDirectoryOption,
+    timeout: Annotated[float, "Time in seconds to wait for a graceful shutdown before killing the nodes."] = 10.0,
+) -> CommandResult:
+    """Stop all nodes of a cluster on this machine.
+
+    The cluster's data is kept, so `acp up` can start the cluster again.
+
+    Examples:
+        acp down --dir cluster
+    """
+    running = {node_dir: pid for node_dir in list_process_dirs(directory) if (pid := running_pid(node_dir)) is not None}
+    stop_pids(running, seconds=timeout, report=note)
+    names = [node_dir.name for node_dir in running]
+    message = f"Stopped {', '.join(names)}." if names else f"No node of {directory} is running on this machine."
+    return CommandResult({"stopped": names}, messages=message)

@@ -1,0 +1,94 @@
+"""The `acp service notify` command, which sends notifications about proposals."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Annotated
+
+from replication._util.escape import shell_quote
+from replication._util.files import read_private, require_safe_parents
+from replication._util.logs import configure_logging
+from replication._util.toml import read_toml
+from replication.cli.main import ExitCode
+from replication.cli.options import ConnectionOptions, require_extra
+from replication.cli.output import CommandResult, note
+from replication.cli.signals import until_stopped
+from replication.client import AsyncClient, ClientConfig
+from replication.errors import CallerError
+from replication.node.directory import NodeDirectory
+from replication.ui.notify.messages import NotificationBuilder, NotifySettings
+from replication.ui.notify.notifier import Notifier, create_services
+
+
+def notify(
+    options: ConnectionOptions,
+    config: Annotated[
+        Path | None,
+        (
+            "Notification configuration (TOML). Delivery state is stored next to this file. Default: notify.toml "
+            "in --node-dir."
+        ),
+    ] = None,
+    test: Annotated[bool, "Send a test notification to every configured URL and exit."] = False,
+) -> CommandResult | None:
+    """Send chat, email or pager notifications about proposals.
+
+    The service sends a notification when a proposal needs a vote and when it is resolved. With --node-dir, it covers
+    only the votes of that node. With a client certificate, it covers every missing vote.
+
+    The configuration file lists Apprise URLs, such as `urls = ["slack://...", "mailto://..."]`. This command requires
+    the notify extra.
+
+    Examples:
+        acp service notify --node-dir cluster/node-1
+        acp service notify --config notify.toml --test
+    """
+    require_extra("notify", "apprise")
+    if config is None:
+        if options.node_dir is None:
+            raise CallerError(
+                "No notification configuration was specified. Use --config FILE, or --node-dir with a "
+                "directory that contains notify.toml."
+            )
+        config = NodeDirectory(options.node_dir).notify
+    require_safe_parents(config)
+    settings = read_toml(read_private(config), NotifySettings, str(config))  # URLs contain passwords
+    configure_logging("info", "notify")
+    if test:
+        return asyncio.run(_send_test(settings))
+    client_config = options.client_config()
+    voter = (
+        "" if client_config.discover_voters else client_config.endpoints[0].voter_id
+    )  # a single node reports only its own vote
+    node_dir_flag = "" if options.node_dir is None else f" --node-dir {shell_quote(options.node_dir.resolve())}"
+    try:
+        until_stopped(
+            _notify(client_config, NotificationBuilder(settings, voter, node_dir_flag), config.with_suffix(".state"))
+        )
+    except KeyboardInterrupt:
+        note("Stopped.")
+    return None
+
+
+async def _send_test(settings: NotifySettings) -> CommandResult:
+    services = create_services(settings)
+    message = {
+        "title": "Test notification from Agent Consensus",
+        "body": "This channel will receive notifications about proposals that need a vote.",
+    }
+    delivered = await asyncio.gather(*(service.send(**message) for service in services))
+    results = {service.name: is_delivered for service, is_delivered in zip(services, delivered, strict=True)}
+    lines = [
+        f"{name}: {'sent' if is_sent else 'FAILED. Check the URL and the network connection'}"
+        for name, is_sent in results.items()
+    ]
+    return CommandResult(results, *lines, code=ExitCode.OK if all(delivered) else ExitCode.UNAVAILABLE)
+
+
+async def _notify(config: ClientConfig, builder: NotificationBuilder, state: Path) -> None:
+    services = create_services(builder.settings)
+    async with AsyncClient(config) as client:
+        scope = f"the vote of {builder.voter}" if builder.voter else "every vote"
+        note(f"Sending notifications about {scope} to {', '.join(service.name for service in services)}.")
+        await Notifier(client, builder, services, state).run()

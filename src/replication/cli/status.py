@@ -1,0 +1,153 @@
+"""The `acp status` command, which shows the health of a cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from msgspec.structs import asdict
+
+from replication.api.messages import ExecutorInfo, Summary, VoterState
+from replication.cli.options import ConnectionOptions
+from replication.cli.output import CommandResult, note, table
+from replication.client import Client, ClusterOverview, merge
+from replication.errors import RemoteError, ReplicationError, VerificationError
+from replication.ui.text.status import ago, pluralize
+from replication.verify import EpochChain
+
+NODE_LOCAL_FIELDS = {
+    *("counters", "signing_disabled_reason", "suspected", "can_progress", "version"),
+    *("clock_ms", "clock_skew_ms", "certificate_expires_ms"),
+}
+"""The fields of `ClusterStatus` that describe only the responding node, which `acp status --json` omits."""
+
+
+SURVEY_SECONDS = 2.0
+"""The time in seconds to wait for a node's own status before using the status that another node reports for it."""
+
+
+def status(options: ConnectionOptions) -> CommandResult:
+    """Show the health of the cluster and of each node.
+
+    The output also includes the current epoch, which you can pass as --epoch when you set up a new agent host.
+
+    Examples:
+        acp status --dir cluster
+        acp status --json
+    """
+    # --node selects the node whose view is preferred. All nodes are still queried for their own status.
+    with replace(options, node=None).open() as client:
+        statuses = client.survey(timeout_seconds=min(SURVEY_SECONDS, options.timeout), up_to_date=True)
+        if options.node is not None or not statuses:
+            # Unlike a survey, a normal request retries and raises an error that explains why no node responds.
+            node_status = client.status(node=options.node)
+            statuses = {**statuses, node_status.node_id: node_status}
+        summary = None
+        executors = tuple[ExecutorInfo, ...]()
+        with suppress(RemoteError):
+            summary = client.summary(node=options.node)
+            executors = client.voters(node=options.node).executors
+        pin = _epoch_pin(client, list(statuses))
+    overview = merge(statuses, preferred=options.node)
+    versions = {name: node_status.version for name, node_status in statuses.items()}
+    rows = [
+        (
+            voter.id,
+            voter.address,
+            versions.get(voter.id, ""),
+            voter.height,
+            voter.audit_head[:12],
+            _node_state(overview, voter),
+        )
+        for voter in overview.voters
+    ]
+    voters = table("", ("voter", "address", "version", ">height", "head", "state"), rows)
+    document = {**_document(overview, versions, summary), "epoch_pin": pin, "executors": executors}
+    return CommandResult(
+        document, *_format_overview(overview, summary), voters, *_format_executors_and_epoch(pin, executors)
+    )
+
+
+def _epoch_pin(client: Client, nodes: Sequence[str]) -> str:
+    """Return the pin of the latest epoch that any of the nodes can prove.
+
+    All nodes are queried because a single node could conceal that keys were retired. The result is empty if there is no
+    genesis file or if the proofs conflict.
+    """
+    if (genesis := client.config.genesis) is None:
+        return ""
+    known = EpochChain(genesis)
+    pin = ""
+    for node in nodes:
+        proven = EpochChain(genesis)
+        try:
+            client.follow_epochs(proven, node=node, timeout_seconds=SURVEY_SECONDS)
+        except ReplicationError:
+            continue
+        try:
+            known.learn(proven)
+        except VerificationError as error:
+            note(f"Cannot determine the current epoch: {error}.")
+            return ""
+        pin = known.pins[-1]
+    return pin
+
+
+def _format_executors_and_epoch(pin: str, executors: Sequence[ExecutorInfo]) -> Iterator[str]:
+    now_ms = time.time_ns() // 1_000_000
+    for executor in executors:
+        activity = f"last polled {ago(executor.requested_ms, now_ms)}" if executor.requested_ms else "has never polled"
+        yield f"executor {executor.id} {activity}"
+    if pin:
+        yield "Trusted epoch for new agent hosts:"
+        yield f"--epoch {pin}"
+
+
+def _document(overview: ClusterOverview, versions: Mapping[str, str], summary: Summary | None) -> dict[str, object]:
+    voters = [
+        {
+            **asdict(voter),
+            "version": versions.get(voter.id, ""),
+            "responded": voter.id in overview.answered,
+            "signing_disabled_reason": overview.signing_disabled_reason.get(voter.id, ""),
+            "suspected": overview.suspected.get(voter.id, ""),
+        }
+        for voter in overview.voters
+    ]
+    cluster_fields = {name: value for name, value in asdict(overview.status).items() if name not in NODE_LOCAL_FIELDS}
+    computed_fields = {
+        "converged": overview.settled,
+        "can_decide": overview.can_decide,
+        "voters": voters,
+        "summary": summary,
+    }
+    return cluster_fields | computed_fields
+
+
+def _format_overview(overview: ClusterOverview, summary: Summary | None) -> Iterator[str]:
+    state = overview.status
+    reachable = sum(voter.reachable for voter in overview.voters)
+    health = "Healthy" if overview.can_decide else "UNAVAILABLE"
+    yield f"{health}: {reachable} of {state.n} nodes online (quorum: {state.commit_quorum})"
+    yield (
+        f"{state.name} ({state.cluster_id[:16]}), epoch {state.epoch}, view {state.view}, "
+        f"coordinator {state.coordinator}, tolerates {pluralize(state.f, 'fault')}"
+    )
+    if summary is not None:
+        counts = {name: getattr(summary, name) for name in ("open", "approved", "rejected", "no_quorum", "expired")}
+        breakdown = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items() if count)
+        yield f"{pluralize(summary.total_proposals, 'proposal')}{': ' if breakdown else ''}{breakdown}"
+        if summary.unconfirmed:
+            yield f"{summary.unconfirmed} approved but not executed. List them with: acp proposal list --unconfirmed"
+
+
+def _node_state(overview: ClusterOverview, voter: VoterState) -> str:
+    if voter.id in overview.signing_disabled_reason:
+        return f"signing disabled: {overview.signing_disabled_reason[voter.id]}"
+    if voter.id in overview.suspected:
+        return f"suspects the coordinator: {overview.suspected[voter.id]}"
+    if voter.id in overview.answered:
+        return "up"
+    return "reachable only from other nodes" if voter.reachable else "DOWN"

@@ -1,0 +1,142 @@
+"""The `acp up` command, which starts a cluster on the local machine."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+from replication._util.escape import shell_quote
+from replication.admin.ca import is_ca_dir
+from replication.admin.enrollment import renew_expiring
+from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
+from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
+from replication.api.messages import ClusterStatus
+from replication.cli.options import PolicyOption, RequiredDirectoryOption
+from replication.cli.output import CommandResult, note
+from replication.cli.signals import StoppableRunner
+from replication.client import ClientConfig, wait_until_ready
+from replication.errors import CallerError, OperatorError
+from replication.gate.gate import AgentStatus, Gate
+from replication.ui.text.status import pluralize
+
+DEFAULT_POLICY_FILE = Path(__file__).parents[1] / "examples" / "first_rules.toml"
+
+WATCH_SECONDS = 0.5
+"""The interval in seconds at which `acp up` checks whether a node has exited."""
+
+
+def up(
+    directory: RequiredDirectoryOption,
+    nodes: Annotated[int | None, "Number of voters in a new cluster. Default: 4."] = None,
+    policy: PolicyOption = "",
+    base_port: Annotated[int | None, "Port of the first node in a new cluster. Default: free ports.", "PORT"] = None,
+    detach: Annotated[bool, "Run the nodes in the background, and exit when the cluster is ready."] = False,
+    timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 30.0,
+) -> Iterator[CommandResult]:
+    """Start a cluster on this machine.
+
+    If the directory does not contain a cluster, the command creates one. Stop the cluster with Ctrl-C, or with `acp
+    down` if you used --detach.
+
+    The default policy allows calls to tools with read-only names, such as `read_file`, and leaves all other tool calls
+    and proposals to manual voting.
+
+    Examples:
+        acp up --dir cluster
+        acp up --dir cluster --nodes 7 --policy cel:policy.toml --detach
+    """
+    _create_if_missing(directory, nodes, policy, base_port)
+    node_dirs = list_process_dirs(directory)
+    _renew_certificates(directory)
+    cluster = LocalCluster(node_dirs)
+    with StoppableRunner() as runner:
+        try:
+            started = cluster.start()
+            status = runner.run(
+                wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, timeout)
+            ).status
+            runner.run(_wait_for_gate(directory, cluster, timeout))
+        except BaseException:
+            cluster.stop(note)
+            raise
+        pids = {node_dir.name: pid for node_dir, pid in cluster.pids().items()}
+        document = {"cluster_id": status.cluster_id, "directory": directory, "started": pids}
+        nodes_started = sum(not is_gate(node_dir) for node_dir in started)
+        yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
+        if not detach:
+            _keep_running(cluster, runner)
+
+
+async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float) -> None:
+    gate = Gate.from_directory(directory)
+    deadline = time.monotonic() + seconds
+    while (result := gate.check_all()).status is AgentStatus.UNVERIFIABLE:
+        cluster.require_alive()
+        if time.monotonic() > deadline:
+            raise OperatorError(f"No valid status list was published within {seconds:g} s: {result.reason}.")
+        await asyncio.sleep(0.05)
+
+
+def _create_if_missing(directory: Path, nodes: int | None, policy: str, base_port: int | None) -> None:
+    if not (directory / "genesis.json").exists():
+        count = 4 if nodes is None else nodes
+        chosen = parse_policy(policy or f"cel:{DEFAULT_POLICY_FILE}")
+        provision_cluster(directory, nodes=count, policy=chosen, base_port=base_port)
+        note(f"Created a new cluster in {directory}.")
+        return
+    existing = len(list_node_dirs(directory))
+    if nodes is not None and nodes != existing:
+        raise CallerError(
+            f"The cluster in {directory} has {existing} nodes, not {nodes}. Omit --nodes, or specify a different --dir."
+        )
+    if policy or base_port is not None:
+        note("Ignoring --policy and --base-port because the cluster already exists.")
+
+
+def _renew_certificates(directory: Path) -> None:
+    """Renew TLS certificates that expire soon, if the directory contains the CA key.
+
+    Running nodes reload their certificates without a restart.
+    """
+    renewed = renew_expiring(directory, list_node_dirs(directory)) if is_ca_dir(directory) else []
+    if renewed:
+        note(f"Renewed the TLS certificates of {', '.join(node_dir.name for node_dir in renewed)}.")
+    if directory in renewed and (pid := running_pid(directory / "gate")) is not None:
+        stop_pids({directory / "gate": pid})  # the publisher loads its TLS certificate only at startup
+
+
+def _describe_running_cluster(directory: Path, status: ClusterStatus, started: int, detach: bool) -> Iterator[str]:
+    """Yield the lines that describe the running cluster and suggest commands to try."""
+    summary = f"{pluralize(started, 'node')} started" if started else f"All {status.n} nodes are already running"
+    yield f"{summary}; coordinator {status.coordinator}, f = {status.f}."
+    yield "Next steps:" if detach else "Next steps, in another terminal:"
+    yield f"  export ACP_DIR={shell_quote(directory.resolve())}"
+    yield """  acp propose quarantine agent-7 --evidence '{"score": 0.97}'"""
+    yield "  acp proposal inbox"
+    yield "  acp vote 1 approve --node node-1      # repeat for node-2 and node-3"
+    yield "  acp console --node node-1             # or vote in the browser"
+    yield "  acp show 1"
+    yield "  acp gate agent-7                      # blocked after the quarantine is approved"
+    yield (
+        f"Stop the cluster with: acp down --dir {shell_quote(directory)}" if detach else "Stop the cluster with Ctrl-C."
+    )
+
+
+def _keep_running(cluster: LocalCluster, runner: StoppableRunner) -> None:
+    """Wait for a signal or for the last node to exit. Nodes that exit are reported but not restarted."""
+    reported: set[Path] = set()
+    try:
+        while not all(map(is_gate, cluster.pids())):
+            for node_dir, code in cluster.ended().items():
+                if node_dir not in reported:
+                    reported.add(node_dir)
+                    note(f"{node_dir.name} exited with code {code}. See {node_dir / 'node.log'}.")
+            runner.run(asyncio.sleep(WATCH_SECONDS))
+    except KeyboardInterrupt:
+        note("Stopping …")
+    finally:
+        cluster.stop(note)
+    note("All nodes have stopped.")
