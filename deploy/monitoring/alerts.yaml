@@ -3,7 +3,7 @@ groups:
   - name: agent-consensus
     rules:
       - alert: AcpQuorumAtRisk
-        expr: sum by (cluster) (acp_can_progress * acp_signs) <= max by (cluster) (acp_commit_quorum) and max by (cluster) (acp_voters) > max by (cluster) (acp_commit_quorum)
+        expr: sum by (cluster) (acp_has_quorum * acp_signing_enabled) <= max by (cluster) (acp_commit_quorum) and max by (cluster) (acp_voters) > max by (cluster) (acp_commit_quorum)
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -11,7 +11,7 @@ groups:
           description: Of its nodes only {{ $value }} sign and are in contact with a quorum.
           runbook: "deploy/README.md: Without a quorum."
       - alert: AcpNoQuorum
-        expr: max by (cluster) (acp_can_progress) == 0 or sum by (cluster) (up{job="agent-consensus"}) == 0
+        expr: max by (cluster) (acp_has_quorum) == 0 or sum by (cluster) (up{job="agent-consensus"}) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -19,7 +19,7 @@ groups:
           description: No node is in contact with a commit quorum of voters. It goes on by itself when enough are back.
           runbook: "deploy/README.md: Without a quorum."
       - alert: AcpNodeNotReady
-        expr: acp_can_progress * acp_signs == 0
+        expr: acp_has_quorum * acp_signing_enabled == 0
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -35,7 +35,7 @@ groups:
           description: The process or its host is gone, or the address of its metrics is wrong.
           runbook: "deploy/README.md: Replace a node."
       - alert: AcpDivergence
-        expr: acp_voter_diverges == 1
+        expr: acp_voter_diverged == 1
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -50,7 +50,7 @@ groups:
           description: Its key signed two statements that exclude each other. Its votes count as abstentions.
           runbook: "deploy/README.md: Read the evidence, Replace a node."
       - alert: AcpVoteMissing
-        expr: min by (cluster) (acp_vote_half_time_timestamp_seconds) < time()
+        expr: min by (cluster) (acp_vote_midpoint_timestamp_seconds) < time()
         for: 15s
         labels: {severity: warning}
         annotations:
@@ -82,12 +82,12 @@ groups:
           description: No quorum has signed a newer list. Gates close when the list reaches its maximum age.
           runbook: "deploy/README.md: Unblock a voter."
       - alert: AcpUnconfirmedExecution
-        expr: max by (cluster) (acp_executions_unconfirmed) > 0 and max by (cluster) (acp_executors) > 0
+        expr: max by (cluster) (acp_executions_pending) > 0 and max by (cluster) (acp_executors) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} approved decisions of cluster {{ $labels.cluster }} were not carried out."
-          description: No executor has reported success for five minutes. acp proposals --unconfirmed lists them.
+          description: No executor has reported success for five minutes. acp proposal list --unconfirmed lists them.
           runbook: "Look at the executors' logs, and at acp show ID for what they reported."
       - alert: AcpSlowCoordinator
         expr: max by (cluster) (acp_pending_commands) > 0 and sum by (cluster) (rate(acp_blocks_total[2m])) == 0
@@ -105,14 +105,14 @@ groups:
           description: "{{ $value }} view changes in ten minutes: a node that flaps, a slow disk, a bad link, or clocks that differ."
           runbook: "acp audit log shows who coordinated when."
       - alert: AcpCertificateExpires
-        expr: acp_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: acp_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} ends in less than two weeks.
           description: After that no node accepts its connections.
           runbook: "deploy/README.md: Rotate transport certificates."
       - alert: AcpSlowDisk
-        expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_seconds_bucket[5m]))) > 0.25
+        expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_duration_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -126,7 +126,7 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} is full in less than five days.
           description: A node with a full disk stops, and all records grow alike. The rule audit_log_mib_per_day bounds it.
-          runbook: "Give the node a larger disk. acp report shows who puts how much on record."
+          runbook: "Give the node a larger disk. acp audit report shows who puts how much on record."
       - alert: AcpVoterReadsSlowly
         expr: acp_voter_queue_messages > 500
         for: 1m
@@ -157,7 +157,7 @@ groups:
         annotations:
           summary: The list at {{ $labels.list }} is {{ $labels.cause }}, as {{ $labels.instance }} sees it.
           description: Every gate that goes by this list alone is closed, whatever is decided.
-          runbook: "On one host: the log of acp status-list, the clock and the disk. On many: acp doctor --published URL."
+          runbook: "On one host: the log of acp service follow, the clock and the disk. On many: acp doctor --status-list-url URL."
       - alert: AcpListGrowsOld
         expr: acp_status_list_source_age_seconds > ignoring (source) group_left acp_status_list_max_age_seconds / 2
         for: 15s
@@ -165,12 +165,12 @@ groups:
         annotations:
           summary: The list from {{ $labels.source }} is {{ $value | humanizeDuration }} old.
           description: More than half of the age at which gates close, unless they have another source.
-          runbook: "acp doctor --published URL. Look at acp status-list publish, the web server, and its caches."
+          runbook: "acp doctor --status-list-url URL. Look at acp service publish, the web server, and its caches."
       - alert: AcpListNotFollowed
         expr: up{job="agent-consensus-list"} == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: acp status-list does not answer at {{ $labels.instance }}.
+          summary: acp service follow does not answer at {{ $labels.instance }}.
           description: Nobody keeps its directory up to date, so the gates that go by it will close.
           runbook: "systemctl status acp-follow, or acp-publish@NAME, on that host."

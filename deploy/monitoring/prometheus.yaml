@@ -10,7 +10,7 @@ scrape_configs:
     static_configs:
       - targets: ["a.example:9101", "b.example:9101", "c.example:9101", "d.example:9101"]
         labels: {cluster: agent-consensus}
-  # acp status-list publish --metrics beside nodes, and acp status-list follow --metrics on the hosts of agents.
+  # acp service publish --metrics beside nodes, and acp service follow --metrics on the hosts of agents.
   - job_name: agent-consensus-list
     static_configs:
       - targets: ["a.example:9102", "b.example:9102", "agents-1.example:9102"]

@@ -1,21 +1,26 @@
-"""A node's node directory: where each file is, and the checks that come before a node may start on it.
+"""The layout of a node directory, and the checks that must pass before a node starts.
 
-    config.toml          configuration (`config`)
-    genesis.json         the cluster's genesis file
-    keys/signing.pem     the voter's Ed25519 key, 0600
-    tls/node.crt, tls/node.key (0600), tls/ca.crt, and tls/refused once a certificate is refused
-    data/                0700: ledger.db (made with the node directory: it has what the voter has signed) and lock
-    node.pid, node.log   of the running process
-    policy.cel.toml      rules of a cel policy; config.toml may name another file
-    notify.toml          whom `acp notify` tells, if anybody: 0600
+| Path | Contents |
+|---|---|
+| config.toml | The node's configuration |
+| genesis.json | The cluster's genesis file |
+| keys/signing.pem | The voter's Ed25519 key (mode 0600) |
+| tls/node.crt, tls/node.key | The node's TLS certificate and its key (mode 0600) |
+| tls/ca.crt | The trusted CA certificates |
+| tls/revoked | The revoked TLS certificates (optional) |
+| data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
+| node.pid, node.log | The process ID and the log of the running node |
+| policy.cel.toml | The rules of a CEL policy, unless config.toml names another file |
+| notify.toml | The recipients for `acp service notify` (optional, mode 0600) |
 
-A founding voter's key must match the genesis file. A later voter has `joins` in its config.toml, and only follows
-until the record admits it.
+A founding voter's key must match the genesis file. A voter that is added later has `join_existing` in its config.toml,
+and only follows the cluster until its admission is committed.
 
-These files control the node's votes and trust, so they must belong to its user or root and be writable by no one else.
+These files control the node's votes and trust. They must belong to the node's user or to root, and no other user may
+have write access.
 
-Two processes on one node directory could sign conflicting statements with one key. So an open node_dir is locked (flock on
-data/lock). The kernel releases the lock when the process ends, so there are no stale locks to remove.
+Two processes in one node directory could sign conflicting statements with the same key, so a running node holds an
+flock on data/lock. The kernel releases the lock when the process ends, so there are no stale locks to remove.
 """
 
 from __future__ import annotations
@@ -31,34 +36,43 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.codec import as_written
+from replication._util.codec import normalize_text_file
 from replication._util.files import (
     MAX_PEM_BYTES,
     read_file,
     read_private,
-    require_guarded,
-    require_safe_way,
+    require_protected,
+    require_safe_parents,
     write_file,
 )
 from replication.crypto import pki
 from replication.crypto.keys import SigningKey
 from replication.crypto.pki import fingerprint, identity_from_certificate
 from replication.crypto.roles import CertificateMalformedError, Role
-from replication.errors import OperatorError, naming
+from replication.errors import OperatorError, prefix_errors
 from replication.node.config import NodeConfig, read_config
-from replication.schema.genesis import Genesis, load_genesis
+from replication.schema.genesis import Genesis
+from replication.verify.genesis_file import load_genesis
 
 
 class NodeDirectoryError(OperatorError, reason="NODE_DIR_INVALID"):
-    """A node cannot start on this node directory."""
+    """The node directory is missing, incomplete or unreadable, or its voter ID or key does not match the genesis file.
+
+    Check the path, and restore or correct the file that the message names. `acp init` and `acp admin enroll` create
+    node directories.
+    """
 
 
 class NodeDirectoryInUseError(NodeDirectoryError, reason="NODE_DIR_IN_USE"):
-    """Another process runs on this node directory."""
+    """Another process is already running a node in this node directory.
+
+    Stop the other process, or use a different node directory. Two processes with the same key could sign conflicting
+    statements.
+    """
 
 
 class NodeDirectory:
-    """The paths inside a node's node directory. Touches no file."""
+    """The paths of the files in a node directory. Creating this object does not access the disk."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -67,8 +81,8 @@ class NodeDirectory:
         self.signing_key = path / "keys" / "signing.pem"
         self.tls_certificate = path / "tls" / "node.crt"
         self.tls_key = path / "tls" / "node.key"
-        self.tls_authority = path / "tls" / "ca.crt"
-        self.refused = path / "tls" / "refused"
+        self.ca_certificate_file = path / "tls" / "ca.crt"
+        self.revoked = path / "tls" / "revoked"
         self.data = path / "data"
         self.ledger = path / "data" / "ledger.db"
         self.lock = path / "data" / "lock"
@@ -76,80 +90,88 @@ class NodeDirectory:
         self.log = path / "node.log"
         self.policy = path / "policy.cel.toml"
         self.notify = path / "notify.toml"
-        own = (self.signing_key, self.tls_certificate, self.tls_key)
-        self.required = (self.config, self.genesis, *own, self.tls_authority)
-        """The files that must be there before a node can start."""
+        credentials = (self.signing_key, self.tls_certificate, self.tls_key)
+        self.required = (self.config, self.genesis, *credentials, self.ca_certificate_file)
+        """The files that must exist before a node can start."""
 
 
 @dataclass(frozen=True, slots=True)
-class TransportFiles:
-    """A node's certificate, key and trusted authorities (all PEM), and the SHA-256 of refused certificates."""
+class TlsFiles:
+    """The contents of a node's tls/ directory.
+
+    Attributes:
+        certificate: The node's TLS certificate in PEM format.
+        key: The certificate's private key in PEM format.
+        authorities: The trusted CA certificates in PEM format.
+        revoked: The SHA-256 fingerprints of the revoked TLS certificates.
+    """
 
     certificate: bytes
     key: bytes
     authorities: bytes
-    refused: frozenset[bytes] = frozenset()
+    revoked: frozenset[bytes] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
 class NodeDirAccess:
-    """The parts of a node directory needed to call its node with its own certificate; no signing key."""
+    """The parts of a node directory that a local client needs to call the node. The signing key is not included."""
 
     node_dir: NodeDirectory
     config: NodeConfig
     genesis: Genesis
-    tls: TransportFiles
+    tls: TlsFiles
 
 
 @dataclass(frozen=True, slots=True)
 class CheckedNodeDirectory(NodeDirAccess):
-    """The contents of a node directory that passed all checks."""
+    """The contents of a node directory that has passed all checks, including the signing key."""
 
     signing_key: SigningKey
 
 
 def check_node_dir(path: str | os.PathLike[str]) -> CheckedNodeDirectory:
-    """Read and validate a node directory. Changes nothing, and works while a node runs on it.
+    """Read and validate a node directory. This changes nothing, and works while the node is running.
 
     Raises:
-        NodeDirectoryError: the directory or a file is missing, the id is not a voter, or the key is not the one of
-            the genesis file (voter and key are not compared for a node directory that `joins`).
-        ConfigError, GenesisError, KeyFileError, CertificateError: a file is not what it must be, or other
-            users can change it.
+        NodeDirectoryError: The directory or a file is missing, or the voter ID or key does not match the genesis file.
+            The ID and key are not checked if `join_existing` is set.
+        OperatorError: A file is invalid, or other users can modify it.
     """
     node_dir = NodeDirectory(Path(path))
     config, genesis = _read(node_dir, node_dir.required, node_dir.lock)
     signing_key = SigningKey.load(node_dir.signing_key)
-    if not config.joins:
+    if not config.join_existing:
         _require_voter(node_dir, config, genesis, signing_key)
-    return CheckedNodeDirectory(node_dir, config, genesis, read_transport(node_dir, genesis, config.id), signing_key)
+    return CheckedNodeDirectory(node_dir, config, genesis, read_tls_files(node_dir, genesis, config.id), signing_key)
 
 
 def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
-    """As `check_node_dir`, but `keys` and `data` are not looked at: the services beside a node are shut out of them."""
+    """Read and validate a node directory without opening keys/ or data/, which auxiliary services cannot access."""
     node_dir = NodeDirectory(Path(path))
     config, genesis = _read(node_dir, [file for file in node_dir.required if file != node_dir.signing_key])
-    return NodeDirAccess(node_dir, config, genesis, read_transport(node_dir, genesis, config.id))
+    return NodeDirAccess(node_dir, config, genesis, read_tls_files(node_dir, genesis, config.id))
 
 
-def _read(node_dir: NodeDirectory, required: Sequence[Path], *guarded: Path) -> tuple[NodeConfig, Genesis]:
-    """Check the presence and permissions of a node directory's files; return its configuration and genesis file."""
+def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -> tuple[NodeConfig, Genesis]:
+    """Check that a node directory's files exist with safe permissions, and return its configuration and genesis."""
     _require_files(node_dir, required)
     config = read_config(node_dir.config)
     policy = () if config.policy.file is None else (node_dir.path / config.policy.file,)
-    if not is_loopback(split_address(config.listen)[0]):  # local trial clusters may live in any directory
-        require_safe_way(node_dir.path)
-    require_guarded(node_dir.path, node_dir.config, node_dir.genesis, node_dir.tls_authority, *guarded, *policy)
+    if not is_loopback(split_address(config.listen)[0]):  # Local test clusters can be in any directory.
+        require_safe_parents(node_dir.path)
+    require_protected(
+        node_dir.path, node_dir.config, node_dir.genesis, node_dir.ca_certificate_file, *protected, *policy
+    )
     return config, load_genesis(node_dir.genesis)
 
 
 @contextlib.contextmanager
 def open_node_dir(path: str | os.PathLike[str]) -> Iterator[CheckedNodeDirectory]:
-    """Check a node directory, make its data directory, and hold its lock. For the process that runs the node.
+    """Validate a node directory, create its data directory, and hold its lock while the node runs.
 
     Raises:
-        NodeDirectoryInUseError: another process has it open.
-        OperatorError: as `check_node_dir`, or the data directory cannot be made or used.
+        NodeDirectoryInUseError: Another process holds the lock.
+        OperatorError: `check_node_dir` failed, or the data directory cannot be created or used.
     """
     checked = check_node_dir(path)
     node_dir = checked.node_dir
@@ -159,42 +181,49 @@ def open_node_dir(path: str | os.PathLike[str]) -> Iterator[CheckedNodeDirectory
         write_file(node_dir.pid, f"{owner}\n".encode(), NodeDirectoryError)
         yield checked
     finally:
-        if os.getpid() == owner:  # in a child made by fork it would unlock for its parent
+        if os.getpid() == owner:  # A forked child must not release its parent's lock.
             if read_pid(node_dir.pid) == owner:
-                with contextlib.suppress(OSError):  # a pid file that stays names a process that is gone
+                with contextlib.suppress(OSError):  # A leftover PID file is harmless.
                     node_dir.pid.unlink()
             # Closing alone would leave the lock to a child that still has a copy of the descriptor.
             fcntl.flock(lock, fcntl.LOCK_UN)
         os.close(lock)
 
 
-def read_transport(node_dir: NodeDirectory, genesis: Genesis, voter_id: str) -> TransportFiles:
-    """Read and validate a node directory's TLS files. Raises NodeDirectoryError, CertificateError, KeyFileError."""
+def read_tls_files(node_dir: NodeDirectory, genesis: Genesis, voter_id: str) -> TlsFiles:
+    """Read and validate the TLS files of a node directory.
+
+    Raises:
+        OperatorError: A file is missing or invalid.
+    """
     now = dt.datetime.now(dt.UTC)
-    bundle = read_file(node_dir.tls_authority, MAX_PEM_BYTES, NodeDirectoryError)
-    with naming(node_dir.tls_authority):
-        authorities = pki.check_authorities(bundle)
+    bundle = read_file(node_dir.ca_certificate_file, MAX_PEM_BYTES, NodeDirectoryError)
+    with prefix_errors(node_dir.ca_certificate_file):
+        authorities = pki.check_ca_bundle(bundle)
     certificate = read_file(node_dir.tls_certificate, MAX_PEM_BYTES, NodeDirectoryError)
     key = read_private(node_dir.tls_key)
-    with naming(node_dir.tls_certificate):
+    with prefix_errors(node_dir.tls_certificate):
         pki.check_certificate(certificate, authorities, now, cluster=genesis.cluster, roles=(Role.NODE,), name=voter_id)
-    with naming(node_dir.tls_key):
+    with prefix_errors(node_dir.tls_key):
         pki.require_key_pair(certificate, key)
-    return TransportFiles(certificate, key, authorities, read_refused(node_dir.refused))
+    return TlsFiles(certificate, key, authorities, read_revoked(node_dir.revoked))
 
 
 def _require_files(node_dir: NodeDirectory, required: Sequence[Path]) -> None:
     if not node_dir.path.is_dir():
         raise NodeDirectoryError(
-            f"there is no directory {node_dir.path}. Give the node directory of one node; `acp init` makes the node directories of a cluster."
+            f"Directory {node_dir.path} does not exist. Specify the directory of one node, or run `acp init` "
+            "to create a cluster."
         )
     try:
         missing = [path for path in required if not path.exists()]
     except OSError as error:
-        raise NodeDirectoryError(f"{error.filename} cannot be looked at: {error.strerror}. Check the owner.") from error
+        raise NodeDirectoryError(
+            f"Cannot access {error.filename}: {error.strerror}. Check its owner and permissions."
+        ) from error
     if missing:
         raise NodeDirectoryError(
-            f"{missing[0]} is missing. A node's node directory needs it; copy it from where the cluster was made."
+            f"{missing[0]} is missing. Copy the file from the host on which the cluster was created."
         )
 
 
@@ -203,15 +232,15 @@ def _require_voter(node_dir: NodeDirectory, config: NodeConfig, genesis: Genesis
     voter = genesis.epoch.get(config.id)
     if voter is None:
         raise NodeDirectoryError(
-            f"{node_dir.config}: id {config.id} is not a voter of the cluster in {node_dir.genesis}, whose voters "
-            f"are {', '.join(genesis.epoch.ids)}. Correct the id, or bring the genesis file of the right "
-            "cluster. (A node_dir for a voter that is to be added is made by `acp enroll`.)"
+            f"{node_dir.config}: id {config.id} is not a voter in {node_dir.genesis}, which lists "
+            f"{', '.join(genesis.epoch.ids)}. Correct the ID, or install the genesis file of the right "
+            "cluster. To add a new voter, use `acp admin enroll`."
         )
     if signing_key.public_key != voter.public_key:
         raise NodeDirectoryError(
-            f"{node_dir.signing_key} has the public key {signing_key.public_key.hex()}, but {node_dir.genesis} has "
-            f"{voter.public_key.hex()} for {voter.id}. Put the key of {voter.id} there, or set the id it "
-            "is for."
+            f"{node_dir.signing_key} has the public key {signing_key.public_key.hex()}, but "
+            f"{node_dir.genesis} lists {voter.public_key.hex()} for {voter.id}. Install the signing key of "
+            f"{voter.id}, or correct the ID in config.toml."
         )
 
 
@@ -220,7 +249,9 @@ def _take_lock(node_dir: NodeDirectory) -> int:
         node_dir.data.mkdir(mode=0o700, exist_ok=True)
         lock = os.open(node_dir.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
-        raise NodeDirectoryError(f"{error.filename} cannot be opened: {error.strerror}. Check the owner.") from error
+        raise NodeDirectoryError(
+            f"Cannot open {error.filename}: {error.strerror}. Check its owner and permissions."
+        ) from error
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -228,19 +259,20 @@ def _take_lock(node_dir: NodeDirectory) -> int:
         pid = read_pid(node_dir.pid)
         process = f"process {pid}" if pid is not None else "another process"
         raise NodeDirectoryInUseError(
-            f"{node_dir.path} is in use by {process}. Two processes with one key could contradict each other; "
-            "stop that one first, or give this one its own node directory."
+            f"{node_dir.path} is in use by {process}. Stop that process or use a different node directory, "
+            "because two processes with the same key could sign conflicting statements."
         ) from None
     except OSError as error:
         os.close(lock)
         raise NodeDirectoryError(
-            f"{node_dir.lock} cannot be locked: {error.strerror}. The node_dir must be on a file system with locks."
+            f"Cannot lock {node_dir.lock}: {error.strerror}. Move the node directory to a file system that "
+            "supports file locks."
         ) from error
     return lock
 
 
 def read_pid(file: Path) -> int | None:
-    """The pid in a file; None when there is none or it is not a pid."""
+    """Return the process ID in a PID file, or None if the file is missing or invalid."""
     try:
         text = file.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):
@@ -248,57 +280,75 @@ def read_pid(file: Path) -> int | None:
     return int(text) if text.isdigit() and 1 < int(text) < 2**31 else None
 
 
-# ------------------------------------------------------------------------------------------------- refused certificates
-# tls/refused is a local revocation list: each line has a certificate's SHA-256, then any comment. Every host keeps its
-# own list, so that no single machine can shut others out. A running node reloads it when it changes.
+# ------------------------------------------------------------------------------------------------- revoked certificates
+# tls/revoked is a local revocation list. Each line has the SHA-256 fingerprint of a TLS certificate, and optionally a
+# comment. Every host keeps its own list, so that no single machine can lock others out. A running node reloads the list
+# when it changes.
 
-MAX_LIST_BYTES: Final = 16 * 1024 * 1024
-"""A hundred thousand certificates."""
+MAX_REVOCATION_LIST_BYTES: Final = 16 * 1024 * 1024
+"""The maximum size of the revocation list, which is enough for 100,000 TLS certificates."""
 
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
 
-def read_refused(file: Path) -> frozenset[bytes]:
-    """The SHA-256 of each certificate in a list; none if there is no such file. Raises OperatorError."""
+def read_revoked(file: Path) -> frozenset[bytes]:
+    """Return the SHA-256 fingerprints in a revocation list, or an empty set if the file does not exist.
+
+    Raises:
+        OperatorError: The file is unreadable or has an invalid line.
+    """
     if not file.exists():
         return frozenset()
-    lines = as_written(read_file(file, MAX_LIST_BYTES)).decode("utf-8", "replace").splitlines()
+    lines = normalize_text_file(read_file(file, MAX_REVOCATION_LIST_BYTES)).decode("utf-8", "replace").splitlines()
     words = {number: line.split() for number, line in enumerate(lines, start=1)}
-    return frozenset(_listed(found[0], f"{file}, line {number}") for number, found in words.items() if found)
+    return frozenset(
+        _parse_fingerprint(fields[0], f"{file}, line {number}") for number, fields in words.items() if fields
+    )
 
 
-def refuse(file: Path, own_certificate: Path, which: str) -> str:
-    """Add a certificate to a list: one in a PEM file, or one by its SHA-256 in hex; returns its line. Raises
-    OperatorError: `which` is neither, or the node's own; or the list cannot be read or written.
+def add_revoked(file: Path, own_certificate: Path, certificate_ref: str) -> str:
+    """Add a TLS certificate to a revocation list, and return its line in the list.
+
+    Args:
+        file: The revocation list.
+        own_certificate: The path of the node's own TLS certificate, which cannot be revoked.
+        certificate_ref: The path of a PEM file, or a SHA-256 fingerprint in hex with an optional comment.
+
+    Raises:
+        OperatorError: `certificate_ref` is invalid or is the node's own TLS certificate, or the list cannot be read or
+            written.
     """
-    words = which.split() or [""]
-    if _plain(words[0]) is None and Path(which).is_file():
-        certificate = Path(which).read_bytes()
+    words = certificate_ref.split() or [""]
+    if _normalize_fingerprint(words[0]) is None and Path(certificate_ref).is_file():
+        certificate = Path(certificate_ref).read_bytes()
         identity = identity_from_certificate(certificate)
         words = [fingerprint(certificate).hex(), identity.role.value, identity.name]
-    refused = _listed(words[0], repr(which))
+    digest = _parse_fingerprint(words[0], repr(certificate_ref))
     if not own_certificate.is_file():
-        raise OperatorError(f"there is no {own_certificate}: give the node directory of a node")
-    if refused == fingerprint(own_certificate.read_bytes()):
-        raise OperatorError(f"{which} is the certificate that the node uses. Renew it first (acp certs renew).")
-    line = " ".join((refused.hex(), *words[1:]))
-    known = read_refused(file)
-    if refused not in known:
-        before = as_written(file.read_bytes()) + b"\n" if known else b""  # somebody may have edited it
+        raise OperatorError(f"{own_certificate} does not exist. Specify the directory of a node.")
+    if digest == fingerprint(own_certificate.read_bytes()):
+        raise OperatorError(
+            f"{certificate_ref} is this node's own TLS certificate. Renew it first with `acp admin certs renew`."
+        )
+    line = " ".join((digest.hex(), *words[1:]))
+    known = read_revoked(file)
+    if digest not in known:
+        # A manually edited file may lack the final newline.
+        before = normalize_text_file(file.read_bytes()) + b"\n" if known else b""
         write_file(file, before + f"{line}\n".encode())
     return line
 
 
-def _plain(text: str) -> str | None:
-    """A fingerprint as 64 lower-case hex digits, or None. Accepts OpenSSL's form with colons."""
+def _normalize_fingerprint(text: str) -> str | None:
+    """Return a fingerprint as 64 lowercase hex digits, or None if it is invalid. OpenSSL's colon format is accepted."""
     plain = text.replace(":", "").lower()
     return plain if _FINGERPRINT.fullmatch(plain) else None
 
 
-def _listed(text: str, where: str) -> bytes:
-    plain = _plain(text)
+def _parse_fingerprint(text: str, where: str) -> bytes:
+    plain = _normalize_fingerprint(text)
     if plain is None:
         raise CertificateMalformedError(
-            f"{where}: {text!r:.80} is neither the file of a certificate nor its SHA-256, 64 hex digits"
+            f"{where}: {text!r:.80} is neither a TLS certificate file nor a SHA-256 fingerprint of 64 hex digits"
         )
     return bytes.fromhex(plain)

@@ -1,11 +1,13 @@
-"""Metrics and health over plain HTTP, on an address of their own.
+"""Prometheus metrics and health checks, served over plain HTTP on a separate address.
 
-* ``/metrics``: Prometheus text.
-* ``/livez``: 200 while the node's loop runs; a lost quorum is no reason to restart a node.
-* ``/readyz``: 200 while the node signs, is in contact with a commit quorum, and is not catching up.
+* `/metrics`: the metrics in the Prometheus text format. `describe_metrics` lists them.
+* `/livez`: 200 while the node's event loop is running. Losing the quorum is not a reason to restart a node.
+* `/readyz`: 200 while the node is signing, can reach a commit quorum, and is not catching up.
 
-The two probes answer in JSON, `/readyz` with the reason. There is no authentication: listen on loopback or a network of
-operators. The node's own loop answers, so that an answer shows that it runs.
+Both health checks return JSON, and `/readyz` includes the reason for a failure. The node's own event loop serves the
+requests, so a response shows that the loop is running.
+
+The endpoints have no authentication. Listen on loopback, or on a network that only operators can reach.
 """
 
 from __future__ import annotations
@@ -27,30 +29,34 @@ from prometheus_client import PlatformCollector, ProcessCollector, generate_late
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
-    InfoMetricFamily,
     Metric,
 )
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from replication import __version__
-from replication._util.listener import Answer, Connection, OneRequest
-from replication.api.messages import ClusterStatus, Summary
+from replication._util.listener import Connection, HttpResponse, SingleRequestProtocol
+from replication._util.version import package_version
+from replication.api.messages import ClusterStatus, Summary, VoterState
 from replication.consensus import VoteValue
 from replication.crypto import keys
 from replication.crypto.pki import expiry
-from replication.node.counters import CallMeter, Totals
+from replication.node.counters import INSTRUMENTED_METRICS, MetricDescription, MetricType, RpcMetrics, Totals
 from replication.node.peers import SendQueue
 
-# Metrics are computed at scrape time from state that the node keeps anyway, so they cost ordering nothing and do not
-# grow with history. Names follow the Prometheus conventions.
-
-STATES: Final = ("approved", "rejected", "no_quorum", "expired")
+FINAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired")
+"""The values of the `decision` label, which are also the names of the counts in `Summary`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Everything that a scrape shows. `certificates` are PEM by name; `queues` hold what waits for each other voter.
-    `awaited` are the open proposals on which this voter has not voted: when each was made, and when it ends.
+    """The state of a node at the time of one Prometheus scrape.
+
+    Metrics are computed from state that the node keeps anyway. They add no work to ordering, and their cost does not
+    grow with the audit log.
+
+    Attributes:
+        certificates: The TLS certificates in PEM format, by the value of the `certificate` label.
+        queues: The send queue of each peer.
+        awaiting_vote: The start and the deadline, in milliseconds, of each open proposal that lacks this voter's vote.
     """
 
     status: ClusterStatus
@@ -58,226 +64,413 @@ class Snapshot:
     faulty: frozenset[str]
     executors: int
     counters: Totals
-    inbox: int
-    refused: Counter[str]
+    inbox_length: int
+    invalid_messages: Counter[str]
     certificates: dict[str, bytes]
     queues: Mapping[str, SendQueue]
-    calls: CallMeter
-    disk_free: int
-    """Free bytes on the file system of the record."""
-    awaited: Sequence[tuple[int, int]] = ()
+    rpcs: RpcMetrics
+    disk_free_bytes: int
+    awaiting_vote: Sequence[tuple[int, int]] = ()
+
+    @property
+    def peers(self) -> list[VoterState]:
+        """The other voters from which this node has received a heartbeat."""
+        return [voter for voter in self.status.voters if voter.id != self.status.node_id and voter.audit_size]
 
 
-def node_metrics(found: Snapshot) -> Iterator[Metric]:
-    """The metrics of one node at one moment."""
-    yield InfoMetricFamily("acp_build", "The program.", value={"version": __version__, "voter": found.status.node_id})
-    yield from _ordering(found)
-    yield from _progress(found.status)
-    yield from _record(found)
-    yield from _awaited(found.awaited)
-    yield from _voters(found)
-    yield from _work(found.counters)
-    yield from found.calls.collect()
-    ends = {name: expiry(pem).timestamp() for name, pem in found.certificates.items()}
-    text = "When a transport certificate ends."
-    yield _by(GaugeMetricFamily, "acp_certificate_expiry_timestamp_seconds", text, "certificate", ends)
+_Reader = Callable[[Snapshot], float | Mapping[str, float] | None]
+"""A function that returns the value of a metric, its values by label, or None if the metric has no sample."""
 
 
-def _by(
-    family: type[GaugeMetricFamily | CounterMetricFamily], name: str, text: str, label: str, values: Mapping[str, float]
-) -> Metric:
-    """A metric with a value for each value of one label."""
-    metric = family(name, text, labels=[label])
-    for key, value in values.items():
-        metric.add_metric([key], value)
-    return metric
+def _gauge(name: str, help_text: str, read: _Reader, label: str | None = None) -> tuple[MetricDescription, _Reader]:
+    return MetricDescription(name, MetricType.GAUGE, (label,) if label else (), help_text), read
 
 
-def _ordering(found: Snapshot) -> Iterator[Metric]:
-    status = found.status
-    summary = found.summary
-    for name, text, value in (
-        ("acp_epoch", "Version of the voter set.", status.epoch),
-        ("acp_view", "View of this epoch; a higher one has another coordinator.", status.view),
-        ("acp_is_coordinator", "1 if this node coordinates.", status.coordinator == status.node_id),
-        ("acp_can_progress", "1 if this node is in contact with a commit quorum.", status.can_progress),
-        ("acp_signs", "1 if this node may sign; 0 if it only follows.", not status.signing_disabled_reason),
-        ("acp_suspects_coordinator", "1 if this node suspects the coordinator.", bool(status.suspected)),
-        ("acp_height", "Blocks that are committed and durable here.", summary.height),
-        ("acp_audit_entries", "Length of the audit chain here.", summary.audit_entries),
-        ("acp_pending_commands", "Commands known here that are not committed.", status.pending_commands),
-        ("acp_inbox_messages", "Messages of voters that wait to be taken in.", found.inbox),
-        ("acp_voters", "Voters of this epoch.", status.n),
-        ("acp_commit_quorum", "Voters that have to sign a block.", status.commit_quorum),
-        ("acp_disk_free_bytes", "What is left on the disk of the record.", found.disk_free),
-        ("acp_proposals_open", "Proposals that are still voted on.", summary.open),
-        ("acp_executions_unconfirmed", "Approved, and still to be carried out.", summary.unconfirmed),
-        ("acp_executors", "Executors that the record knows.", found.executors),
-        ("acp_votes_awaited", "Open proposals on which this voter has not voted.", len(found.awaited)),
-    ):
-        yield GaugeMetricFamily(name, text, value=float(value))
+def _counter(name: str, help_text: str, read: _Reader, label: str | None = None) -> tuple[MetricDescription, _Reader]:
+    return MetricDescription(name, MetricType.COUNTER, (label,) if label else (), help_text), read
 
 
-def _progress(status: ClusterStatus) -> Iterator[Metric]:
-    votes = status.unrecorded_votes
-    evidence = status.missing_evidence
-    for name, text, value in (
-        ("acp_unrecorded_votes", "This node's votes on open proposals that the audit log lacks.", votes.count),
-        ("acp_unrecorded_vote_age_seconds", "Age of the oldest unrecorded vote; 0 for none.", votes.oldest_ms / 1000),
-        ("acp_missing_evidence", "Open proposals whose evidence this node's policy lacks.", evidence.count),
-        ("acp_missing_evidence_age_seconds", "Age of the oldest such proposal; 0 for none.", evidence.oldest_ms / 1000),
-        ("acp_node_status_list_age_seconds", "Age of this node's status list.", status.status_list_age_ms / 1000),
-        ("acp_node_status_list_max_age_seconds", "The age at which gates close.", status.max_status_list_age_ms / 1000),
-    ):
-        yield GaugeMetricFamily(name, text, value=float(value))
+def _by_vote_value(votes: Counter[str]) -> dict[str, int]:
+    return {vote.value: votes[vote.value] for vote in VoteValue}
 
 
-def _record(found: Snapshot) -> Iterator[Metric]:
-    summary = found.summary
-    text = "Proposals by what became of them; expired is no decision."
-    yield _by(
-        CounterMetricFamily, "acp_decisions", text, "decision", {state: getattr(summary, state) for state in STATES}
-    )
-    yield CounterMetricFamily("acp_proposals", "Proposals on record.", value=summary.total_proposals)
-    yield CounterMetricFamily("acp_executions", "Approved proposals that were carried out.", value=summary.executed)
+def _has_diverged(peer: VoterState, summary: Summary) -> bool:
+    return peer.audit_size == summary.audit_entries and peer.audit_head != summary.audit_head
 
 
-def _awaited(awaited: Sequence[tuple[int, int]]) -> Iterator[Metric]:
-    """The earliest half-time and deadline among proposals awaiting this voter's vote; no sample if there are none."""
-    half_times = [(made_ms + end_ms) / 2000 for made_ms, end_ms in awaited]
-    ends = [end / 1000 for _, end in awaited]
-    for name, text, times in (
-        ("acp_vote_half_time", "When half of the time of one of them is gone, the earliest.", half_times),
-        ("acp_vote_deadline", "When one of them ends, the earliest.", ends),
-    ):
-        yield GaugeMetricFamily(f"{name}_timestamp_seconds", text, value=min(times) if times else None)
+_BUILD_INFO: Final = MetricDescription(
+    "acp_build_info", MetricType.GAUGE, ("version", "voter"), "The node's software version and voter ID. Always 1."
+)
+
+_SNAPSHOT_METRICS: Final = (
+    # Ordering
+    _gauge(
+        "acp_epoch",
+        "The current epoch, which increases with every change of the voter set or the voting rules.",
+        lambda node: node.status.epoch,
+    ),
+    _gauge(
+        "acp_view",
+        "The current view within the epoch. Each view change selects a new coordinator.",
+        lambda node: node.status.view,
+    ),
+    _gauge(
+        "acp_is_coordinator",
+        "Whether this node is the coordinator (1) or not (0).",
+        lambda node: node.status.coordinator == node.status.node_id,
+    ),
+    _gauge(
+        "acp_has_quorum",
+        "Whether this node can reach a commit quorum of voters (1) or not (0).",
+        lambda node: node.status.can_progress,
+    ),
+    _gauge(
+        "acp_signing_enabled",
+        "Whether this node signs protocol messages (1) or only follows the cluster (0).",
+        lambda node: not node.status.signing_disabled_reason,
+    ),
+    _gauge(
+        "acp_coordinator_suspected",
+        "Whether this node suspects that the coordinator has failed (1) or not (0).",
+        lambda node: bool(node.status.suspected),
+    ),
+    _gauge(
+        "acp_block_height",
+        "The height of the latest block that is committed and durable on this node.",
+        lambda node: node.summary.height,
+    ),
+    _gauge(
+        "acp_pending_commands",
+        "The number of commands on this node that are waiting to be committed.",
+        lambda node: node.status.pending_commands,
+    ),
+    _gauge(
+        "acp_inbox_messages",
+        "The number of peer messages that are waiting to be processed.",
+        lambda node: node.inbox_length,
+    ),
+    _gauge("acp_voters", "The number of voters in the current epoch.", lambda node: node.status.n),
+    _gauge(
+        "acp_commit_quorum",
+        "The number of voters that must sign a block to commit it.",
+        lambda node: node.status.commit_quorum,
+    ),
+    _counter(
+        "acp_view_changes_total",
+        "The number of view changes since the process started.",
+        lambda node: node.counters.views,
+    ),
+    _counter(
+        "acp_blocks_total",
+        "The number of blocks committed since the process started.",
+        lambda node: node.counters.blocks,
+    ),
+    _counter(
+        "acp_peer_messages_received_total",
+        "The number of peer messages processed since the process started.",
+        lambda node: node.counters.messages,
+    ),
+    _counter(
+        "acp_signatures_verified_total",
+        "The number of signatures verified since the process started.",
+        lambda node: keys.verifications.count,
+    ),
+    # Storage
+    _gauge(
+        "acp_audit_entries", "The number of entries in this node's audit log.", lambda node: node.summary.audit_entries
+    ),
+    _gauge(
+        "acp_disk_free_bytes",
+        "The free space on the file system that holds the audit log.",
+        lambda node: node.disk_free_bytes,
+    ),
+    _counter(
+        "acp_fsyncs_total",
+        "The number of database writes that were synced to disk since the process started.",
+        lambda node: node.counters.fsyncs,
+    ),
+    # Proposals and votes
+    _counter(
+        "acp_proposals_total", "The number of proposals in the audit log.", lambda node: node.summary.total_proposals
+    ),
+    _gauge("acp_proposals_open", "The number of proposals that are open for voting.", lambda node: node.summary.open),
+    _counter(
+        "acp_decisions_total",
+        "The number of finished proposals in the audit log, by result: approved, rejected, no_quorum or expired.",
+        lambda node: {state: getattr(node.summary, state) for state in FINAL_STATES},
+        label="decision",
+    ),
+    _counter(
+        "acp_executions_total",
+        "The number of approved proposals that have been executed.",
+        lambda node: node.summary.executed,
+    ),
+    _gauge(
+        "acp_executions_pending",
+        "The number of approved proposals that are waiting to be executed.",
+        lambda node: node.summary.unconfirmed,
+    ),
+    _gauge("acp_executors", "The number of registered executors.", lambda node: node.executors),
+    _counter(
+        "acp_votes_cast_total",
+        "The number of votes that this node's policy has returned since the process started, by vote value.",
+        lambda node: _by_vote_value(node.counters.cast),
+        label="value",
+    ),
+    _counter(
+        "acp_votes_recorded_total",
+        "The number of votes from all voters committed since the process started, by vote value.",
+        lambda node: _by_vote_value(node.counters.recorded),
+        label="value",
+    ),
+    _gauge(
+        "acp_proposals_awaiting_vote",
+        "The number of open proposals on which this voter has not voted.",
+        lambda node: len(node.awaiting_vote),
+    ),
+    _gauge(
+        "acp_vote_midpoint_timestamp_seconds",
+        "The earliest Unix time at which a proposal that awaits this voter's vote is halfway to its deadline. Absent "
+        "if there is no such proposal.",
+        lambda node: min(((start_ms + end_ms) / 2000 for start_ms, end_ms in node.awaiting_vote), default=None),
+    ),
+    _gauge(
+        "acp_vote_deadline_timestamp_seconds",
+        "The earliest deadline, as Unix time, among the proposals that await this voter's vote. Absent if there is no"
+        " such proposal.",
+        lambda node: min((end_ms / 1000 for _, end_ms in node.awaiting_vote), default=None),
+    ),
+    _gauge(
+        "acp_unrecorded_votes",
+        "The number of this voter's votes on open proposals that are not in the audit log yet.",
+        lambda node: node.status.unrecorded_votes.count,
+    ),
+    _gauge(
+        "acp_unrecorded_vote_age_seconds",
+        "The age of this voter's oldest vote that is not in the audit log yet, or 0.",
+        lambda node: node.status.unrecorded_votes.oldest_ms / 1000,
+    ),
+    _gauge(
+        "acp_missing_evidence",
+        "The number of open proposals that the policy cannot evaluate because this node lacks their evidence.",
+        lambda node: node.status.missing_evidence.count,
+    ),
+    _gauge(
+        "acp_missing_evidence_age_seconds",
+        "The age of the oldest open proposal whose evidence this node lacks, or 0.",
+        lambda node: node.status.missing_evidence.oldest_ms / 1000,
+    ),
+    _counter(
+        "acp_equivocation_proofs_total",
+        "The number of equivocation proofs committed since the process started.",
+        lambda node: node.counters.equivocations,
+    ),
+    # Status list
+    _gauge(
+        "acp_node_status_list_age_seconds",
+        "The age of this node's latest status list.",
+        lambda node: node.status.status_list_age_ms / 1000,
+    ),
+    _gauge(
+        "acp_node_status_list_max_age_seconds",
+        "The status list age above which gates deny all agents.",
+        lambda node: node.status.max_status_list_age_ms / 1000,
+    ),
+    # Voters
+    _gauge(
+        "acp_voter_faulty",
+        "Whether the audit log contains an equivocation proof against the voter (1) or not (0).",
+        lambda node: {voter.id: voter.id in node.faulty for voter in node.status.voters},
+        label="voter",
+    ),
+    _gauge(
+        "acp_voter_reachable",
+        "Whether this node has recently received a message from the voter (1) or not (0).",
+        lambda node: {peer.id: peer.reachable for peer in node.peers},
+        label="voter",
+    ),
+    _gauge(
+        "acp_voter_height",
+        "The block height in the voter's latest heartbeat.",
+        lambda node: {peer.id: peer.height for peer in node.peers},
+        label="voter",
+    ),
+    _gauge(
+        "acp_voter_last_contact_seconds",
+        "The time since this node last received a message from the voter.",
+        lambda node: {peer.id: peer.silent_ms / 1000 for peer in node.peers},
+        label="voter",
+    ),
+    _gauge(
+        "acp_voter_diverged",
+        "Whether the voter's audit log has the same length as this node's but a different hash (1) or not (0).",
+        lambda node: {peer.id: _has_diverged(peer, node.summary) for peer in node.peers},
+        label="voter",
+    ),
+    _gauge(
+        "acp_voter_queue_messages",
+        "The number of messages that are waiting to be sent to the voter.",
+        lambda node: {voter: len(queue) for voter, queue in node.queues.items()},
+        label="voter",
+    ),
+    _counter(
+        "acp_voter_invalid_messages_total",
+        "The number of invalid messages received from the voter since the process started.",
+        lambda node: {peer.id: node.invalid_messages[peer.id] for peer in node.peers},
+        label="voter",
+    ),
+    _counter(
+        "acp_voter_dropped_messages_total",
+        "The number of messages to the voter that were dropped from a full send queue since the connection was set up.",
+        lambda node: {voter: queue.dropped for voter, queue in node.queues.items()},
+        label="voter",
+    ),
+    # TLS
+    _gauge(
+        "acp_tls_certificate_expiry_timestamp_seconds",
+        "The Unix time at which the TLS certificate of the node or of its CA expires.",
+        lambda node: {name: expiry(pem).timestamp() for name, pem in node.certificates.items()},
+        label="certificate",
+    ),
+)
+"""The metrics that are computed from a `Snapshot`, each with the function that reads its value."""
 
 
-def _voters(found: Snapshot) -> Iterator[Metric]:
-    status = found.status
-    summary = found.summary
-    others = [peer for peer in status.voters if peer.id != status.node_id and peer.audit_size]
-    diverging = {
-        peer.id: float(peer.audit_size == summary.audit_entries and peer.audit_head != summary.audit_head)
-        for peer in others
-    }
-    faulty = {peer.id: float(peer.id in found.faulty) for peer in status.voters}
-    waiting = {voter: len(queue) for voter, queue in found.queues.items()}
-    for name, text, gauges in (
-        ("faulty", "1 if evidence on record proves that a voter lied.", faulty),
-        ("reachable", "1 if heard within the last moments.", {peer.id: float(peer.reachable) for peer in others}),
-        ("height", "Blocks, as the voter last said.", {peer.id: peer.height for peer in others}),
-        ("silent_seconds", "Since it was last heard.", {peer.id: peer.silent_ms / 1000 for peer in others}),
-        ("diverges", "1 if a chain as long as this node's ends in another hash.", diverging),
-        ("queue_messages", "Messages that wait to be sent to a voter.", waiting),
-    ):
-        yield _by(GaugeMetricFamily, f"acp_voter_{name}", text, "voter", gauges)
-    refused = {peer.id: found.refused[peer.id] for peer in others}
-    yield _by(CounterMetricFamily, "acp_voter_refused_messages", "Messages that were invalid.", "voter", refused)
-    text = "Messages to a voter that found no room, since its link was made."
-    dropped = {voter: queue.dropped for voter, queue in found.queues.items()}
-    yield _by(CounterMetricFamily, "acp_voter_dropped_messages", text, "voter", dropped)
+def describe_metrics() -> list[MetricDescription]:
+    """Return the name, type, labels and help text of every metric that a node can export.
+
+    No running node is needed. The list ends with the standard `process_*` and `python_*` metrics that the Prometheus
+    client library provides on this platform.
+    """
+    descriptions = [_BUILD_INFO, *(description for description, _ in _SNAPSHOT_METRICS), *INSTRUMENTED_METRICS]
+    for collector in _process_collectors():
+        for family in collector.collect():
+            sample = family.samples[0]
+            descriptions.append(
+                MetricDescription(sample.name, MetricType(family.type), tuple(sample.labels), family.documentation)
+            )
+    return descriptions
 
 
-def _work(counters: Totals) -> Iterator[Metric]:
-    for name, text, value in (
-        ("acp_view_changes", "Views entered since the start of the process.", counters.views),
-        ("acp_blocks", "Blocks committed since the start of the process.", counters.blocks),
-        ("acp_evidence", "Evidence committed since the start of the process.", counters.evidence),
-        ("acp_messages", "Messages taken from voters.", counters.messages),
-        ("acp_fsyncs", "How often the disk was waited for.", counters.fsyncs),
-        ("acp_signatures_verified", "Signatures verified.", keys.verifications.count),
-    ):
-        yield CounterMetricFamily(name, text, value=value)
-    for name, text, votes in (
-        ("acp_votes_cast", "Votes of this voter since the start of the process.", counters.cast),
-        ("acp_votes_recorded", "Votes committed since the start of the process.", counters.recorded),
-    ):
-        yield _by(CounterMetricFamily, name, text, "value", {choice.value: votes[choice.value] for choice in VoteValue})
-    yield from counters.writes.collect()
-    yield from counters.decided.collect()
+def node_metrics(snapshot: Snapshot) -> Iterator[Metric]:
+    """Yield the `acp_*` metric families of a node."""
+    build_info = _empty_family(_BUILD_INFO)
+    build_info.add_metric([package_version(), snapshot.status.node_id], 1)
+    yield build_info
+    for description, read in _SNAPSHOT_METRICS:
+        family = _empty_family(description)
+        values = read(snapshot)
+        if isinstance(values, Mapping):
+            for label, value in values.items():
+                family.add_metric([label], float(value))
+        elif values is not None:
+            family.add_metric([], float(values))
+        yield family
+    yield from snapshot.counters.write_duration.collect()
+    yield from snapshot.counters.decision_duration.collect()
+    yield from snapshot.rpcs.collect()
+
+
+def _empty_family(description: MetricDescription) -> GaugeMetricFamily | CounterMetricFamily:
+    family = CounterMetricFamily if description.type is MetricType.COUNTER else GaugeMetricFamily
+    return family(description.name, description.help, labels=description.labels)
+
+
+def _process_collectors() -> tuple[ProcessCollector, PlatformCollector]:
+    return ProcessCollector(registry=None), PlatformCollector(registry=None)
 
 
 MAX_CONNECTIONS: Final = 16
-"""At once; a monitoring system needs one or two."""
+"""The maximum number of concurrent HTTP connections. A monitoring system needs one or two."""
 
-MAKE_SECONDS: Final = 1.0
-"""How long the metrics text is cached. Rendering it costs as much as several votes."""
+CACHE_SECONDS: Final = 1.0
+"""How long the rendered metrics are cached. Rendering costs as much CPU time as several votes."""
 
-MAX_BLOCKS_MISSING: Final = 50
-"""Lag in blocks above which a node is not ready: more than a busy cluster commits between two heartbeats."""
+MAX_BLOCK_LAG: Final = 50
+"""The lag in blocks above which a node is not ready. A busy cluster commits fewer blocks between two heartbeats."""
 
 
-def why_not_ready(status: ClusterStatus) -> str:
-    """Why a node is not ready to serve; empty when it is."""
+def not_ready_reason(status: ClusterStatus) -> str | None:
+    """Return the reason why a node is not ready to serve requests, or None if the node is ready."""
     if status.signing_disabled_reason:
-        return f"{status.node_id} signs nothing: {status.signing_disabled_reason}"
+        return f"{status.node_id} is not signing: {status.signing_disabled_reason}"
     if not status.can_progress:
-        return f"{status.node_id} is not in contact with a commit quorum of voters"
-    if (missing := _blocks_missing(status)) > MAX_BLOCKS_MISSING:
+        return f"{status.node_id} cannot reach a commit quorum of voters"
+    if (missing := _block_lag(status)) > MAX_BLOCK_LAG:
         return f"{status.node_id} is catching up: at least {missing} blocks are missing"
-    return ""
+    return None
 
 
-def _blocks_missing(status: ClusterStatus) -> int:
-    """How far this node is behind what f + 1 others say they have: one of them is honest, so that liars cannot take
-    healthy nodes out of service.
+def _block_lag(status: ClusterStatus) -> int:
+    """Return the number of blocks by which this node lags behind the height that f + 1 peers report.
+
+    At least one of those peers is honest, so Byzantine voters cannot take a healthy node out of service.
     """
     own = status.voter(status.node_id)
     heights = sorted((peer.height for peer in status.voters if peer.reachable and peer is not own), reverse=True)
     return heights[status.f] - (0 if own is None else own.height) if len(heights) > status.f else 0
 
 
-class Monitoring:
-    """The HTTP endpoints of one node. `look` supplies metrics and `status` health. `names` are the host names accepted
-    for /metrics, besides IP addresses.
+class MonitoringServer:
+    """The HTTP handler for a node's metrics and health checks.
+
+    Args:
+        take_snapshot: A function that returns the data for the metrics.
+        status: A function that returns the data for the readiness check.
+        names: The host names that `/metrics` accepts in the Host header, in addition to IP addresses.
     """
 
     def __init__(
-        self, look: Callable[[], Awaitable[Snapshot]], status: Callable[[], ClusterStatus], names: Collection[str] = ()
+        self,
+        take_snapshot: Callable[[], Awaitable[Snapshot]],
+        status: Callable[[], ClusterStatus],
+        names: Collection[str] = (),
     ) -> None:
-        self._look = look
+        self._take_snapshot = take_snapshot
         self._status = status
         self._names = {"localhost", *map(str.lower, names)}
-        self._of_process = (ProcessCollector(registry=None), PlatformCollector(registry=None))
+        self._process_collectors = _process_collectors()
         self._text = b""
-        self._made = -math.inf
-        self._making = asyncio.Lock()
+        self._rendered_at = -math.inf
+        self._render_lock = asyncio.Lock()
 
-    def protocol(self, _visit: Connection) -> asyncio.Protocol:
-        """The protocol factory for a `Listener`."""
-        return OneRequest(self.answer)
+    def protocol(self, _connection: Connection) -> asyncio.Protocol:
+        """Return the asyncio protocol for a connection that a `Listener` has accepted."""
+        return SingleRequestProtocol(self.handle)
 
-    async def answer(self, _method: str, path: str, headers: Mapping[str, str]) -> Answer:
-        """The answer to a request."""
+    async def handle(self, _method: str, path: str, headers: Mapping[str, str]) -> HttpResponse:
+        """Return the response to an HTTP request."""
         status = HTTPStatus.OK
-        said = dict[str, object]()
+        body = dict[str, object]()
         match path:
             case "/metrics":
-                why = self._why_not(headers)
-                if not why:
+                reason = self._forbidden_reason(headers)
+                if not reason:
                     return status, {"Content-Type": CONTENT_TYPE_LATEST}, await self._metrics()
                 status = HTTPStatus.FORBIDDEN
-                said = {"error": why}
+                body = {"error": reason}
             case "/livez":
-                said = {"live": True}
+                body = {"live": True}
             case "/readyz":
-                why = why_not_ready(self._status())
-                said = {"ready": not why, "why": why}
-                status = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
+                reason = not_ready_reason(self._status())
+                body = {"ready": not reason, "reason": reason or ""}
+                status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
             case _:
                 status = HTTPStatus.NOT_FOUND
-                said = {"error": "there is only /metrics, /livez, /readyz"}
-        return status, {"Content-Type": "application/json"}, json.dumps(said).encode() + b"\n"
+                body = {"error": "Not found. The available paths are /metrics, /livez and /readyz."}
+        return status, {"Content-Type": "application/json"}, json.dumps(body).encode() + b"\n"
 
-    def _why_not(self, headers: Mapping[str, str]) -> str:
-        """Why a request is refused, or "". Blocks cross-origin requests and DNS rebinding."""
-        if "origin" in headers or not self._is_own(headers.get("host", "")):
-            return "metrics are not for web pages. Ask for this node's IP address, or the name that others reach it by"
-        return ""
+    def _forbidden_reason(self, headers: Mapping[str, str]) -> str | None:
+        """Return the reason to reject a cross-origin or DNS-rebinding metrics request, or None to allow the request."""
+        if "origin" in headers or not self._is_own_host(headers.get("host", "")):
+            return (
+                "Cross-origin requests and unknown host names are not allowed. Use this node's IP address or its "
+                "configured host name."
+            )
+        return None
 
-    def _is_own(self, host: str) -> bool:
-        """Whether a Host header names this node. A missing one passes: browsers always send it."""
+    def _is_own_host(self, host: str) -> bool:
+        """Return whether a Host header names this node. A missing header passes, because browsers always send it."""
         try:
             name = urlsplit(f"//{host}").hostname or "localhost"
             return name in self._names or bool(ipaddress.ip_address(name))
@@ -285,11 +478,11 @@ class Monitoring:
             return False
 
     async def _metrics(self) -> bytes:
-        """The metrics text, cached for `MAKE_SECONDS`."""
-        async with self._making:
-            if time.monotonic() - self._made >= MAKE_SECONDS:
-                found = [*node_metrics(await self._look())]
-                found += [metric for collector in self._of_process for metric in collector.collect()]
-                self._text = generate_latest(SimpleNamespace(collect=lambda: found))
-                self._made = time.monotonic()
+        """Return the metrics in the Prometheus text format, cached for `CACHE_SECONDS`."""
+        async with self._render_lock:
+            if time.monotonic() - self._rendered_at >= CACHE_SECONDS:
+                families = [*node_metrics(await self._take_snapshot())]
+                families += [metric for collector in self._process_collectors for metric in collector.collect()]
+                self._text = generate_latest(SimpleNamespace(collect=lambda: families))
+                self._rendered_at = time.monotonic()
             return self._text

@@ -1,8 +1,10 @@
-"""Reloads a node's transport certificate and trusted authorities without a restart.
+"""Reloading of a node's TLS certificate, trusted CAs and revocation list without a restart.
 
-The node_dir's tls/ directory is polled, and read again after SIGHUP even if it seems unchanged. New files are validated as at
-start-up. Valid ones are used for all later handshakes, and connections to peers are reopened; invalid ones are logged
-and ignored. `access` checks every call against the current files, also on old connections.
+The node polls its tls/ directory, and after SIGHUP reads the files even if they appear unchanged. New files are
+validated in the same way as at startup. Valid files apply to all later handshakes, and the connections to peers are
+reopened. Invalid files are logged and ignored.
+
+The interceptor checks every call against the current files, including calls on existing connections.
 """
 
 from __future__ import annotations
@@ -20,15 +22,15 @@ from typing import Final
 import grpc
 
 from replication._util.ratelimit import RateLimiter
-from replication.crypto.pki import authority_of, expiry
+from replication.crypto.pki import expiry, issuing_ca
 from replication.errors import OperatorError
-from replication.node.directory import CheckedNodeDirectory, read_transport
+from replication.node.directory import CheckedNodeDirectory, read_tls_files
 
-LOOK_SECONDS: Final = 2.0
-"""Polling interval; each poll costs four calls of stat(2)."""
+POLL_SECONDS: Final = 2.0
+"""The interval between checks for changed TLS files. Each check costs four stat(2) calls."""
 
 WARN_BEFORE: Final = dt.timedelta(days=14)
-"""How long before its expiry the log warns about the certificate."""
+"""How long before the TLS certificate expires the node starts to log warnings."""
 
 WARN_EVERY_SECONDS: Final = 86_400
 
@@ -36,73 +38,74 @@ _log = logging.getLogger(__name__)
 
 
 class CertificateReloader:
-    """The certificate that the node presents. `files` always holds the latest valid set."""
+    """The source of a node's TLS credentials. `files` always holds the latest valid set of TLS files."""
 
     def __init__(self, checked: CheckedNodeDirectory) -> None:
         self._checked = checked
         self.files = checked.tls
-        self._shown = self.files
-        self._showing = Lock()
+        self._presented = self.files
+        self._presented_lock = Lock()
         self._seen = self._signature()
         self._warnings = RateLimiter(1 / WARN_EVERY_SECONDS, 1)
 
     def server_credentials(self) -> grpc.ServerCredentials:
-        """Credentials that show the current certificate at each handshake."""
+        """Return server credentials that present the current TLS certificate in each handshake."""
         return grpc.dynamic_ssl_server_credentials(
             self._server_configuration(),
-            self._new_server_configuration,  # type: ignore[arg-type]  # the stubs do not know of None
+            self._new_server_configuration,  # type: ignore[arg-type]  # The type stubs do not allow None.
             require_client_authentication=True,
         )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Credentials for outgoing connections, with the current certificate."""
+        """Return the credentials for outgoing connections, with the current TLS certificate."""
         files = self.files
         return grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)
 
     @property
     def authority(self) -> bytes:
-        """The certificate of the authority that issued it, PEM."""
-        return authority_of(self.files.certificate, self.files.authorities)
+        """The certificate of the CA that issued the node's TLS certificate, in PEM format."""
+        return issuing_ca(self.files.certificate, self.files.authorities)
 
     @property
     def expires_ms(self) -> int:
-        """Expiry of the certificate, in milliseconds since the Unix epoch."""
+        """The expiry time of the node's TLS certificate, in milliseconds since the Unix epoch."""
         return round(expiry(self.files.certificate).timestamp() * 1000)
 
-    def look_again(self) -> None:
-        """Reload the files at the next poll even if they seem unchanged."""
+    def force_reload(self) -> None:
+        """Reload the TLS files at the next poll, even if they appear unchanged."""
         self._seen = []
 
     async def follow(self, renewed: Callable[[grpc.ChannelCredentials], Awaitable[None]]) -> None:
-        """Poll until cancelled; call `renewed` after each valid change of the certificate or the authorities."""
+        """Poll the TLS files until canceled, and call `renewed` after each valid certificate or CA change."""
         while True:
             self._warn()
             if self._reload():
                 await renewed(self.channel_credentials())
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _reload(self) -> bool:
-        """Take up changed files if they are valid; return whether connections need new credentials."""
+        """Load the TLS files if they are changed and valid, and return whether connections need new credentials."""
         signature = self._signature()
         if signature == self._seen:
             return False
         self._seen = signature
         try:
-            files = read_transport(self._checked.node_dir, self._checked.genesis, self._checked.config.id)
+            files = read_tls_files(self._checked.node_dir, self._checked.genesis, self._checked.config.id)
         except OperatorError as error:
-            # A renewal takes two renames, between which key and certificate do not match; the next poll succeeds.
-            _log.warning("the transport certificate is not renewed, the one before stays: %s", error)
+            # A renewal takes two renames. The key and the certificate do not match in between, but the next poll
+            # succeeds.
+            _log.warning("failed to reload the TLS files, keeping the previous ones: %s", error)
             return False
         if files == self.files:
             return False
         before = self.files
         self.files = files
         if files.authorities != before.authorities:
-            _log.info("authorities that are trusted from now on: %d", files.authorities.count(b"BEGIN"))
-        if files.refused != before.refused:
-            _log.info("certificates that are refused from now on: %d", len(files.refused))
+            _log.info("reloaded trusted CAs: %d", files.authorities.count(b"BEGIN"))
+        if files.revoked != before.revoked:
+            _log.info("reloaded revoked TLS certificates: %d", len(files.revoked))
         if files.certificate != before.certificate:
-            _log.info("the transport certificate is renewed, good until %s", expiry(files.certificate).isoformat())
+            _log.info("reloaded the TLS certificate, valid until %s", expiry(files.certificate).isoformat())
         return (files.certificate, files.authorities) != (before.certificate, before.authorities)
 
     def _warn(self) -> None:
@@ -110,20 +113,20 @@ class CertificateReloader:
         node_dir = self._checked.node_dir.path
         if end - dt.datetime.now(dt.UTC) < WARN_BEFORE and self._warnings.try_acquire("", time.monotonic()):
             _log.warning(
-                "the transport certificate ends at %s. Renew it: acp certs renew %s", end.isoformat(), node_dir
+                "the TLS certificate expires at %s; renew it with: acp admin certs renew %s", end.isoformat(), node_dir
             )
 
     def _new_server_configuration(self) -> grpc.ServerCertificateConfiguration | None:
-        """Called by gRPC in a thread of its own, at each handshake. None: as before.
+        """Return the server's TLS configuration if it has changed since the last handshake, or None.
 
-        A configuration is given once for each change, and never for every handshake: gRPC puts it in the
-        place of the one before while other handshakes use that, and some hundred connections at once, from
-        anybody, corrupted the heap of the process.
+        gRPC calls this method from its own thread for each handshake. A configuration must be returned only once per
+        change, because gRPC replaces the previous configuration while other handshakes still use it. Returning one for
+        every handshake let a few hundred concurrent unauthenticated connections corrupt the process's heap.
         """
-        with self._showing:
-            if self._shown is self.files:
+        with self._presented_lock:
+            if self._presented is self.files:
                 return None
-            self._shown = self.files
+            self._presented = self.files
             return self._server_configuration()
 
     def _server_configuration(self) -> grpc.ServerCertificateConfiguration:
@@ -131,7 +134,7 @@ class CertificateReloader:
         return grpc.ssl_server_certificate_configuration([(files.key, files.certificate)], files.authorities)
 
     def _signature(self) -> list[tuple[str, int, int]]:
-        """Name, inode and modification time of each file in tls/, to detect changes."""
+        """Return the name, inode and modification time of each file in tls/, for change detection."""
         with contextlib.suppress(OSError), os.scandir(self._checked.node_dir.tls_key.parent) as files:
             return sorted((file.name, file.inode(), file.stat().st_mtime_ns) for file in files)
-        return []  # a file was being replaced; the next poll sees it
+        return []  # A file was being replaced. The next poll picks it up.

@@ -1,4 +1,4 @@
-"""A node's node directory: the checks before a node may start on it, and the lock that keeps a second process out."""
+"""Tests of the startup checks for a node directory, and of the lock that excludes a second process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.certificates import issue
 
 from replication._util.files import KeyFileError, write_private
 from replication._util.toml import ConfigError
-from replication.cli.options import Connection
+from replication.cli.options import ConnectionOptions
 from replication.crypto import pki, roles
 from replication.crypto.keys import SigningKey
 from replication.errors import OperatorError
@@ -29,27 +29,28 @@ from replication.node.directory import (
     check_node_dir,
     open_node_dir,
 )
-from replication.policy.settings import PolicySettings
+from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Voter, prove_possession
-from replication.schema.genesis import Founders, GenesisError, build_genesis, load_genesis
-from replication.schema.voting_rules import Rules
+from replication.schema.genesis import GenesisDocument, GenesisError, build_genesis
+from replication.schema.voting_rules import ClusterRules
+from replication.verify.genesis_file import load_genesis
 
 NONCE = "0b" * 32
 DAY = dt.timedelta(days=1)
 
 
 class Cluster:
-    """The offline material of one cluster of two, and node_dirs made from it."""
+    """The keys, CA and genesis file of a two-voter cluster, from which tests create node directories."""
 
     def __init__(self, name: str) -> None:
         self.keys = {voter: SigningKey.generate() for voter in ("node-1", "node-2")}
-        self.ca_certificate, self.ca_key = pki.create_authority(name)
+        self.ca_certificate, self.ca_key = pki.create_ca(name)
         voters = tuple(
             Voter(voter, key.public_key, prove_possession(key, voter, NONCE), address=f"127.0.0.1:{7001 + number}")
             for number, (voter, key) in enumerate(self.keys.items())
         )
         self.raw = build_genesis(
-            Founders(name, 1_730_000_000_000, NONCE, voters, Rules(), self.ca_certificate.decode())
+            GenesisDocument(name, 1_730_000_000_000, NONCE, voters, ClusterRules(), self.ca_certificate.decode())
         )
 
     def make_node_dir(self, path: Path) -> NodeDirectory:
@@ -59,7 +60,7 @@ class Cluster:
         node_dir.genesis.write_bytes(self.raw)
         write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001"))
         self.keys["node-1"].save(node_dir.signing_key)
-        node_dir.tls_authority.write_bytes(self.ca_certificate)
+        node_dir.ca_certificate_file.write_bytes(self.ca_certificate)
         self.issue(node_dir)
         return node_dir
 
@@ -84,7 +85,7 @@ def cluster() -> Cluster:
 
 
 @pytest.fixture(scope="module")
-def stranger() -> Cluster:
+def other_cluster() -> Cluster:
     return Cluster("second")
 
 
@@ -93,7 +94,7 @@ def node_dir(cluster: Cluster, tmp_path: Path) -> NodeDirectory:
     return cluster.make_node_dir(tmp_path / "node-1")
 
 
-def test_layout() -> None:
+def test_node_directory_has_the_documented_paths() -> None:
     node_dir = NodeDirectory(Path("h"))
     assert {str(path) for path in node_dir.required} == {
         *("h/config.toml", "h/genesis.json", "h/keys/signing.pem"),
@@ -105,7 +106,7 @@ def test_layout() -> None:
     ]
 
 
-def test_good_node_dir(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_valid_directory_returns_its_contents(node_dir: NodeDirectory, cluster: Cluster) -> None:
     with open_node_dir(node_dir.path) as opened:
         assert opened.node_dir.path == node_dir.path
         assert opened.config.id == "node-1"
@@ -120,36 +121,36 @@ def test_good_node_dir(node_dir: NodeDirectory, cluster: Cluster) -> None:
     assert not node_dir.pid.exists()
 
 
-def test_check_changes_nothing(node_dir: NodeDirectory) -> None:
+def test_check_node_dir_creates_no_files(node_dir: NodeDirectory) -> None:
     before = sorted(node_dir.path.rglob("*"))
     assert check_node_dir(str(node_dir.path)).config.id == "node-1"
     assert sorted(node_dir.path.rglob("*")) == before
 
 
-def test_check_works_while_a_node_runs(node_dir: NodeDirectory) -> None:
+def test_check_node_dir_succeeds_while_a_node_holds_the_lock(node_dir: NodeDirectory) -> None:
     with open_node_dir(node_dir.path):
         assert check_node_dir(node_dir.path).config.id == "node-1"
 
 
 @pytest.mark.parametrize("unit", ["acp-notify@.service", "acp-publish@.service"])
-def test_services_beside_a_node_need_nothing_that_their_units_hide(
+def test_auxiliary_service_needs_no_path_that_its_systemd_unit_hides(
     unit: str, node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = (Path(__file__).parents[3] / "deploy" / "systemd" / unit).read_text(encoding="utf-8")
     hidden = {node_dir.path / name for name in re.findall(r"-/var/lib/acp/%i/(\w+)", text)}
     real = Path.stat
 
-    def look(path: Path, **how: bool) -> os.stat_result:
-        assert hidden.isdisjoint(path.parents), "systemd would refuse this"
-        return real(path, **how)
+    def checked_stat(path: Path, **options: bool) -> os.stat_result:
+        assert hidden.isdisjoint(path.parents), "systemd would deny this access"
+        return real(path, **options)
 
-    monkeypatch.setattr(Path, "stat", look)
-    assert Connection(node_dir=node_dir.path).handle().single().voter_id == "node-1"
+    monkeypatch.setattr(Path, "stat", checked_stat)
+    assert ConnectionOptions(node_dir=node_dir.path).client_config().single().voter_id == "node-1"
     assert hidden
 
 
-def test_no_directory(tmp_path: Path) -> None:
-    with pytest.raises(NodeDirectoryError, match="there is no directory"), open_node_dir(tmp_path / "absent"):
+def test_open_node_dir_with_missing_directory_raises(tmp_path: Path) -> None:
+    with pytest.raises(NodeDirectoryError, match="does not exist"), open_node_dir(tmp_path / "absent"):
         pass
     (tmp_path / "file").touch()
     with pytest.raises(NodeDirectoryError), open_node_dir(tmp_path / "file"):
@@ -157,7 +158,7 @@ def test_no_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", range(6))
-def test_each_missing_file_is_named(node_dir: NodeDirectory, number: int) -> None:
+def test_open_node_dir_with_missing_file_names_the_file(node_dir: NodeDirectory, number: int) -> None:
     missing = node_dir.required[number]
     missing.unlink()
     with pytest.raises(NodeDirectoryError, match=f"{missing} is missing"), open_node_dir(node_dir.path):
@@ -170,28 +171,32 @@ def test_each_missing_file_is_named(node_dir: NodeDirectory, number: int) -> Non
         pass
 
 
-def test_a_node_dir_of_another_user(node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_node_dir_without_permission_reports_the_path(
+    node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def denied(path: Path) -> bool:
         raise PermissionError(13, "Permission denied", str(path))
 
     monkeypatch.setattr(Path, "exists", denied)
-    with pytest.raises(NodeDirectoryError, match=r"config\.toml cannot be looked at: Permission denied"):
+    with pytest.raises(NodeDirectoryError, match=r"Cannot access .*config\.toml: Permission denied"):
         check_node_dir(node_dir.path)
 
 
-def test_who_only_speaks_with_a_node_needs_no_key_that_votes(node_dir: NodeDirectory) -> None:
-    """`acp notify` runs where it cannot be read."""
+def test_client_config_from_node_directory_needs_no_signing_key(node_dir: NodeDirectory) -> None:
+    """`acp service notify` runs without access to the signing key."""
     node_dir.signing_key.unlink()
     node_dir.signing_key.parent.rmdir()
-    assert Connection(node_dir=node_dir.path).handle().single().voter_id == "node-1"
+    assert ConnectionOptions(node_dir=node_dir.path).client_config().single().voter_id == "node-1"
     with pytest.raises(NodeDirectoryError, match=r"signing\.pem is missing"):
         check_node_dir(node_dir.path)
 
 
-@pytest.mark.parametrize("which", ["signing_key", "tls_key"])
+@pytest.mark.parametrize("key_name", ["signing_key", "tls_key"])
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o620])
-def test_private_keys_must_be_private(node_dir: NodeDirectory, which: str, mode: int) -> None:
-    key: Path = getattr(node_dir, which)
+def test_open_node_dir_with_key_accessible_to_other_users_raises(
+    node_dir: NodeDirectory, key_name: str, mode: int
+) -> None:
+    key: Path = getattr(node_dir, key_name)
     key.chmod(mode)
     with pytest.raises(KeyFileError, match="chmod 600") as caught, open_node_dir(node_dir.path):
         pass
@@ -199,9 +204,9 @@ def test_private_keys_must_be_private(node_dir: NodeDirectory, which: str, mode:
 
 
 @pytest.mark.parametrize("name", [".", "tls", "config.toml", "genesis.json", "tls/ca.crt", "rules.toml"])
-def test_nobody_else_can_change_how_a_node_votes_or_whom_it_trusts(node_dir: NodeDirectory, name: str) -> None:
+def test_check_node_dir_with_file_writable_by_other_users_raises(node_dir: NodeDirectory, name: str) -> None:
     (node_dir.path / "rules.toml").write_text("", encoding="utf-8")
-    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings("cel", "rules.toml")))
+    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, "rules.toml")))
     node_dir.path.chmod(0o755)
     check_node_dir(node_dir.path)
     path = node_dir.path / name
@@ -213,11 +218,11 @@ def test_nobody_else_can_change_how_a_node_votes_or_whom_it_trusts(node_dir: Nod
         path.chmod(before)
     path.chmod(stat.S_IMODE(path.stat().st_mode) | 0o020)
     node_dir.path.chmod(0o700)
-    check_node_dir(node_dir.path)  # nobody else can reach the file
+    check_node_dir(node_dir.path)  # Other users cannot reach the file.
 
 
-def test_nobody_else_can_put_another_node_dir_in_its_place(node_dir: NodeDirectory) -> None:
-    """On one machine clusters are made wherever approvers work, and decide about nothing elsewhere."""
+def test_check_node_dir_with_world_writable_parent_raises_unless_on_loopback(node_dir: NodeDirectory) -> None:
+    """Loopback clusters are local tests, which users create in any directory."""
     node_dir.path.parent.chmod(0o777)
     check_node_dir(node_dir.path)
     write_config(node_dir.config, NodeConfig("node-1", "0.0.0.0:7001"))
@@ -227,10 +232,12 @@ def test_nobody_else_can_put_another_node_dir_in_its_place(node_dir: NodeDirecto
     check_node_dir(node_dir.path)
 
 
-def test_a_policy_elsewhere_is_nobody_elses_either(node_dir: NodeDirectory, tmp_path: Path) -> None:
+def test_check_node_dir_with_external_policy_writable_by_other_users_raises(
+    node_dir: NodeDirectory, tmp_path: Path
+) -> None:
     rules = tmp_path / "rules.toml"
     rules.write_text("", encoding="utf-8")
-    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings("cel", str(rules))))
+    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, str(rules))))
     node_dir.path.chmod(0o700)
     rules.chmod(0o664)
     with pytest.raises(KeyFileError, match=r"rules\.toml can be changed by other users"):
@@ -242,7 +249,7 @@ def test_a_policy_elsewhere_is_nobody_elses_either(node_dir: NodeDirectory, tmp_
         check_node_dir(node_dir.path)
 
 
-def test_bad_config_and_genesis(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_invalid_config_or_genesis_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     node_dir.genesis.write_bytes(cluster.raw[:-10])
     with pytest.raises(GenesisError), open_node_dir(node_dir.path):
         pass
@@ -251,7 +258,7 @@ def test_bad_config_and_genesis(node_dir: NodeDirectory, cluster: Cluster) -> No
         pass
 
 
-def test_id_must_be_a_voter(node_dir: NodeDirectory) -> None:
+def test_open_node_dir_with_id_missing_from_genesis_raises(node_dir: NodeDirectory) -> None:
     write_config(node_dir.config, NodeConfig("node-9", "127.0.0.1:7001"))
     with (
         pytest.raises(NodeDirectoryError, match=r"node-9 is not a voter .* node-1, node-2"),
@@ -260,56 +267,62 @@ def test_id_must_be_a_voter(node_dir: NodeDirectory) -> None:
         pass
 
 
-def test_peers_may_be_later_voters(node_dir: NodeDirectory) -> None:
-    """The record decides who is a voter, and it is not read yet."""
+def test_check_node_dir_accepts_peers_missing_from_genesis(node_dir: NodeDirectory) -> None:
+    """The audit log determines the voters, and it has not been read at this point."""
     write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", peers={"node-7": "a:1"}))
     assert check_node_dir(node_dir.path).config.peers == {"node-7": "a:1"}
 
 
-def test_a_node_dir_that_joins_has_an_id_and_a_key_of_its_own(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_check_node_dir_with_join_existing_skips_the_genesis_key_check(
+    node_dir: NodeDirectory, cluster: Cluster
+) -> None:
     newcomer = SigningKey.generate()
     node_dir.signing_key.unlink()
     newcomer.save(node_dir.signing_key)
-    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", joins=True))
+    write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", join_existing=True))
     assert check_node_dir(node_dir.path).signing_key.public_key == newcomer.public_key
-    write_config(node_dir.config, NodeConfig("node-9", "127.0.0.1:7001", joins=True))
-    with pytest.raises(roles.CertificateError, match="node-1"):  # the certificate is still another's
+    write_config(node_dir.config, NodeConfig("node-9", "127.0.0.1:7001", join_existing=True))
+    with pytest.raises(roles.CertificateError, match="node-1"):  # The TLS certificate still names node-1.
         check_node_dir(node_dir.path)
 
 
-def test_signing_key_must_be_the_voters(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_another_voters_signing_key_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     node_dir.signing_key.unlink()
     cluster.keys["node-2"].save(node_dir.signing_key)
     with pytest.raises(NodeDirectoryError, match=cluster.keys["node-2"].public_key.hex()), open_node_dir(node_dir.path):
         pass
 
 
-def test_certificate_of_another_voter(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_another_voters_tls_certificate_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     cluster.issue(node_dir, name="node-2")
     with pytest.raises(roles.CertificateWrongRoleError, match=r"node\.crt: .* node-2"), open_node_dir(node_dir.path):
         pass
 
 
-def test_certificate_of_another_role(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_admin_tls_certificate_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     cluster.issue(node_dir, role=roles.Role.ADMIN)
     with pytest.raises(roles.CertificateWrongRoleError, match="admin"), open_node_dir(node_dir.path):
         pass
 
 
-def test_certificate_for_another_cluster(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_tls_certificate_for_another_cluster_raises(
+    node_dir: NodeDirectory, cluster: Cluster
+) -> None:
     cluster.issue(node_dir, cluster="00" * 32)
     with pytest.raises(roles.CertificateForeignError), open_node_dir(node_dir.path):
         pass
 
 
-def test_certificate_of_another_authority(node_dir: NodeDirectory, stranger: Cluster) -> None:
-    stranger.issue(node_dir)
+def test_open_node_dir_with_tls_certificate_from_untrusted_ca_raises(
+    node_dir: NodeDirectory, other_cluster: Cluster
+) -> None:
+    other_cluster.issue(node_dir)
     with pytest.raises(roles.CertificateForeignError, match=r"node\.crt"), open_node_dir(node_dir.path):
         pass
 
 
-def test_authority_must_be_that_of_the_cluster(node_dir: NodeDirectory, stranger: Cluster) -> None:
-    node_dir.tls_authority.write_bytes(stranger.ca_certificate)
+def test_open_node_dir_with_another_clusters_ca_file_raises(node_dir: NodeDirectory, other_cluster: Cluster) -> None:
+    node_dir.ca_certificate_file.write_bytes(other_cluster.ca_certificate)
     with (
         pytest.raises(roles.CertificateForeignError, match=r"bring this cluster's ca\.crt"),
         open_node_dir(node_dir.path),
@@ -317,7 +330,9 @@ def test_authority_must_be_that_of_the_cluster(node_dir: NodeDirectory, stranger
         pass
 
 
-def test_certificate_dates(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_check_node_dir_with_tls_certificate_outside_its_validity_raises(
+    node_dir: NodeDirectory, cluster: Cluster
+) -> None:
     now = dt.datetime.now(dt.UTC)
     cluster.issue(node_dir, not_before=now - 29 * DAY)
     assert check_node_dir(node_dir.path).config.id == "node-1"
@@ -329,7 +344,7 @@ def test_certificate_dates(node_dir: NodeDirectory, cluster: Cluster) -> None:
         check_node_dir(node_dir.path)
 
 
-def test_tls_key_must_fit_the_certificate(node_dir: NodeDirectory, cluster: Cluster) -> None:
+def test_open_node_dir_with_mismatched_tls_key_raises(node_dir: NodeDirectory, cluster: Cluster) -> None:
     certificate = node_dir.tls_certificate.read_bytes()
     cluster.issue(node_dir)
     node_dir.tls_certificate.write_bytes(certificate)
@@ -340,7 +355,7 @@ def test_tls_key_must_fit_the_certificate(node_dir: NodeDirectory, cluster: Clus
         pass
 
 
-def test_data_directory_that_others_may_write(node_dir: NodeDirectory) -> None:
+def test_open_node_dir_with_group_writable_data_directory_raises(node_dir: NodeDirectory) -> None:
     node_dir.data.mkdir()
     node_dir.data.chmod(0o770)
     with (
@@ -353,28 +368,28 @@ def test_data_directory_that_others_may_write(node_dir: NodeDirectory) -> None:
         pass
 
 
-def test_data_directory_that_is_none(node_dir: NodeDirectory) -> None:
+def test_open_node_dir_with_file_in_place_of_data_directory_raises(node_dir: NodeDirectory) -> None:
     node_dir.data.touch()
-    with pytest.raises(NodeDirectoryError, match="data cannot be opened: File exists"), open_node_dir(node_dir.path):
+    with pytest.raises(NodeDirectoryError, match=r"Cannot open .*data: File exists"), open_node_dir(node_dir.path):
         pass
 
 
-def test_lock_file_that_is_a_link(node_dir: NodeDirectory, tmp_path: Path) -> None:
+def test_open_node_dir_with_symlinked_lock_file_raises(node_dir: NodeDirectory, tmp_path: Path) -> None:
     node_dir.data.mkdir()
     node_dir.lock.symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(NodeDirectoryError, match="cannot be opened"), open_node_dir(node_dir.path):
+    with pytest.raises(NodeDirectoryError, match="Cannot open"), open_node_dir(node_dir.path):
         pass
     assert not (tmp_path / "elsewhere").exists()
 
 
-def test_second_open_is_refused_and_names_the_process(node_dir: NodeDirectory) -> None:
+def test_open_node_dir_while_locked_raises_and_names_the_process(node_dir: NodeDirectory) -> None:
     with open_node_dir(node_dir.path):
         with (
             pytest.raises(NodeDirectoryInUseError, match=f"in use by process {os.getpid()}"),
             open_node_dir(node_dir.path),
         ):
             pass
-        assert node_dir.pid.exists(), "the refused one leaves the pid file alone"
+        assert node_dir.pid.exists(), "the failed attempt keeps the PID file"
         node_dir.pid.unlink()
         with pytest.raises(NodeDirectoryInUseError, match="in use by another process"), open_node_dir(node_dir.path):
             pass
@@ -391,7 +406,7 @@ with open_node_dir(sys.argv[1]):
 """
 
 
-def test_lock_is_held_against_other_processes_and_dies_with_its_own(node_dir: NodeDirectory) -> None:
+def test_node_dir_lock_excludes_other_processes_until_its_holder_dies(node_dir: NodeDirectory) -> None:
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(node_dir.path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
@@ -411,14 +426,14 @@ def test_lock_is_held_against_other_processes_and_dies_with_its_own(node_dir: No
         assert node_dir.pid.read_text() == f"{os.getpid()}\n"
 
 
-def test_a_node_dir_and_its_copy_are_two_node_dirs(node_dir: NodeDirectory, tmp_path: Path) -> None:
-    """The lock is on the directory's own file; that a key runs only once is more than it can promise."""
+def test_node_dir_and_its_copy_have_independent_locks(node_dir: NodeDirectory, tmp_path: Path) -> None:
+    """The lock protects one directory. It cannot prevent a copied key from being used elsewhere."""
     shutil.copytree(node_dir.path, tmp_path / "copy")
     with open_node_dir(node_dir.path), open_node_dir(tmp_path / "copy"):
         pass
 
 
-def test_a_pid_file_of_another_process_stays(node_dir: NodeDirectory) -> None:
+def test_closing_node_dir_keeps_pid_file_of_another_process(node_dir: NodeDirectory) -> None:
     with open_node_dir(node_dir.path):
         node_dir.pid.write_text("1\n")
     assert node_dir.pid.read_text() == "1\n"
@@ -434,19 +449,21 @@ def test_lock_is_released_when_the_pid_file_cannot_be_written(node_dir: NodeDire
     assert not list(node_dir.path.glob(".node.pid*"))
 
 
-def test_file_system_without_locks(node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_node_dir_on_file_system_without_locks_raises(
+    node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def unsupported(descriptor: int, operation: int) -> None:
         raise OSError(38, "Function not implemented")
 
     monkeypatch.setattr(fcntl, "flock", unsupported)
-    with pytest.raises(NodeDirectoryError, match="cannot be locked"), open_node_dir(node_dir.path):
+    with pytest.raises(NodeDirectoryError, match="Cannot lock"), open_node_dir(node_dir.path):
         pass
 
 
-def test_lock_does_not_stay_with_a_copy_of_the_descriptor(
+def test_node_dir_lock_is_released_despite_a_duplicated_descriptor(
     node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A child made by fork has such a copy; os.dup makes one without forking the test runner."""
+    """A forked child has a duplicate of the descriptor. `os.dup` simulates that without forking the test runner."""
     copies: list[int] = []
     flock = fcntl.flock
 
@@ -465,7 +482,9 @@ def test_lock_does_not_stay_with_a_copy_of_the_descriptor(
         os.close(copies[0])
 
 
-def test_forked_child_does_not_unlock_for_its_parent(node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_does_not_release_its_parents_node_dir_lock(
+    node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     unlocked: list[int] = []
     with monkeypatch.context() as as_child, open_node_dir(node_dir.path):
         as_child.setattr(os, "getpid", lambda: 1)

@@ -1,4 +1,4 @@
-"""Every call times every role, enumerated from the service descriptors, over real connections."""
+"""Tests of authentication, authorization and quotas, for every gRPC method and role, over real connections."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from tests.support.gated import CLUSTER, NAMED, Gated, trusting
 from tests.support.http2 import Connection, tls_context
 
 from replication.crypto import pki
-from replication.crypto.pki import create_authority
+from replication.crypto.pki import create_ca
 from replication.crypto.roles import Identity, Role
 from replication.node import quotas
-from replication.node.quotas import Share
+from replication.node.quotas import ConcurrencyQuota
 from replication.node.rpc.caller import caller_with
-from replication.node.rpc.interceptor import ACCESS, MayVote
-from replication.node.rpc.status import RefusedError
+from replication.node.rpc.interceptor import ACCESS, VoteAllowlist
+from replication.node.rpc.status import RequestRejectedError
 from replication.v1 import api_pb2, peer_pb2
 
 
 def methods() -> Iterator[MethodDescriptor]:
-    """Every call that a node serves."""
+    """Yield every gRPC method that a node serves."""
     for module in (api_pb2, peer_pb2, health_pb2, reflection_pb2):
         descriptor: FileDescriptor = module.DESCRIPTOR
         for service in descriptor.services_by_name.values():
@@ -44,22 +44,22 @@ def path_of(method: MethodDescriptor) -> str:
     return f"/{method.containing_service.full_name}/{method.name}"
 
 
-def test_every_call_has_a_row_and_every_row_a_call() -> None:
+def test_access_table_lists_exactly_the_served_methods() -> None:
     assert {path_of(method) for method in methods()} == set(ACCESS)
 
 
-def test_no_client_role_is_a_voter_and_no_voter_writes_for_clients() -> None:
+def test_access_table_separates_peer_and_client_permissions() -> None:
     for path, roles in ACCESS.items():
         if "PeerService" in path:
             assert roles == {Role.NODE}
         elif path.endswith(("/Propose", "/CastVote", "/CloseProposal")):
-            assert roles == {Role.OPERATOR, Role.ADMIN, Role.NODE}  # which is for itself only: `MayVote`
+            assert roles == {Role.OPERATOR, Role.ADMIN, Role.NODE}  # `VoteAllowlist` limits a node to itself.
         elif Role.NODE in roles:
             assert roles == set(Role) - {Role.ENFORCER}, f"{path}: a voter may only read"
 
 
-class Everything(grpc.GenericRpcHandler):
-    """A handler for every known call that answers with nothing."""
+class EmptyHandlers(grpc.GenericRpcHandler):
+    """A gRPC handler that returns an empty response for every known method."""
 
     def __init__(self, calls: list[str]) -> None:
         self.calls = calls
@@ -72,7 +72,7 @@ class Everything(grpc.GenericRpcHandler):
         return None if method is None else self.handler(path, method)
 
     def handler(self, path: str, method: MethodDescriptor) -> grpc.RpcMethodHandler[Any, Any]:
-        async def one(request: Any, context: Any) -> empty_pb2.Empty:
+        async def unary(request: Any, context: Any) -> empty_pb2.Empty:
             self.calls.append(path)
             return empty_pb2.Empty()
 
@@ -87,12 +87,12 @@ class Everything(grpc.GenericRpcHandler):
             (True, False): grpc.stream_unary_rpc_method_handler,
             (True, True): grpc.stream_stream_rpc_method_handler,
         }[method.client_streaming, method.server_streaming]
-        made: grpc.RpcMethodHandler[Any, Any] = make(many if method.server_streaming else one, *codec)
-        return made
+        method_handler: grpc.RpcMethodHandler[Any, Any] = make(many if method.server_streaming else unary, *codec)
+        return method_handler
 
 
 class Node(Gated):
-    """A server of every known call, which keeps the paths of those that came through."""
+    """A server for every known method, which records the paths of the calls that the interceptor admits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -100,14 +100,15 @@ class Node(Gated):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Node]:
-        async with self.serving(Everything(self.calls)):
+        async with self.serving(EmptyHandlers(self.calls)):
             yield self
 
     async def call(self, channel: Any, path: str, *, timeout: float | None = 30, body: bytes = b"") -> tuple[str, str]:
-        """Make a call; the name of its status, and the reason of the error."""
+        """Call a method, and return the name of its gRPC status and its error code."""
         method = next((item for item in methods() if path_of(item) == path), None)
         arity = (method.client_streaming, method.server_streaming) if method else (False, False)
-        # No needless write: if the answer overtakes one, grpc.aio puts INTERNAL in the place of its status.
+        # Avoid needless writes: if the response overtakes a write, grpc.aio reports INTERNAL instead of the real
+        # status.
         stream = iter([body] if body else [])
         try:
             if arity == (False, False):
@@ -135,7 +136,7 @@ def reason_of(error: grpc.aio.AioRpcError) -> str:
 
 
 @pytest.mark.parametrize("role", list(Role))
-def test_every_call_by_every_role(role: Role) -> None:
+def test_interceptor_admits_each_role_only_to_its_methods(role: Role) -> None:
     async def work() -> None:
         async with Node().running() as node, node.channel(role) as channel:
             for method in methods():
@@ -150,7 +151,7 @@ def test_every_call_by_every_role(role: Role) -> None:
     asyncio.run(work())
 
 
-def test_a_call_without_a_row_is_refused_to_everybody() -> None:
+def test_method_missing_from_access_table_is_denied_to_every_role() -> None:
     async def work() -> None:
         async with Node().running() as node:
             for role in Role:
@@ -164,7 +165,7 @@ def test_a_call_without_a_row_is_refused_to_everybody() -> None:
     asyncio.run(work())
 
 
-def test_unary_calls_need_a_deadline() -> None:
+def test_unary_call_without_deadline_is_rejected() -> None:
     async def work() -> None:
         async with Node().running() as node, node.channel(Role.ADMIN) as channel:
             for method in methods():
@@ -178,7 +179,7 @@ def test_unary_calls_need_a_deadline() -> None:
     asyncio.run(work())
 
 
-def test_a_certificate_of_another_cluster_or_out_of_date_opens_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_with_foreign_or_expired_tls_certificate_is_unauthenticated(monkeypatch: pytest.MonkeyPatch) -> None:
     later = time.time() + 3 * 3600
     monkeypatch.setattr(time, "time", lambda: later)
 
@@ -187,7 +188,7 @@ def test_a_certificate_of_another_cluster_or_out_of_date_opens_nothing(monkeypat
             path = "/replication.v1.AuditService/GetHead"
             async with node.channel(Role.ADMIN, cluster="00" * 32) as foreign:
                 assert await node.call(foreign, path) == ("UNAUTHENTICATED", "CERTIFICATE_FOREIGN")
-            # Good when the connection was made, over by the clock of the gate.
+            # Valid during the handshake, but expired by the interceptor's clock.
             async with node.channel(Role.ADMIN, days=2 / 24) as old:
                 assert await node.call(old, path) == ("UNAUTHENTICATED", "CERTIFICATE_EXPIRED")
             async with node.channel(Role.ADMIN) as good:
@@ -197,8 +198,8 @@ def test_a_certificate_of_another_cluster_or_out_of_date_opens_nothing(monkeypat
     asyncio.run(work())
 
 
-def test_what_is_trusted_now_counts_for_connections_from_before() -> None:
-    """A stolen certificate: it is refused by itself, or its authority is replaced."""
+def test_revocation_and_ca_change_apply_to_existing_connections() -> None:
+    """A stolen TLS certificate is either revoked, or its CA is replaced."""
     path = "/replication.v1.AuditService/GetHead"
 
     async def work() -> None:
@@ -211,23 +212,23 @@ def test_what_is_trusted_now_counts_for_connections_from_before() -> None:
                 node.trusted = trusting(old[0], stolen)
                 assert await node.call(thief, path) == ("UNAUTHENTICATED", "CERTIFICATE_REFUSED")
                 assert await node.call(other, path) == ("OK", "")
-                node.trusted = trusting(create_authority("test")[0])
+                node.trusted = trusting(create_ca("test")[0])
                 for channel in (thief, other):
                     assert await node.call(channel, path) == ("UNAUTHENTICATED", "CERTIFICATE_FOREIGN")
-                node.trusted = trusting(create_authority("test")[0] + old[0])
+                node.trusted = trusting(create_ca("test")[0] + old[0])
                 assert await node.call(other, path) == ("OK", "")
 
     asyncio.run(work())
 
 
-def test_an_identity_is_a_uri_and_no_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """gRPC lists the names in a certificate without their types."""
+def test_tls_certificate_with_identity_in_dns_name_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gRPC lists the names in a TLS certificate without their types."""
 
     async def work() -> None:
         async with Node().running() as node:
             smuggled = x509.DNSName(f"acp://{CLUSTER}/admin/mallory")
-            *others, _ = pki._shape(Identity(CLUSTER, Role.VIEWER, "vera"))
-            monkeypatch.setattr(pki, "_shape", lambda _: [*others, x509.SubjectAlternativeName([smuggled])])
+            *others, _ = pki._leaf_extensions(Identity(CLUSTER, Role.VIEWER, "vera"))
+            monkeypatch.setattr(pki, "_leaf_extensions", lambda _: [*others, x509.SubjectAlternativeName([smuggled])])
             async with node.channel(Role.VIEWER) as channel:
                 answer = await node.call(channel, "/replication.v1.ClusterService/GetStatus")
             assert answer == ("UNAUTHENTICATED", "CERTIFICATE_MALFORMED")
@@ -236,26 +237,26 @@ def test_an_identity_is_a_uri_and_no_host_name(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(work())
 
 
-def test_strangers_are_turned_away_before_their_bytes_are_parsed() -> None:
+def test_unauthorized_call_is_rejected_before_its_request_is_parsed() -> None:
     async def work() -> None:
         async with Node().running() as node:
             path = "/replication.v1.VotingService/Propose"
-            rubbish = b"\xff\xff\xff"
+            garbage = b"\xff\xff\xff"
             async with node.channel(Role.VIEWER) as viewer:
-                answer = await node.call(viewer, path, body=rubbish)
+                answer = await node.call(viewer, path, body=garbage)
                 assert answer == ("PERMISSION_DENIED", "ROLE_NOT_ALLOWED")
             async with node.channel(Role.OPERATOR) as operator:
-                answer = await node.call(operator, path, body=rubbish)
+                answer = await node.call(operator, path, body=garbage)
                 assert answer == ("INVALID_ARGUMENT", "MALFORMED_MESSAGE")
         assert node.calls == []
 
     asyncio.run(work())
 
 
-def test_calls_under_way_are_bounded_for_each_caller_and_nodes_are_never_kept_out(
+def test_concurrent_calls_are_limited_per_client_and_never_lock_out_voters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(quotas, "CALLS", Share(each=2, sure=1, total=2, of_voter=4))
+    monkeypatch.setattr(quotas, "CALLS", ConcurrencyQuota(per_client=2, guaranteed=1, total=2, per_voter=4))
 
     async def work() -> None:
         async with Node().running() as node:
@@ -271,21 +272,21 @@ def test_calls_under_way_are_bounded_for_each_caller_and_nodes_are_never_kept_ou
             handler = grpc.unary_unary_rpc_method_handler(
                 slow, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
             async with node.channel(Role.ADMIN) as admin, node.channel(Role.VIEWER) as viewer:
                 calls = [asyncio.ensure_future(node.call(admin, path)) for _ in range(2)]
                 for _ in calls:
                     await entered.acquire()
                 assert await node.call(admin, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
                 calls.append(asyncio.ensure_future(node.call(viewer, path)))
-                await entered.acquire()  # one is sure, though the administrator has all there are
+                await entered.acquire()  # One call is guaranteed, although the administrator uses the total.
                 assert await node.call(viewer, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
                 async with node.channel(Role.NODE) as voter:
                     fetch = "/replication.v1.PeerService/FetchBlocks"
                     assert await node.call(voter, fetch) == ("OK", "")
                 waiting.set()
                 assert await asyncio.gather(*calls) == [("OK", "")] * 3
-                assert await node.call(admin, path) == ("OK", ""), "the room is free again"
+                assert await node.call(admin, path) == ("OK", ""), "the slots are free again"
 
     asyncio.run(work())
 
@@ -295,22 +296,22 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.001)
 
 
-def test_a_call_is_under_way_until_its_answer_was_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A viewer asked for a thousand pages, read none of them, and the node kept them all."""
-    monkeypatch.setattr(quotas, "CALLS", Share(each=2, sure=1, total=2, of_voter=4))
+def test_call_holds_its_slot_until_the_response_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a viewer could request a thousand pages without reading them, and the node would buffer them all."""
+    monkeypatch.setattr(quotas, "CALLS", ConcurrencyQuota(per_client=2, guaranteed=1, total=2, per_voter=4))
     path = "/replication.v1.AuditService/GetHead"
 
     async def work() -> None:
         async with Node().running() as node:
             handler: Any = grpc.unary_unary_rpc_method_handler(answer_with(b"x" * 1_000))
-            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
             certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "greedy")
             address = f"127.0.0.1:{node.port}"
             context = tls_context(certificate, key)
-            rude = await Connection.open(address, context, window=0)
-            running = asyncio.ensure_future(rude.run())
+            attacker = await Connection.open(address, context, window=0)
+            running = asyncio.ensure_future(attacker.run())
             for _ in range(2):
-                rude.call(path, b"")
+                attacker.call(path, b"")
             await until(lambda: sum(item.unread_bytes for item in node.gate._accounts.values()) == 2_000)
             credentials = grpc.ssl_channel_credentials(node.authority[0], key, certificate)
             async with (
@@ -319,7 +320,7 @@ def test_a_call_is_under_way_until_its_answer_was_read(monkeypatch: pytest.Monke
             ):
                 assert await node.call(same, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
                 assert await node.call(other, path) == ("OK", "")
-                rude.close()
+                attacker.close()
                 await running
                 await until(lambda: not node.gate._calls._total)
                 assert await node.call(same, path) == ("OK", "")
@@ -328,14 +329,14 @@ def test_a_call_is_under_way_until_its_answer_was_read(monkeypatch: pytest.Monke
 
 
 def answer_with(answer: bytes) -> Any:
-    async def one(request: Any, context: Any) -> bytes:
+    async def unary(request: Any, context: Any) -> bytes:
         return answer
 
-    return one
+    return unary
 
 
-def test_a_request_that_never_ends_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is not read before its caller was let in, and few at a time."""
+def test_incomplete_request_does_not_block_other_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node reads a request only after it has admitted the caller, and reads only a few at a time."""
     monkeypatch.setattr(quotas, "RECEIVE_SECONDS", 0.2)
     path = "/replication.v1.AuditService/GetHead"
     refused = "/replication.v1.VotingService/Propose"
@@ -343,26 +344,26 @@ def test_a_request_that_never_ends_keeps_nobody_waiting(monkeypatch: pytest.Monk
     async def work() -> None:
         async with Node().running() as node:
             certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "slow")
-            rude = await Connection.open(f"127.0.0.1:{node.port}", tls_context(certificate, key))
-            running = asyncio.ensure_future(rude.run())
-            streams = [rude.call(path, b"x", announced=4_000_000) for _ in range(8)]
-            streams.append(rude.call(refused, b"x", announced=4_000_000))
-            await until(lambda: rude.ended.keys() >= {streams[-1]})
+            attacker = await Connection.open(f"127.0.0.1:{node.port}", tls_context(certificate, key))
+            running = asyncio.ensure_future(attacker.run())
+            streams = [attacker.call(path, b"x", announced=4_000_000) for _ in range(8)]
+            streams.append(attacker.call(refused, b"x", announced=4_000_000))
+            await until(lambda: attacker.ended.keys() >= {streams[-1]})
             async with node.channel(Role.VIEWER) as other:
                 assert await node.call(other, path) == ("OK", "")
-            await until(lambda: rude.ended.keys() >= set(streams))
+            await until(lambda: attacker.ended.keys() >= set(streams))
             await until(lambda: not node.gate._calls._total)
             assert node.calls == [path]
-            rude.close()
+            attacker.close()
             await running
 
     asyncio.run(asyncio.wait_for(work(), 60))
 
 
-def test_streams_are_bounded_for_each_caller_and_voters_have_room_of_their_own(
+def test_concurrent_streams_are_limited_per_client_with_separate_quota_for_voters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(quotas, "STREAMS", Share(each=2, sure=1, total=2, of_voter=4))
+    monkeypatch.setattr(quotas, "STREAMS", ConcurrencyQuota(per_client=2, guaranteed=1, total=2, per_voter=4))
 
     async def work() -> None:
         async with Node().running() as node:
@@ -375,7 +376,7 @@ def test_streams_are_bounded_for_each_caller_and_voters_have_room_of_their_own(
             handler = grpc.unary_stream_rpc_method_handler(
                 endless, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
 
             async def opened(channel: Any, count: int) -> list[Any]:
                 streams = [channel.unary_stream(path)(b"") for _ in range(count)]
@@ -391,7 +392,7 @@ def test_streams_are_bounded_for_each_caller_and_voters_have_room_of_their_own(
                 streams = await opened(viewer, 2)
                 assert await node.call(viewer, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
                 head = "/replication.v1.AuditService/GetHead"
-                assert await node.call(viewer, head) == ("OK", ""), "calls have room of their own"
+                assert await node.call(viewer, head) == ("OK", ""), "unary calls have a separate quota"
                 streams += await opened(admin, 1)
                 assert await node.call(admin, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_STREAMS")
                 streams += await opened(voter, 4)
@@ -408,26 +409,28 @@ def test_streams_are_bounded_for_each_caller_and_voters_have_room_of_their_own(
     asyncio.run(work())
 
 
-def test_who_is_refused_too_often_waits_and_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "REFUSALS_PER_SECOND", 0.1)  # the calls may take long
-    monkeypatch.setattr(quotas, "REFUSAL_BURST", 3)
+def test_frequent_rejections_are_delayed_only_for_that_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "REJECTIONS_PER_SECOND", 0.1)  # A low rate, because the calls can be slow.
+    monkeypatch.setattr(quotas, "REJECTION_BURST", 3)
 
     async def work() -> None:
         async with Node().running() as node:
             path = "/replication.v1.VotingService/Propose"
-            rubbish = b"\xff\xff\xff"
-            async with node.channel(Role.OPERATOR) as rude, node.channel(Role.ADMIN) as polite:
+            garbage = b"\xff\xff\xff"
+            async with node.channel(Role.OPERATOR) as attacker, node.channel(Role.ADMIN) as honest:
                 for _ in range(3):
-                    assert (await node.call(rude, path, body=rubbish))[1] == "MALFORMED_MESSAGE"
-                assert (await node.call(rude, path, body=rubbish, timeout=0.5))[0] == "DEADLINE_EXCEEDED"
-                assert (await node.call(polite, path, body=rubbish))[1] == "MALFORMED_MESSAGE"
-                assert await node.call(rude, path) == ("OK", ""), "what is right is answered at once"
+                    assert (await node.call(attacker, path, body=garbage))[1] == "MALFORMED_MESSAGE"
+                assert (await node.call(attacker, path, body=garbage, timeout=0.5))[0] == "DEADLINE_EXCEEDED"
+                assert (await node.call(honest, path, body=garbage))[1] == "MALFORMED_MESSAGE"
+                assert await node.call(attacker, path) == ("OK", ""), "valid calls are not delayed"
 
     asyncio.run(work())
 
 
 @pytest.mark.parametrize("method", ["Propose", "GetProposal", "Watch"])
-def test_who_takes_too_much_time_waits_and_nobody_else(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caller_over_its_cpu_share_is_throttled_without_affecting_others(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(quotas, "thread_time_ns", itertools.count(step=10**10).__next__)  # each step takes 10 s
 
     async def work() -> None:
@@ -442,7 +445,7 @@ def test_who_takes_too_much_time_waits_and_nobody_else(method: str, monkeypatch:
     asyncio.run(work())
 
 
-def test_a_large_request_is_refused_before_it_is_parsed() -> None:
+def test_oversized_request_is_rejected_before_parsing() -> None:
     async def work() -> None:
         async with Node().running() as node, node.channel(Role.NODE) as channel:
             body = bytes(quotas.REQUEST_BYTES + 1)
@@ -452,27 +455,27 @@ def test_a_large_request_is_refused_before_it_is_parsed() -> None:
     asyncio.run(work())
 
 
-def test_an_exception_in_a_stream_is_a_status_too() -> None:
+def test_exception_in_stream_handler_becomes_a_grpc_status() -> None:
     async def work() -> None:
         async with Node().running() as node:
 
             async def broken(request: Any, context: Any) -> AsyncIterator[empty_pb2.Empty]:
                 yield empty_pb2.Empty()
-                raise RefusedError("UNKNOWN_PROPOSAL", "gone")
+                raise RequestRejectedError("UNKNOWN_PROPOSAL", "gone")
 
             path = "/replication.v1.VotingService/Watch"
             handler = grpc.unary_stream_rpc_method_handler(
                 broken, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._enforcer(path, handler)
+            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
             async with node.channel(Role.VIEWER) as viewer:
                 assert await node.call(viewer, path) == ("NOT_FOUND", "UNKNOWN_PROPOSAL")
 
     asyncio.run(work())
 
 
-def test_who_may_have_a_voter_vote() -> None:
-    authority = create_authority("test")
+def test_vote_allowlist_admits_only_listed_names_and_the_nodes_own_certificate() -> None:
+    authority = create_ca("test")
     certificates = {
         (role, name): issue(*authority, CLUSTER, role, name)[0]
         for role, name in ((Role.NODE, "node-1"), (Role.NODE, "node-2"), (Role.OPERATOR, "alice"))
@@ -480,36 +483,36 @@ def test_who_may_have_a_voter_vote() -> None:
     certificates |= {(Role.ADMIN, name): issue(*authority, CLUSTER, Role.ADMIN, name)[0] for name in "bc"}
 
     own = certificates[Role.NODE, "node-1"]
-    forged = issue(*authority, CLUSTER, Role.NODE, "node-1")[0]  # by who has the authority's key
+    forged = issue(*authority, CLUSTER, Role.NODE, "node-1")[0]  # Issued by an attacker who has the CA key.
     for names, admitted in ((None, {"alice", "b", "c"}), (("alice", "b"), {"alice", "b"}), ((), set())):
-        may_vote = MayVote("node-1", names, lambda: own)
-        may_vote.require(caller_with(own))
-        may_vote.require_no_other(caller_with(own))
+        vote_allowlist = VoteAllowlist("node-1", names, lambda: own)
+        vote_allowlist.require(caller_with(own))
+        vote_allowlist.reject_other_nodes(caller_with(own))
         for pem in (certificates[Role.NODE, "node-2"], forged):
-            for ask in (may_vote.require, may_vote.require_no_other):
-                with pytest.raises(RefusedError) as caught:
-                    ask(caller_with(pem))
+            for check in (vote_allowlist.require, vote_allowlist.reject_other_nodes):
+                with pytest.raises(RequestRejectedError) as caught:
+                    check(caller_with(pem))
                 assert caught.value.reason == "ROLE_NOT_ALLOWED"
         for name in ("alice", "b", "c"):
             (pem,) = [pem for (_, its_name), pem in certificates.items() if its_name == name]
-            may_vote.require_no_other(caller_with(pem))  # operators may have any node propose
+            vote_allowlist.reject_other_nodes(caller_with(pem))  # Operators can propose on any node.
             if name in admitted:
-                may_vote.require(caller_with(pem))
+                vote_allowlist.require(caller_with(pem))
                 continue
-            with pytest.raises(RefusedError, match="acp vote --node-dir") as caught:
-                may_vote.require(caller_with(pem))
-            assert caught.value.reason == "MAY_NOT_VOTE"
+            with pytest.raises(RequestRejectedError, match="acp vote --node-dir") as caught:
+                vote_allowlist.require(caller_with(pem))
+            assert caught.value.reason == "VOTE_NOT_ALLOWED"
 
 
-def test_the_certificate_of_now_is_a_voters_own() -> None:
-    """After a renewal the one before is nobody's, though it is good for a while."""
-    authority = create_authority("test")
+def test_vote_allowlist_after_renewal_rejects_the_previous_node_certificate() -> None:
+    """The previous TLS certificate has not expired yet, but no longer counts as the node's own."""
+    authority = create_ca("test")
     old, new = (issue(*authority, CLUSTER, Role.NODE, "node-1")[0] for _ in range(2))
     shown = [old]
-    may_vote = MayVote("node-1", (), lambda: shown[0])
+    vote_allowlist = VoteAllowlist("node-1", (), lambda: shown[0])
     before, after = map(caller_with, (old, new))
-    may_vote.require(before)
+    vote_allowlist.require(before)
     shown[0] = new
-    may_vote.require(after)
-    with pytest.raises(RefusedError):
-        may_vote.require(before)
+    vote_allowlist.require(after)
+    with pytest.raises(RequestRejectedError):
+        vote_allowlist.require(before)

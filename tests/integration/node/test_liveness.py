@@ -1,6 +1,6 @@
-"""Faults by which one faulty voter could block decisions while the cluster looked healthy (PROTOCOL.md §18).
+"""Tests of attacks in which one faulty voter could block decisions while the cluster looks healthy (PROTOCOL.md §18).
 
-Each test isolates one wait. `acp_harness.simulation.strategies` searches for further faults of this kind.
+Each test isolates one way of stalling. `acp_harness.simulation.strategies` searches for further attacks of this kind.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def new_world(*faulty: int, voters: int = 4, **scenario: Any) -> Any:
     """Return a cluster whose correct voters approve everything, and whose faulty voters cast no votes."""
     world: Any = SmallWorld(voters, is_unanimous=True, window_ms=0, **scenario)
     world.decide()
-    world.pass_ms(6_000)  # until the requests for blocks that nodes make at their start have ended
+    world.pass_ms(6_000)  # Let the block requests from startup finish.
     world.guilty = frozenset(world.names[place] for place in faulty)
     for place in faulty:
         world.host(place).is_faulty = True
@@ -59,10 +59,10 @@ def intercept(world: Any, change: Callable[[str, str, Message], Message | None])
 
 
 def submit_filler(world: Any, place: int) -> None:
-    """Have a voter submit a command that fills a block and concerns nobody else."""
+    """Make a voter submit a command that causes a block but affects no proposal."""
     host = world.host(place)
     root = partial(VerdictRoot, world.genesis.cluster, first=world.engine.now_us, size=1, root="ab" * 32)
-    host.put(lambda core, now_ms: core.say(lambda *_: None, root, now_ms))
+    host.put(lambda core, now_ms: core.submit_record(lambda *_: None, root, now_ms))
 
 
 def is_ballot(message: Message) -> bool:
@@ -85,8 +85,8 @@ def strip_pages(host: Any, claimed_height: int = 0) -> None:
     host.serve = stripped
 
 
-def test_ballot_during_a_block_that_never_finishes_is_sent() -> None:
-    """A faulty coordinator can keep a node in the middle of a block for ever."""
+def test_ballot_is_sent_even_if_the_current_block_never_commits() -> None:
+    """A faulty coordinator can keep a node in the middle of a block forever."""
     world = new_world(0)
     world.host(3)._decide = lambda *_: None
     world.propose(1)
@@ -103,11 +103,11 @@ def test_ballot_during_a_block_that_never_finishes_is_sent() -> None:
     submit_filler(world, 0)
     world.until(lambda: world.core(3).replica.is_busy)
     [digest] = world.core(3).application.state.open
-    world.host(3).put(lambda core, now_ms: core.chosen(digest, VoteValue.APPROVE, "", now_ms))
+    world.host(3).put(lambda core, now_ms: core.policy_voted(digest, VoteValue.APPROVE, "", now_ms))
     world.until(lambda: bool(ballots), within_ms=100)
 
 
-def test_evidence_while_a_peer_withholds_its_answer_for_blocks_is_fetched() -> None:
+def test_evidence_is_fetched_while_a_peer_stalls_a_block_request() -> None:
     """The faulty m0 serves a block without evidence, claims to have more, and keeps the next request open.
 
     It can repeat that with every new block, so the request for evidence must not wait for the request for blocks.
@@ -134,10 +134,10 @@ def test_evidence_while_a_peer_withholds_its_answer_for_blocks_is_fetched() -> N
     world.until(lambda: any(not request.is_for_evidence for request in withheld))
     [item] = victim.store.state.open.values()
     assert victim.store.disclosures.get(item.number) is None
-    world.until(lambda: victim.store.disclosures.get(item.number) is not None, within_ms=withheld[0].patience_ms // 2)
+    world.until(lambda: victim.store.disclosures.get(item.number) is not None, within_ms=withheld[0].timeout_ms // 2)
 
 
-def test_fetched_copy_without_evidence_does_not_replace_the_prepared_block() -> None:
+def test_fetched_block_without_evidence_does_not_replace_the_prepared_block() -> None:
     """Otherwise all correct nodes could lose the evidence, and none of them could ever vote."""
     world = new_world(0)
     strip_pages(world.host(0))
@@ -146,7 +146,7 @@ def test_fetched_copy_without_evidence_does_not_replace_the_prepared_block() -> 
 
     def withhold_commit_certificates(sender: str, _receiver: str, message: Message) -> Message | None:
         if sender == "m0" and isinstance(message, Heartbeat) and message.latest is not None:
-            hint = replace(message.latest.record.header, epoch=1)  # it cannot be checked, so the receiver fetches
+            hint = replace(message.latest.record.header, epoch=1)  # Unverifiable, so the receiver fetches the block.
             return replace(message, latest=QuorumCertificate(Commit(hint, 0), {"m0": bytes(64)}))
         return None if sender == "m0" and is_commit(message) else message
 
@@ -158,8 +158,8 @@ def test_fetched_copy_without_evidence_does_not_replace_the_prepared_block() -> 
     assert all(world.host(place).store.disclosures.get(item.number) for place in (1, 2, 3))
 
 
-def test_votes_while_the_coordinator_delays_each_ballot_share_few_ballots() -> None:
-    """The other nodes time one command of a voter at once, so each ballot in a queue would add a timeout."""
+def test_votes_are_combined_into_few_ballots_while_ballots_are_delayed() -> None:
+    """The other nodes time only one command per voter at a time, so each queued ballot would add a timeout."""
     world = new_world(0)
     for host in world.hosts.values():
         host._decide = lambda *_: None
@@ -168,13 +168,15 @@ def test_votes_while_the_coordinator_delays_each_ballot_share_few_ballots() -> N
     world.until(lambda: len(world.core(3).application.state.open) == 12)
     intercept(world, lambda _sender, _receiver, message: None if is_ballot(message) else message)
     for digest in world.core(3).application.state.open:
-        world.host(3).put(lambda core, now_ms, digest=digest: core.chosen(digest, VoteValue.APPROVE, "", now_ms))
+        world.host(3).put(lambda core, now_ms, digest=digest: core.policy_voted(digest, VoteValue.APPROVE, "", now_ms))
         world.pass_ms(50)
     assert world.core(3).replica.pending_count == 2
 
 
 def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> None:
-    """Nodes that signed COMMIT in the previous view sign no FRESH until a block is committed, so gates would close."""
+    """Nodes that signed COMMIT in the previous view attest no head until a block commits, so gates would deny all
+    agents.
+    """
     world = new_world(0, 1, voters=7)
     for place in (0, 1):
         replica = world.core(place).replica
@@ -198,7 +200,7 @@ def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> Non
         assert host.local_ms() - signed_ms < limit_ms
 
 
-def test_correct_coordinator_with_a_different_overdue_batch_at_each_node_stays() -> None:
+def test_honest_coordinator_is_not_replaced_when_each_node_has_a_different_overdue_batch() -> None:
     """A block takes one batch from each author, so the last batch has to wait for several blocks."""
     world = new_world(5, 6, voters=7, ways_ms=(40,) * 7)
     author = world.host(6)

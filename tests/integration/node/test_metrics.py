@@ -1,8 +1,9 @@
-"""Metrics and health of a node, from what it knows."""
+"""Tests of a node's Prometheus metrics and health checks."""
 
 from __future__ import annotations
 
 import json
+import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -11,113 +12,139 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from prometheus_client.parser import text_string_to_metric_families
 from tests.support.served_http import ServedHttp
 from tests.support.snapshots import snapshot, status, summary
 
 from replication._util.listener import Listener
 from replication.node import metrics
-from replication.node.metrics import MAX_CONNECTIONS, Monitoring, Snapshot, node_metrics, why_not_ready
+from replication.node.metrics import (
+    MAX_CONNECTIONS,
+    MonitoringServer,
+    Snapshot,
+    describe_metrics,
+    node_metrics,
+    not_ready_reason,
+)
 
 
-def value(found: Snapshot, name: str, **labels: str) -> float:
+def value(state: Snapshot, name: str, **labels: str) -> float:
     (sample,) = [
         sample
-        for metric in node_metrics(found)
+        for metric in node_metrics(state)
         for sample in metric.samples
         if sample.name == name and sample.labels == labels
     ]
     return sample.value
 
 
-def test_what_a_scrape_shows() -> None:
-    found = snapshot()
-    assert value(found, "acp_view") == 3
-    assert value(found, "acp_is_coordinator") == 0
-    assert value(found, "acp_decisions_total", decision="approved") == 5
-    assert value(found, "acp_executions_unconfirmed") == 1
-    assert value(found, "acp_votes_awaited") == 2
-    assert value(found, "acp_vote_half_time_timestamp_seconds") == 75
-    assert value(found, "acp_vote_deadline_timestamp_seconds") == 120
-    assert value(found, "acp_voter_faulty", voter="node-3") == 1
-    assert value(found, "acp_voter_silent_seconds", voter="node-2") == 0.05
-    assert value(found, "acp_voter_refused_messages_total", voter="node-4") == 4
-    assert value(found, "acp_voter_queue_messages", voter="node-2") == 1
-    assert value(found, "acp_votes_cast_total", value="approve") == 3
-    assert value(found, "acp_votes_recorded_total", value="abstain") == 0
-    assert value(found, "acp_evidence_total") == 1
-    assert value(found, "acp_rpcs_total", method="VotingService.Propose", code="OK") == 1
-    assert value(found, "acp_rpcs_in_flight", method="VotingService.Watch") == 2
-    assert value(found, "acp_write_seconds_bucket", le="0.0025") == 1
-    assert value(found, "acp_write_seconds_bucket", le="0.05") == value(found, "acp_write_seconds_count") == 2
-    assert value(found, "acp_write_seconds_sum") == 0.042
-    assert value(found, "acp_decision_seconds_bucket", le="60.0") == 1
-    assert value(found, "acp_rpc_seconds_count", method="VotingService.Propose") == 1
-    assert value(found, "acp_certificate_expiry_timestamp_seconds", certificate="authority") > 1e9
+def test_node_metrics_report_the_values_of_the_snapshot() -> None:
+    state = snapshot()
+    assert value(state, "acp_view") == 3
+    assert value(state, "acp_is_coordinator") == 0
+    assert value(state, "acp_decisions_total", decision="approved") == 5
+    assert value(state, "acp_executions_pending") == 1
+    assert value(state, "acp_proposals_awaiting_vote") == 2
+    assert value(state, "acp_vote_midpoint_timestamp_seconds") == 75
+    assert value(state, "acp_vote_deadline_timestamp_seconds") == 120
+    assert value(state, "acp_voter_faulty", voter="node-3") == 1
+    assert value(state, "acp_voter_last_contact_seconds", voter="node-2") == 0.05
+    assert value(state, "acp_voter_invalid_messages_total", voter="node-4") == 4
+    assert value(state, "acp_voter_queue_messages", voter="node-2") == 1
+    assert value(state, "acp_votes_cast_total", value="approve") == 3
+    assert value(state, "acp_votes_recorded_total", value="abstain") == 0
+    assert value(state, "acp_equivocation_proofs_total") == 1
+    assert value(state, "acp_rpcs_total", method="VotingService.Propose", code="OK") == 1
+    assert value(state, "acp_rpcs_in_flight", method="VotingService.Watch") == 2
+    assert value(state, "acp_write_duration_seconds_bucket", le="0.0025") == 1
+    assert (
+        value(state, "acp_write_duration_seconds_bucket", le="0.05")
+        == value(state, "acp_write_duration_seconds_count")
+        == 2
+    )
+    assert value(state, "acp_write_duration_seconds_sum") == 0.042
+    assert value(state, "acp_decision_duration_seconds_bucket", le="60.0") == 1
+    assert value(state, "acp_rpc_duration_seconds_count", method="VotingService.Propose") == 1
+    assert value(state, "acp_tls_certificate_expiry_timestamp_seconds", certificate="ca") > 1e9
 
 
 @pytest.mark.parametrize(
     ("size", "head", "diverges"), [(20, 1, 0), (20, 2, 1), (19, 2, 0)], ids=["same", "other", "behind"]
 )
-def test_divergence_is_another_head_at_the_same_length(size: int, head: int, diverges: int) -> None:
-    found = snapshot(summary(size, f"0{head}" * 32))
-    assert value(found, "acp_voter_diverges", voter="node-2") == diverges
+def test_diverged_metric_is_set_only_for_same_length_with_different_hash(size: int, head: int, diverges: int) -> None:
+    state = snapshot(summary(size, f"0{head}" * 32))
+    assert value(state, "acp_voter_diverged", voter="node-2") == diverges
 
 
-def test_names_keep_to_the_conventions() -> None:
+def test_metric_names_follow_prometheus_conventions() -> None:
     for metric in node_metrics(snapshot()):
         assert metric.name.startswith("acp_")
         assert metric.documentation.endswith(".")
         assert (metric.type == "counter") == all(sample.name.endswith("_total") for sample in metric.samples)
 
 
-def test_ready() -> None:
-    assert why_not_ready(status()) == ""
-    assert "quorum" in why_not_ready(status(can_progress=False))
-    assert "lost its disk" in why_not_ready(status(signing_disabled_reason="lost its disk"))
+def test_not_ready_reason_reports_lost_quorum_and_disabled_signing() -> None:
+    assert not_ready_reason(status()) is None
+    assert "quorum" in str(not_ready_reason(status(can_progress=False)))
+    assert "lost its disk" in str(not_ready_reason(status(signing_disabled_reason="lost its disk")))
 
 
-class Watched:
-    """A node that is watched: its pages, and how often it was looked at for them."""
+class FakeNode:
+    """A fake node that serves the monitoring endpoints and counts the snapshots that it takes."""
 
     def __init__(self) -> None:
         self.status: dict[str, Any] = {}
-        self.looks = 0
+        self.snapshots = 0
 
-    async def look(self) -> Snapshot:
-        self.looks += 1
+    async def take_snapshot(self) -> Snapshot:
+        self.snapshots += 1
         return snapshot(**self.status)
 
-    async def serve(self, place: socket.socket) -> None:
-        pages = Monitoring(self.look, lambda: status(**self.status), ["Node-1", "vote.example"])
-        await Listener(pages.protocol, MAX_CONNECTIONS).serve(place)
+    async def serve(self, listening_socket: socket.socket) -> None:
+        pages = MonitoringServer(self.take_snapshot, lambda: status(**self.status), ["Node-1", "vote.example"])
+        await Listener(pages.protocol, MAX_CONNECTIONS).serve(listening_socket)
 
 
 @pytest.fixture
-def node() -> Watched:
-    return Watched()
+def node() -> FakeNode:
+    return FakeNode()
 
 
 @pytest.fixture
-def listener(node: Watched) -> Iterator[ServedHttp]:
+def listener(node: FakeNode) -> Iterator[ServedHttp]:
     with ServedHttp(node.serve) as served:
         yield served
 
 
-def test_pages(listener: ServedHttp, node: Watched) -> None:
+def test_monitoring_endpoints_return_metrics_liveness_and_readiness(listener: ServedHttp, node: FakeNode) -> None:
     status, text = listener.get("/metrics")
     assert status == 200
     assert b'acp_decisions_total{decision="approved"} 5.0' in text
     assert b"process_cpu_seconds_total" in text
     assert listener.get("/livez") == (200, b'{"live": true}\n')
-    assert json.loads(listener.get("/readyz")[1]) == {"ready": True, "why": ""}
+    assert json.loads(listener.get("/readyz")[1]) == {"ready": True, "reason": ""}
     node.status = {"can_progress": False}
-    code, why = listener.get("/readyz")
-    assert (code, json.loads(why)["ready"]) == (503, False)
+    code, reason = listener.get("/readyz")
+    assert (code, json.loads(reason)["ready"]) == (503, False)
     assert listener.get("/livez")[0] == 200
     assert listener.get("/other")[0] == 404
 
 
-def test_a_loop_that_hangs_is_not_alive(listener: ServedHttp) -> None:
+def test_scrape_exports_exactly_the_described_metrics(listener: ServedHttp) -> None:
+    """The metrics reference is generated from `describe_metrics`."""
+    text = listener.get("/metrics")[1].decode()
+    descriptions = describe_metrics()
+    assert sorted(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)) == sorted(
+        (description.name, description.type) for description in descriptions
+    )
+    families = {family.name: family for family in text_string_to_metric_families(text)}
+    for description in descriptions:
+        family = families[description.name.removesuffix("_total")]
+        assert family.documentation == description.help
+        assert {frozenset(sample.labels) - {"le"} for sample in family.samples} == {frozenset(description.labels)}
+
+
+def test_livez_with_blocked_event_loop_times_out(listener: ServedHttp) -> None:
     released = threading.Event()
     listener.loop.call_soon_threadsafe(released.wait)
     try:
@@ -128,8 +155,8 @@ def test_a_loop_that_hangs_is_not_alive(listener: ServedHttp) -> None:
     assert listener.get("/livez")[0] == 200
 
 
-def test_whoever_holds_all_connections_keeps_no_probe_out(listener: ServedHttp) -> None:
-    """The oldest goes: a kubelet would restart a healthy node whose probe is not answered."""
+def test_livez_with_all_connections_held_still_responds(listener: ServedHttp) -> None:
+    """The oldest connection is evicted. Otherwise a kubelet would restart a healthy node."""
     idle = [listener.connect() for _ in range(2 * MAX_CONNECTIONS)]
     for _ in range(MAX_CONNECTIONS):
         assert listener.get("/livez")[0] == 200
@@ -137,27 +164,27 @@ def test_whoever_holds_all_connections_keeps_no_probe_out(listener: ServedHttp) 
         connection.close()
 
 
-def test_nonsense_is_no_request(listener: ServedHttp) -> None:
-    for said in (b"x" * 100_000, b"\r\n\r\n", b"\xff\x00 \xff\r\n\r\n"):
+def test_monitoring_server_survives_malformed_requests(listener: ServedHttp) -> None:
+    for request in (b"x" * 100_000, b"\r\n\r\n", b"\xff\x00 \xff\r\n\r\n"):
         answer = b""
         with listener.connect() as connection, suppress(OSError):
-            connection.sendall(said)
+            connection.sendall(request)
             while more := connection.recv(65536):
                 answer += more
         assert answer == b"" or answer.startswith(b"HTTP/1.1 404 Not Found")
     assert listener.get("/livez")[0] == 200
 
 
-def test_the_text_is_made_once_a_second_for_all_who_ask(
-    listener: ServedHttp, node: Watched, monkeypatch: pytest.MonkeyPatch
+def test_metrics_are_rendered_once_per_cache_period(
+    listener: ServedHttp, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each would cost the node as much as some votes, and the asker next to nothing."""
-    monkeypatch.setattr(metrics, "MAKE_SECONDS", 3600)
+    """Rendering costs the node as much as several votes, while a request costs the client almost nothing."""
+    monkeypatch.setattr(metrics, "CACHE_SECONDS", 3600)
     texts = {listener.get("/metrics") for _ in range(20)}
-    assert (len(texts), node.looks) == (1, 1)
-    monkeypatch.setattr(metrics, "MAKE_SECONDS", 0)
+    assert (len(texts), node.snapshots) == (1, 1)
+    monkeypatch.setattr(metrics, "CACHE_SECONDS", 0)
     assert listener.get("/metrics")[0] == 200
-    assert node.looks == 2
+    assert node.snapshots == 2
 
 
 @pytest.mark.parametrize(
@@ -167,27 +194,29 @@ def test_the_text_is_made_once_a_second_for_all_who_ask(
         ({"Host": "VOTE.example"}, 200),
         ({"Host": "[::1]:9101"}, 200),
         ({"Host": "192.0.2.7:9101"}, 200),
-        ({"Host": "evil.example:9101"}, 403),  # a domain that was made to lead here
+        ({"Host": "evil.example:9101"}, 403),  # DNS rebinding.
         ({"Host": "node-1.evil.example"}, 403),
         ({"Host": "[::1"}, 403),
         ({"Origin": "http://127.0.0.1:3000"}, 403),
         ({"Origin": "null"}, 403),
     ],
 )
-def test_web_pages_get_no_metrics(listener: ServedHttp, node: Watched, headers: dict[str, str], status: int) -> None:
-    found, text = listener.get("/metrics", headers)
-    assert (found, node.looks) == (status, int(status == 200))
-    assert (b"by its address" in text or b"IP address" in text) == (status == 403)
+def test_metrics_request_with_origin_or_unknown_host_is_forbidden(
+    listener: ServedHttp, node: FakeNode, headers: dict[str, str], status: int
+) -> None:
+    code, text = listener.get("/metrics", headers)
+    assert (code, node.snapshots) == (status, int(status == 200))
+    assert (b"IP address" in text) == (status == 403)
 
 
 @pytest.mark.parametrize(
     ("claims", "is_ready"),
     [((7, 7, 7), True), ((9_000, 7, 7), True), ((57, 57, 7), True), ((58, 58, 7), False)],
 )
-def test_a_node_that_catches_up_is_not_ready_and_one_liar_cannot_say_so(
+def test_node_is_not_ready_only_if_enough_peers_report_a_much_greater_height(
     claims: tuple[int, ...], is_ready: bool
 ) -> None:
     own, *others = status().voters
     voters = (own, *(replace(other, height=height) for other, height in zip(others, claims, strict=True)))
-    why = why_not_ready(status(voters=voters))
-    assert ("catching up" not in why, not why) == (is_ready, is_ready)
+    reason = not_ready_reason(status(voters=voters))
+    assert ("catching up" not in str(reason), not reason) == (is_ready, is_ready)

@@ -1,4 +1,4 @@
-"""The limit on open files is raised as far as possible; what it leaves is for connections."""
+"""Tests that the node raises its open file limit as far as possible, and derives its connection limit from it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from replication._util.listener import LEAST_CONNECTIONS, MAX_CONNECTIONS, RESERVED_FILES
+from replication._util.listener import MAX_CONNECTIONS, MIN_CONNECTIONS, RESERVED_FILES
 
 PROGRAM = """
 import resource, sys
@@ -23,11 +23,11 @@ WANTED = MAX_CONNECTIONS + RESERVED_FILES
     [
         (256, 4096, MAX_CONNECTIONS, WANTED),
         (256, 1024, 1024 - RESERVED_FILES, 1024),
-        (64, 128, LEAST_CONNECTIONS, 128),
+        (64, 128, MIN_CONNECTIONS, 128),
         (4000, 4096, MAX_CONNECTIONS, 4000),
     ],
 )
-def test_room_for_connections(soft: int, hard: int, room: int, after: int) -> None:
+def test_connection_limit_follows_from_the_raised_open_file_limit(soft: int, hard: int, room: int, after: int) -> None:
     run = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(soft), str(hard)], capture_output=True, text=True, check=True
     )

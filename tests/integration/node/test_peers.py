@@ -1,4 +1,4 @@
-"""Links between voters over real mTLS: order, bounds, greeting, reconnecting, and who is let in."""
+"""Tests of peer connections over real mutual TLS: ordering, queue limits, the Hello handshake and reconnection."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from tests.support.small_world import SmallWorld
 
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
-from replication.crypto.pki import create_authority
+from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role, server_name
 from replication.errors import PeerError, ReplicationError
-from replication.node.counters import CallMeter
+from replication.node.counters import RpcMetrics
 from replication.node.driver import Driver
 from replication.node.peers import (
-    AWAY_BYTES,
-    CONNECTED_BYTES,
-    MESSAGE_BYTES,
+    CONNECTED_QUEUE_BYTES,
+    DISCONNECTED_QUEUE_BYTES,
+    MESSAGE_OVERHEAD_BYTES,
     Hello,
     PeerConnections,
     PeerUnreachableError,
@@ -50,14 +50,14 @@ def frames(count: int, size: int = 10) -> list[bytes]:
     return [frame_of(command(n % 10, size)) for n in range(count)]
 
 
-def test_frames_put_together_are_one_envelope() -> None:
-    """Lengths around every step of the variable-length number that precedes a frame."""
+def test_concatenated_frames_form_one_valid_envelope() -> None:
+    """The sizes cover each length of the varint that precedes a frame."""
     messages = [command(0, size) for size in (1, 60, 80, 90, 16_300, 16_350, 70_000)]
     joined = b"".join(frame_of(message) for message in messages)
     assert joined == peer_pb2.Envelope(messages=[encode(message) for message in messages]).SerializeToString()
 
 
-def test_a_queue_gives_out_in_order_and_in_bounded_pieces() -> None:
+def test_send_queue_returns_messages_in_order_and_in_bounded_batches() -> None:
     queue = SendQueue()
     sent = frames(10, 1000)
     for frame in sent:
@@ -72,7 +72,7 @@ def test_a_queue_gives_out_in_order_and_in_bounded_pieces() -> None:
     assert not queue.filled.is_set()
 
 
-def test_a_message_larger_than_a_piece_goes_alone() -> None:
+def test_send_queue_returns_an_oversized_message_alone() -> None:
     queue = SendQueue()
     for frame in frames(3, 5000):
         queue.put(frame)
@@ -80,10 +80,10 @@ def test_a_message_larger_than_a_piece_goes_alone() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 10_000])
-def test_a_full_queue_drops_the_oldest(size: int) -> None:
+def test_send_queue_when_full_drops_the_oldest_messages(size: int) -> None:
     queue = SendQueue()
     sent = frames(20, size)
-    queue.limit(5 * (len(sent[0]) + MESSAGE_BYTES))
+    queue.limit(5 * (len(sent[0]) + MESSAGE_OVERHEAD_BYTES))
     for frame in sent:
         queue.put(frame)
     assert len(queue) == 5
@@ -91,7 +91,7 @@ def test_a_full_queue_drops_the_oldest(size: int) -> None:
     assert queue.take(10**9) == b"".join(sent[-5:])
 
 
-def test_the_newest_message_stays_whatever_its_size() -> None:
+def test_send_queue_keeps_the_newest_message_even_if_oversized() -> None:
     queue = SendQueue()
     queue.limit(100)
     big = frames(1, 5000)[0]
@@ -100,18 +100,18 @@ def test_the_newest_message_stays_whatever_its_size() -> None:
     assert queue.take(1) == big
 
 
-def test_a_peer_that_is_away_costs_little() -> None:
+def test_send_queue_of_disconnected_peer_shrinks_to_the_smaller_limit() -> None:
     queue = SendQueue()
-    queue.limit(CONNECTED_BYTES)
+    queue.limit(CONNECTED_QUEUE_BYTES)
     for frame in frames(2000, 1000):
         queue.put(frame)
     assert len(queue) == 2000
-    queue.limit(AWAY_BYTES)
-    assert len(queue.take(10**9)) <= AWAY_BYTES
+    queue.limit(DISCONNECTED_QUEUE_BYTES)
+    assert len(queue.take(10**9)) <= DISCONNECTED_QUEUE_BYTES
 
 
 class Peer:
-    """One voter: a server with the peer service, links to others, and what it has received."""
+    """A fake node with a peer service and outgoing connections, which records the messages that it receives."""
 
     def __init__(self, net: Net, name: str) -> None:
         self.net = net
@@ -153,7 +153,7 @@ class Peer:
 
     async def serve(self) -> None:
         self.server = grpc.aio.server(
-            interceptors=[AuthInterceptor(CLUSTER, lambda: trusting(self.net.authority[0]), CallMeter())],
+            interceptors=[AuthInterceptor(CLUSTER, lambda: trusting(self.net.authority[0]), RpcMetrics())],
             options=[("grpc.so_reuseport", 0)],
         )
         self.service.add_to(self.server)
@@ -171,10 +171,10 @@ class Peer:
 
 
 class Net:
-    """Voters a, b, c of one cluster on this machine."""
+    """A local cluster of the voters a, b and c."""
 
     def __init__(self) -> None:
-        self.authority: tuple[bytes, bytes] = create_authority("test")
+        self.authority: tuple[bytes, bytes] = create_ca("test")
         self.peers = {name: Peer(self, name) for name in ("a", "b", "c")}
         self.cluster = CLUSTER
         self.version = PROTOCOL_VERSION
@@ -200,7 +200,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-def test_messages_arrive_in_order_and_under_the_name_of_the_sender() -> None:
+def test_peer_messages_arrive_in_order_with_the_senders_name() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, c):
             a.connect(b, c)
@@ -218,7 +218,7 @@ def test_messages_arrive_in_order_and_under_the_name_of_the_sender() -> None:
     asyncio.run(work())
 
 
-def test_what_is_sent_before_the_stream_is_open_arrives() -> None:
+def test_message_queued_before_the_stream_opens_is_delivered() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
             a.connect(b)
@@ -228,7 +228,7 @@ def test_what_is_sent_before_the_stream_is_open_arrives() -> None:
     asyncio.run(work())
 
 
-def test_a_peer_that_comes_back_is_found_again() -> None:
+def test_peer_connection_is_reopened_after_the_peer_restarts() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
             a.connect(b)
@@ -244,7 +244,7 @@ def test_a_peer_that_comes_back_is_found_again() -> None:
     asyncio.run(work())
 
 
-def test_a_slow_receiver_fills_a_bounded_queue_and_nothing_else() -> None:
+def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, c):
             a.connect(b, c)
@@ -259,7 +259,7 @@ def test_a_slow_receiver_fills_a_bounded_queue_and_nothing_else() -> None:
             await until(lambda: len(c.received) == 100)
             assert sum(queue.dropped for queue in a.links.queues.values()) > 0, "20 MB do not fit in the queue for b"
             queue = vars(a.links)["_streams"]["b"].queue
-            assert sum(len(frame) for frame in queue._frames) <= CONNECTED_BYTES
+            assert sum(len(frame) for frame in queue._frames) <= CONNECTED_QUEUE_BYTES
             b.gate.set()
             await until(lambda: len(b.received) + queue.dropped == 100)
 
@@ -267,7 +267,7 @@ def test_a_slow_receiver_fills_a_bounded_queue_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["cluster", "version", "voter"])
-def test_a_wrong_greeting_is_refused(wrong: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_peer_stream_with_mismatched_hello_is_rejected(wrong: str, caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         net = Net()
         if wrong == "cluster":
@@ -280,29 +280,29 @@ def test_a_wrong_greeting_is_refused(wrong: str, caplog: pytest.LogCaptureFixtur
             a.connect(b)
             a.links.send("b", command(1))
             words = {"cluster": "genesis file", "version": "release", "voter": "certificate"}[wrong]
-            await until(lambda: "no stream" in caplog.text and words in caplog.text)
+            await until(lambda: "no connection to peer" in caplog.text and words in caplog.text)
             assert (a.connected, b.received) == ([], [])
 
     asyncio.run(work())
 
 
-def test_messages_before_the_greeting_are_refused() -> None:
+def test_peer_stream_without_hello_is_rejected() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
             channel = a.links.credentials
             options = [("grpc.ssl_target_name_override", server_name("b"))]
             async with grpc.aio.secure_channel(b.address, channel, options=options) as raw:
                 exchange: Any = raw.stream_unary("/replication.v1.PeerService/Exchange")
-                with pytest.raises(grpc.aio.AioRpcError) as refused:
+                with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await exchange(iter([frame_of(command(1))]), timeout=WAIT_SECONDS)
-            assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+            assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
             assert b.received == []
 
     asyncio.run(work())
 
 
-def test_a_node_of_the_cluster_that_is_not_a_voter_is_heard() -> None:
-    """The replica tells it how the epochs went."""
+def test_messages_from_a_node_that_is_not_a_voter_are_delivered() -> None:
+    """Such a node must be able to learn about epoch changes."""
 
     async def work() -> None:
         net = Net()
@@ -316,7 +316,7 @@ def test_a_node_of_the_cluster_that_is_not_a_voter_is_heard() -> None:
     asyncio.run(work())
 
 
-def test_a_server_with_another_name_is_not_sent_to() -> None:
+def test_server_with_another_voters_tls_certificate_receives_no_messages() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, c):
             a.links.set_peers({"b": c.address})
@@ -331,7 +331,7 @@ def test_a_server_with_another_name_is_not_sent_to() -> None:
     asyncio.run(work())
 
 
-def test_blocks_of_nobody_and_of_a_silent_peer_are_an_error() -> None:
+def test_fetch_blocks_from_unknown_or_stopped_peer_raises() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, c):
             a.connect(b, c)
@@ -340,14 +340,14 @@ def test_blocks_of_nobody_and_of_a_silent_peer_are_an_error() -> None:
                 await a.links.fetch_blocks("z", 1)
             assert b.server is not None
             await b.server.stop(None)
-            with pytest.raises(PeerUnreachableError, match="b does not give blocks"):
+            with pytest.raises(PeerUnreachableError, match="fetch blocks from b:"):
                 await a.links.fetch_blocks("b", 1)
 
     asyncio.run(work())
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_a_page_holds_only_the_blocks_that_were_asked_for() -> None:
+def test_read_page_with_unrequested_block_raises() -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
@@ -359,15 +359,15 @@ def test_a_page_holds_only_the_blocks_that_were_asked_for() -> None:
             read_page(page, 1)
 
 
-def test_envelopes_without_messages_use_up_their_senders_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_envelopes_count_toward_the_senders_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_service, "MESSAGES_PER_SECOND", 0.001)
     monkeypatch.setattr(peer_service, "MESSAGE_BURST", 10)
     service = PeerService("a", CLUSTER, cast("Driver", None))
 
     async def work() -> None:
-        async with asyncio.timeout(0):  # ends the first that has to wait
+        async with asyncio.timeout(0):  # Cancels the first call that is throttled.
             for _ in range(10):
-                await service._take_in("b", b"")
+                await service._receive_envelope("b", b"")
 
     with pytest.raises(TimeoutError):
         asyncio.run(work())

@@ -1,4 +1,4 @@
-"""Whoever calls the port of the list, from however many addresses, gets a bounded share of the node."""
+"""Tests that HTTP clients of the status list get a bounded share of the node, however many addresses they use."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.served_http import WAIT_SECONDS, ServedHttp
 from replication.node.rpc import status_list_service
 from replication.node.rpc.status_list_service import StatusListService
 
-ROOM = 8
+MAX_CONNECTIONS = 8
 
 
-class Files(StatusListService):
-    """Has any file at once, but the head, which never changes. `waiting` counts who waits for that."""
+class FakeService(StatusListService):
+    """A status list service that returns any file immediately, except the head, for which requests wait forever."""
 
     def __init__(self) -> None:
         super().__init__(None)  # type: ignore[arg-type]  # only `file` uses the driver
@@ -36,54 +36,54 @@ class Files(StatusListService):
 
 
 @contextmanager
-def serving() -> Iterator[tuple[Files, int]]:
-    files = Files()
+def serving() -> Iterator[tuple[FakeService, int]]:
+    files = FakeService()
 
-    async def serve(place: socket.socket) -> None:
+    async def serve(listening_socket: socket.socket) -> None:
         try:
-            await files.serve(place, ROOM)
+            await files.serve(listening_socket, MAX_CONNECTIONS)
         finally:
             files.stopped.set()
             while files.waiting:
                 await asyncio.sleep(0)
-            await asyncio.sleep(0)  # for their connections to be closed
+            await asyncio.sleep(0)  # Let their connections close.
 
     with ServedHttp(serve) as served:
         yield files, served.port
 
 
-def call(port: int, host: int, said: bytes) -> socket.socket:
+def call(port: int, host: int, request: bytes) -> socket.socket:
     connection = socket.create_connection(("127.0.0.1", port), WAIT_SECONDS, (f"127.0.1.{host}", 0))
-    connection.sendall(said)
+    connection.sendall(request)
     return connection
 
 
-def answers(port: int, host: int, requests: int = 1) -> int:
-    heard = b""
+def count_responses(port: int, host: int, requests: int = 1) -> int:
+    received = b""
     with suppress(ConnectionError), call(port, host, b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n" * requests) as connection:
         while more := connection.recv(65536):
-            heard += more
-    return heard.count(b" 200 OK")
+            received += more
+    return received.count(b" 200 OK")
 
 
-def test_many_addresses_share_one_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(status_list_service, "REQUESTS_PER_SECOND_IN_ALL", 100)
+def test_status_list_requests_from_many_addresses_share_one_rate_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_list_service, "TOTAL_REQUESTS_PER_SECOND", 100)
     with serving() as (_, port):
-        began = time.monotonic()
-        assert sum(answers(port, host, requests=5) for host in range(1, 151)) == 150
-        assert time.monotonic() - began >= 0.5
+        started = time.monotonic()
+        assert sum(count_responses(port, host, requests=5) for host in range(1, 151)) == 150
+        assert time.monotonic() - started >= 0.5
 
 
-def test_one_address_leaves_the_others_their_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_list_rate_limit_for_one_address_does_not_affect_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status_list_service, "REQUESTS_PER_SECOND", 0.01)
     monkeypatch.setattr(status_list_service, "REQUESTS_BURST", 3)
     with serving() as (_, port):
-        assert [answers(port, host) for host in (1, 1, 1, 1, 2)] == [1, 1, 1, 0, 1]
+        assert [count_responses(port, host) for host in (1, 1, 1, 1, 2)] == [1, 1, 1, 0, 1]
 
 
-def test_who_waits_and_is_evicted_leaves_nothing_behind() -> None:
+def test_evicted_long_poll_connection_releases_its_handler() -> None:
     with serving() as (files, port):
-        for host in range(1, 10 * ROOM):
+        for host in range(1, 10 * MAX_CONNECTIONS):
             call(port, host, b"GET /head.json HTTP/1.1\r\nHost: x\r\n\r\n").close()
-            assert answers(port, host) == 1
-        assert files.waiting <= ROOM
+            assert count_responses(port, host) == 1
+        assert files.waiting <= MAX_CONNECTIONS

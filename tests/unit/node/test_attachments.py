@@ -1,4 +1,4 @@
-"""Evidence is not signed itself: a voter that strips, swaps or withholds it gains nothing (PROTOCOL.md §16)."""
+"""Tests that a voter gains nothing by stripping, swapping or withholding evidence attachments (PROTOCOL.md §16)."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 Tamper = Callable[[Any], Any]
 EVIDENCE = Disclosure(Raw(b'{"score":0.97}'), "5a" * 16)
 TAMPERS: dict[str, Tamper] = {
-    "stripped": lambda whole: replace(whole, attachments=()),
-    "swapped": lambda whole: replace(whole, attachments=(replace(EVIDENCE, evidence=Raw(b'{"score":0.01}')),)),
-    "padded": lambda whole: replace(whole, attachments=(EVIDENCE,) * 2),
+    "stripped": lambda original: replace(original, attachments=()),
+    "swapped": lambda original: replace(original, attachments=(replace(EVIDENCE, evidence=Raw(b'{"score":0.01}')),)),
+    "padded": lambda original: replace(original, attachments=(EVIDENCE,) * 2),
 }
 tampering = pytest.mark.parametrize("tamper", TAMPERS.values(), ids=TAMPERS)
 
@@ -60,7 +60,7 @@ def proposed(world: Any, *commands: Any) -> Proposed:
 
 
 @tampering
-def test_a_tampered_offer_neither_waits_nor_spoils_the_whole_one(tamper: Tamper) -> None:
+def test_offer_with_tampered_evidence_is_rejected_and_original_still_commits(tamper: Tamper) -> None:
     world = SmallWorld()
     offer = CommandOffer.of(command_of(world), overdue=True)
     now_ms = world.host(0).local_ms()
@@ -71,25 +71,27 @@ def test_a_tampered_offer_neither_waits_nor_spoils_the_whole_one(tamper: Tamper)
             assert core.replica.pending_count == waiting
             core.receive("m3", offer, now_ms)
     world.until(lambda: all(host.store.disclosures.get(1) == EVIDENCE for host in world.hosts.values()))
-    assert [(core.replica.view, core.replica.suspected) for core in world.cores] == [(0, "")] * 4
+    assert [(core.replica.view, core.replica.suspicion_reason) for core in world.cores] == [(0, "")] * 4
 
 
 @tampering
-def test_a_tampered_agenda_gets_no_vote_and_a_tampered_block_no_prepare(tamper: Tamper) -> None:
+def test_agenda_and_block_with_tampered_evidence_are_rejected(tamper: Tamper) -> None:
     world = SmallWorld()
     command = command_of(world)
     now_ms = world.host(0).local_ms()
     message = proposed(world, command)
-    for core in (world.core(1), world.core(3)):  # m3 knows the right text, and has executed the block
+    for core in (world.core(1), world.core(3)):  # m3 has the correct evidence and has executed the block.
         with pytest.raises(PeerError, match="attached"):
             core.receive("m0", Agenda(1, (tamper(CommandOffer.of(command)),)), now_ms)
         with pytest.raises(PeerError, match="attached"):
             core.receive("m0", replace(message, block=tamper(message.block)), now_ms)
-        assert (core.questions(), core.replica.sign_state.prepare) == ([], None)
+        assert (core.take_policy_requests(), core.replica.hard_state.prepare) == ([], None)
 
 
-def test_attachments_count_towards_the_size_of_a_block() -> None:
-    """A larger block could be locked, and not fit into the message by which the next coordinator carries it on."""
+def test_block_whose_attachments_exceed_size_limit_is_rejected() -> None:
+    """An oversized block could be locked, and then not fit into the message with which the next coordinator proposes
+    it.
+    """
     world = SmallWorld()
     large = replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
     commands = [command_of(world, large, f"r{number}") for number in range(MAX_BLOCK_BYTES // 60_000 + 1)]
@@ -98,64 +100,64 @@ def test_attachments_count_towards_the_size_of_a_block() -> None:
 
 
 @tampering
-def test_a_locked_block_is_carried_on_whole_whoever_answers_first(tamper: Tamper) -> None:
+def test_locked_block_keeps_its_evidence_across_view_change_despite_tampered_copy(tamper: Tamper) -> None:
     world = SmallWorld(faulty=(Faulty(0, ()),))
     message = proposed(world, command_of(world))
     now_ms = world.host(0).local_ms()
     world.host(0).vanish()
-    for place in (2, 3):
-        world.host(place).receive("m0", message)
+    for index in (2, 3):
+        world.host(index).receive("m0", message)
     world.pass_ms(20)
     record = Prepare(world.genesis.cluster, 0, 0, 1, message.block.hash)
     lock = QuorumCertificate(
         record, {name: Signed.by(name, world.keys[name], record).signature for name in ("m0", "m2", "m3")}
     )
     world.host(2).receive("m0", lock)
-    world.core(1).receive("m0", lock, now_ms + 20)  # the next coordinator has not seen the block, and asks for it
+    world.core(1).receive("m0", lock, now_ms + 20)  # The next coordinator lacks the block and requests it.
     with pytest.raises(PeerError, match="attached"):
         world.core(1).receive("m0", tamper(message.block), now_ms + 20)
     world.pass_ms(20)
-    world.host(2).reboot()  # from here on, the text is on disk only
+    world.host(2).reboot()  # From here on, the evidence exists only on disk.
     world.host(3).reboot()
-    world.until(lambda: all(world.host(place).store.disclosures.get(1) == EVIDENCE for place in (1, 2, 3)))
+    world.until(lambda: all(world.host(index).store.disclosures.get(1) == EVIDENCE for index in (1, 2, 3)))
     block, certificate = world.host(1).store.block(1)
     assert (block.hash, certificate and certificate.record.view) == (message.block.hash, 1)
 
 
 @tampering
-def test_what_one_peer_withholds_is_fetched_from_another_before_the_policy_is_asked(tamper: Tamper) -> None:
+def test_evidence_withheld_by_one_peer_is_fetched_from_another_before_policy_runs(tamper: Tamper) -> None:
     world: Any = SmallWorld(window_ms=0)
     late = world.host(3)
-    asked = list[str]()
-    others = [world.host(place) for place in range(3)]
+    evaluated = list[str]()
+    others = [world.host(index) for index in range(3)]
     late.stop()
-    late._decide = lambda _core, digest, _target: asked.append(digest)
+    late._decide = lambda _core, digest, _target: evaluated.append(digest)
     for host in others:
         host._decide = lambda *_: None  # the proposal stays open
-        host.serve = lambda height, serve=host.serve: ([(tamper(one), proof) for one, proof in serve(height)[0]], 1)
+        host.serve = lambda height, serve=host.serve: ([(tamper(block), proof) for block, proof in serve(height)[0]], 1)
     world.propose()
     world.until(lambda: all(host.told_height for host in others))
     late.restart()
     world.until(lambda: late.told_height == 1)
     late.reboot()
-    assert (late.store.disclosures.get(1), asked) == (None, [])
+    assert (late.store.disclosures.get(1), evaluated) == (None, [])
     others[1].serve = lambda _height: ([], 0)
     del others[2].serve
-    world.until(lambda: bool(asked), within_ms=5_000)
+    world.until(lambda: bool(evaluated), within_ms=5_000)
     assert late.store.disclosures.get(1) == others[0].store.disclosures.get(1)
 
 
-def grow_old(world: SmallWorld, *places: int) -> None:
-    for place in places:
-        world.host(place).clock_step_ms += world.genesis.epoch.rules.evidence_days * DAY_MS + FIRST_PASS_MS
+def pass_retention_period(world: SmallWorld, *places: int) -> None:
+    for index in places:
+        world.host(index).clock_step_ms += world.genesis.epoch.rules.evidence_retention_days * DAY_MS + FIRST_PASS_MS
 
 
-def test_an_idle_cluster_erases_and_a_new_disk_catches_up_without_the_text() -> None:
+def test_idle_cluster_erases_expired_evidence_and_wiped_node_still_catches_up() -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
     assert all(host.store.disclosures.get(1) for host in world.hosts.values())
-    grow_old(world, 0, 1, 2, 3)
+    pass_retention_period(world, 0, 1, 2, 3)
     world.until(lambda: not any(host.store.disclosures.get(1) for host in world.hosts.values()))
     assert not any(b'"score"' in host.disk.serialize() for host in world.hosts.values())
     world.host(3).wipe()
@@ -167,11 +169,11 @@ def test_an_idle_cluster_erases_and_a_new_disk_catches_up_without_the_text() -> 
 
 
 @pytest.mark.parametrize(("ahead", "erased"), [(["m0"], [1]), (["m0", "m1"], [])])
-def test_nothing_is_erased_by_rules_that_a_correct_voter_says_are_over(ahead: list[str], erased: list[int]) -> None:
+def test_expired_evidence_is_kept_while_enough_peers_report_a_newer_epoch(ahead: list[str], erased: list[int]) -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
-    grow_old(world, 3)
+    pass_retention_period(world, 3)
     core = world.core(3)
     now_ms = world.host(3).local_ms()
     for voter in ahead:
@@ -179,27 +181,27 @@ def test_nothing_is_erased_by_rules_that_a_correct_voter_says_are_over(ahead: li
     assert core.ready(now_ms).write.erased == erased
 
 
-def test_a_request_on_record_is_recognised_under_another_salt() -> None:
+def test_committed_request_retried_with_another_salt_is_a_duplicate() -> None:
     world = SmallWorld()
     answers = list[Outcome]()
 
-    def ask(place: int, evidence: Disclosure) -> tuple[str, str]:
-        proposal = proposal_of(world, f"m{place}", evidence)
-        world.host(place).put(lambda core, _: core.propose(lambda _, told: answers.append(told), proposal, evidence))
+    def propose(index: int, evidence: Disclosure) -> tuple[str, str]:
+        proposal = proposal_of(world, f"m{index}", evidence)
+        world.host(index).put(lambda core, _: core.propose(lambda _, reply: answers.append(reply), proposal, evidence))
         world.until(lambda: bool(answers) and all(host.told_height for host in world.hosts.values()))
         return answers[0].proposal_id, answers.pop().reason
 
-    assert ask(1, EVIDENCE) == ("prop-0001", "")
-    assert [ask(place, replace(EVIDENCE, salt="00" * 16)) for place in (1, 2)] == [("prop-0001", "DUPLICATE")] * 2
-    assert ask(1, replace(EVIDENCE, evidence=Raw(b'{"a":1}'))) == ("prop-0001", "REQUEST_ID_REUSED")
+    assert propose(1, EVIDENCE) == ("prop-0001", "")
+    assert [propose(index, replace(EVIDENCE, salt="00" * 16)) for index in (1, 2)] == [("prop-0001", "DUPLICATE")] * 2
+    assert propose(1, replace(EVIDENCE, evidence=Raw(b'{"a":1}'))) == ("prop-0001", "REQUEST_ID_REUSED")
 
 
-def test_batches_for_which_an_agenda_has_no_room_are_decided_all_the_same() -> None:
+def test_batches_that_do_not_fit_into_the_agenda_are_still_decided() -> None:
     world = SmallWorld()
-    for place in (0, 1, 2, 3) * 3:
-        world.ask(world.host(place), "quarantine", "agent-7", b'{"a":"%b"}' % (b"x" * 60_000))
+    for index in (0, 1, 2, 3) * 3:
+        world.ask(world.host(index), "quarantine", "agent-7", b'{"a":"%b"}' % (b"x" * 60_000))
     world.until(lambda: all(host.store.counts.decisions.total() == 12 for host in world.hosts.values()), 1_000)
     large = replace(EVIDENCE, evidence=Raw(b'{"a":"%b"}' % (b"x" * 60_000)))
     batches = [*(command_of(world, large, f"r{number}") for number in range(5)), command_of(world)]
-    shown = tuple(map(CommandOffer.of, (*batches[:4], batches[-1])))
-    assert read_message(encode(Agenda.of(1, batches))) == Agenda(1, shown)
+    offers = tuple(map(CommandOffer.of, (*batches[:4], batches[-1])))
+    assert read_message(encode(Agenda.of(1, batches))) == Agenda(1, offers)

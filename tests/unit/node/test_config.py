@@ -1,8 +1,10 @@
-"""config.toml: what is accepted, what is refused and how clearly, and that what is written is read back."""
+"""Tests of parsing, validating and writing a node's config.toml."""
 
 from __future__ import annotations
 
 import dataclasses
+import inspect
+import re
 from pathlib import Path
 from typing import Any
 
@@ -19,25 +21,27 @@ from replication.node.config import (
     LogSettings,
     MonitoringSettings,
     NodeConfig,
-    Timing,
+    PermitSettings,
+    StatusListSettings,
+    TimingSettings,
     format_config,
     parse_config,
     read_config,
     write_config,
 )
-from replication.policy.settings import PolicySettings
+from replication.policy.settings import PolicyKind, PolicySettings
 
 HEAD = 'id = "node-1"\nlisten = "127.0.0.1:7001"\n'
 FULL = """
 id = "node-1"
 listen = "127.0.0.1:7001"
-may_vote = ["alice", "pager.2"]
+vote_allowlist = ["alice", "pager.2"]
 [policy]
 kind = "cel"
 file = "policy.cel.toml"
 [timing]
 idle_timeout_ms = 1000
-repeat_ms = 100
+retransmit_ms = 100
 [log]
 level = "debug"
 [peers]
@@ -46,34 +50,34 @@ level = "debug"
 """
 
 
-def test_full() -> None:
+def test_parse_config_with_all_tables_returns_their_values() -> None:
     assert parse_config(FULL, "x") == NodeConfig(
         id="node-1",
         listen="127.0.0.1:7001",
-        policy=PolicySettings("cel", file="policy.cel.toml"),
-        timing=Timing(1000, 100),
+        policy=PolicySettings(PolicyKind.CEL, file="policy.cel.toml"),
+        timing=TimingSettings(1000, 100),
         log=LogSettings("debug"),
         peers={"node-2": "voter-2.example.net:7002", "node.3": "[2001:db8::1]:7003"},
-        may_vote=("alice", "pager.2"),
+        vote_allowlist=("alice", "pager.2"),
     )
 
 
-def test_defaults() -> None:
+def test_parse_config_with_only_required_keys_uses_defaults() -> None:
     config = parse_config(HEAD, "x")
     assert config == NodeConfig("node-1", "127.0.0.1:7001")
-    assert config.policy == PolicySettings("manual", None, None)
+    assert config.policy == PolicySettings(PolicyKind.MANUAL, None, None)
     assert dataclasses.astuple(config.timing) == (800, 200)
     assert (config.log, dict(config.peers)) == (LogSettings("info", "text"), {})
 
 
-def test_frozen() -> None:
+def test_node_config_is_immutable() -> None:
     config = parse_config(FULL, "x")
     with pytest.raises(dataclasses.FrozenInstanceError):
         config.id = "node-2"  # type: ignore[misc]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "fragment"),
     [
         ("id = ", "is not valid TOML"),
         ("a = " + "[" * 5000 + "]" * 5000, "is not valid TOML"),
@@ -87,13 +91,13 @@ def test_frozen() -> None:
         (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is not legal: a name is 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "`listn` is not known; known are id, joins, status_list, listen, log, may_vote, monitoring, peers, "
+            "`listn` is not known; known are id, join_existing, status_list, listen, log, vote_allowlist, monitoring, peers, "
             "permits, policy",
         ),
         ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
-        ("may_vote = 'alice'\n" + HEAD, "got `str` - at `may_vote`"),
-        ("may_vote = [1]\n" + HEAD, "got `int` - at `may_vote"),
-        ("may_vote = ['a b']\n" + HEAD, "may_vote = 'a b' is not legal"),
+        ("vote_allowlist = 'alice'\n" + HEAD, "got `str` - at `vote_allowlist`"),
+        ("vote_allowlist = [1]\n" + HEAD, "got `int` - at `vote_allowlist"),
+        ("vote_allowlist = ['a b']\n" + HEAD, "vote_allowlist = 'a b' is not legal"),
         (HEAD + "[[timing]]\n", "got `array` - at `timing`"),
         ("peers = 1\n" + HEAD, "got `int` - at `peers`"),
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
@@ -127,15 +131,15 @@ def test_frozen() -> None:
         ('id = "node-1"\nlisten = "7001"\n', "listen = '7001' is not legal: it must be host:port"),
     ],
 )
-def test_refused(text: str, said: str) -> None:
+def test_parse_config_with_invalid_text_names_the_file_and_the_problem(text: str, fragment: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_config(text, "node_dir/config.toml")
     assert str(caught.value).startswith("node_dir/config.toml")
-    assert said in str(caught.value)
+    assert fragment in str(caught.value)
 
 
 @pytest.mark.parametrize("name", TIMING_RANGES)
-def test_timing_ranges(name: str) -> None:
+def test_timing_key_accepts_only_integers_in_its_range(name: str) -> None:
     low, high = TIMING_RANGES[name]
     for value in (low, high):
         assert getattr(parse_config(f"{HEAD}[timing]\n{name} = {value}\n", "x").timing, name) == value
@@ -148,8 +152,24 @@ def test_timing_ranges(name: str) -> None:
             parse_config(f"{HEAD}[timing]\n{name} = {wrong}\n", "x")
 
 
-def test_every_timing_has_a_range() -> None:
-    assert {each.name for each in dataclasses.fields(Timing)} == TIMING_RANGES.keys()
+@pytest.mark.parametrize(
+    "settings_class", [NodeConfig, TimingSettings, PermitSettings, LogSettings, MonitoringSettings, StatusListSettings]
+)
+def test_every_config_key_has_a_docstring(settings_class: Any) -> None:
+    """The configuration reference is generated from these docstrings."""
+    source = inspect.getsource(settings_class)
+    for key in dataclasses.fields(settings_class):
+        assert re.search(rf'^    {key.name}: .*\n    """', source, re.MULTILINE), key.name
+
+
+def test_format_config_comments_tables_with_their_docstrings() -> None:
+    text = format_config(NodeConfig("node-1", "a:1"))
+    assert "\n[timing] # Timeouts of the ordering protocol" in text
+    assert '\nlisten = "a:1"\n' in text
+
+
+def test_timing_ranges_cover_every_timing_key() -> None:
+    assert {item.name for item in dataclasses.fields(TimingSettings)} == TIMING_RANGES.keys()
 
 
 @pytest.mark.parametrize(
@@ -162,7 +182,7 @@ def test_every_timing_has_a_range() -> None:
         ("0.0.0.0:80", ("0.0.0.0", 80)),
     ],
 )
-def test_addresses(address: str, expected: tuple[str, int]) -> None:
+def test_split_address_with_valid_address_returns_host_and_port(address: str, expected: tuple[str, int]) -> None:
     assert split_address(address) == expected
 
 
@@ -196,17 +216,17 @@ def test_addresses(address: str, expected: tuple[str, int]) -> None:
         *("a" * 64 + ":1", ".".join(["a" * 60] * 5) + ":1", None, 7001, b"host:1"),
     ],
 )
-def test_bad_addresses(address: Any) -> None:
+def test_split_address_with_invalid_address_raises(address: Any) -> None:
     with pytest.raises(ValueError, match="host:port"):
         split_address(address)
 
 
-def test_error_is_the_operators() -> None:
+def test_config_error_is_an_operator_error_with_a_stable_code() -> None:
     assert issubclass(ConfigError, OperatorError)
     assert ConfigError.reason == "CONFIG_INVALID"
 
 
-def test_unreadable_files(tmp_path: Path) -> None:
+def test_read_config_with_unreadable_file_raises_config_error(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     with pytest.raises(ConfigError, match="cannot be read: No such file"):
         read_config(path)
@@ -220,7 +240,7 @@ def test_unreadable_files(tmp_path: Path) -> None:
         read_config(tmp_path)
 
 
-def test_message_is_short_whatever_the_value() -> None:
+def test_config_error_with_huge_value_has_a_short_message() -> None:
     with pytest.raises(ConfigError) as caught:
         parse_config(f'id = "{"x" * 100_000}"\nlisten = "a:1"\n', "x")
     assert len(str(caught.value)) < 400
@@ -231,7 +251,7 @@ def test_message_is_short_whatever_the_value() -> None:
 ids = st.from_regex(r"[A-Za-z0-9_-]{1,64}", fullmatch=True)
 addresses = st.builds("{}:{}".format, st.sampled_from(["10.0.0.7", "a.example", "[::1]"]), st.integers(1, 65535))
 texts = st.text(min_size=1).filter(str.isprintable)
-timings = st.builds(Timing, **{name: st.integers(*limits) for name, limits in TIMING_RANGES.items()})
+timings = st.builds(TimingSettings, **{name: st.integers(*limits) for name, limits in TIMING_RANGES.items()})
 settings = st.one_of(
     st.just(PolicySettings()),
     st.builds(PolicySettings, st.just("cel"), file=texts),
@@ -250,38 +270,38 @@ settings = st.one_of(
     ),
     st.none() | st.lists(ids).map(tuple),
 )
-def test_what_is_written_is_read_back(
+def test_formatted_config_parses_to_the_same_config(
     voter: str,
     listen: str,
     policy: PolicySettings,
-    timing: Timing,
+    timing: TimingSettings,
     level: str,
     peers: dict[str, str],
-    may_vote: tuple[str, ...] | None,
+    vote_allowlist: tuple[str, ...] | None,
 ) -> None:
     peers.pop(voter, None)
-    config = NodeConfig(voter, listen, policy, timing, LogSettings(level), peers, may_vote=may_vote)
+    config = NodeConfig(voter, listen, policy, timing, LogSettings(level), peers, vote_allowlist=vote_allowlist)
     assert parse_config(format_config(config), "x") == config
 
 
-def test_write_config(tmp_path: Path) -> None:
+def test_write_config_replaces_the_file_and_leaves_no_temporary_files(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
-    first = NodeConfig("node-1", "127.0.0.1:7001", PolicySettings("cel", file='a "b"\\cé🙄.toml'))
+    first = NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, file='a "b"\\cé🙄.toml'))
     second = NodeConfig("node-1", "127.0.0.1:7002", peers={"node-2": "[::1]:7"}, log=LogSettings(format="json"))
-    third = NodeConfig("node-1", "127.0.0.1:7003", joins=True)
+    third = NodeConfig("node-1", "127.0.0.1:7003", join_existing=True)
     for config in (first, second, third):
         write_config(path, config)
         assert read_config(path) == config
-    assert [each.name for each in tmp_path.iterdir()] == ["config.toml"]
+    assert [item.name for item in tmp_path.iterdir()] == ["config.toml"]
 
 
-def test_an_illegal_configuration_cannot_be_made() -> None:
+def test_settings_constructor_with_invalid_value_raises_config_error() -> None:
     for make in (
         lambda: NodeConfig("node 1", "a:1"),
         lambda: NodeConfig("node-1", "a"),
-        lambda: PolicySettings("cel"),
-        lambda: PolicySettings("cel", file="\ud800"),
-        lambda: Timing(repeat_ms=-1),
+        lambda: PolicySettings(PolicyKind.CEL),
+        lambda: PolicySettings(PolicyKind.CEL, file="\ud800"),
+        lambda: TimingSettings(retransmit_ms=-1),
         lambda: LogSettings("loud"),
         lambda: MonitoringSettings("9101"),
         lambda: NodeConfig("node-1", "a:1", peers={"node-1": "a:2"}),
@@ -290,6 +310,6 @@ def test_an_illegal_configuration_cannot_be_made() -> None:
             make()
 
 
-def test_write_config_without_a_directory(tmp_path: Path) -> None:
+def test_write_config_into_missing_directory_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="could not be written"):
         write_config(tmp_path / "absent" / "config.toml", NodeConfig("node-1", "a:1"))

@@ -1,4 +1,4 @@
-"""Request ids: what happens once, what is joined, and what is forgotten."""
+"""Tests of the cache that deduplicates writes by request ID."""
 
 from __future__ import annotations
 
@@ -9,78 +9,78 @@ import pytest
 
 from replication.node import quotas
 from replication.node.rpc.client_service import IdempotencyCache
-from replication.node.rpc.status import RefusedError
+from replication.node.rpc.status import RequestRejectedError
 
 
 class Work:
-    """Something that takes until it is told, and counts how often it is done."""
+    """A fake write that counts its runs and finishes when `go` is set."""
 
     def __init__(self) -> None:
-        self.begun = 0
+        self.started = 0
         self.go = asyncio.Event()
 
     async def __call__(self) -> int:
-        self.begun += 1
-        number = self.begun
+        self.started += 1
+        number = self.started
         await self.go.wait()
         return number
 
 
-def knows(retries: IdempotencyCache[int], request_id: str) -> bool:
-    """Whether a request with this id is under way or remembered."""
-    request = retries._callers[quotas.CALLER.get().name].get(request_id)
+def is_cached(cache: IdempotencyCache[int], request_id: str) -> bool:
+    """Return whether a request with the given ID is pending or cached."""
+    request = cache._callers[quotas.CALLER.get().name].get(request_id)
     return request is not None and not request.has_failed
 
 
-def test_a_repetition_joins_and_later_gets_the_first_result() -> None:
+def test_retry_with_same_request_id_returns_the_first_result() -> None:
     async def run() -> None:
-        retries = IdempotencyCache[int]()
+        cache = IdempotencyCache[int]()
         work = Work()
-        calls = [asyncio.ensure_future(retries.once("a", ("x", 1), work)) for _ in range(3)]
+        calls = [asyncio.ensure_future(cache.run_once("a", ("x", 1), work)) for _ in range(3)]
         await asyncio.sleep(0)
         work.go.set()
         assert await asyncio.gather(*calls) == [1, 1, 1]
-        assert await retries.once("a", ("x", 1), work) == 1
-        assert await retries.once("b", ("x", 1), work) == 2
-        with pytest.raises(RefusedError) as reused:
-            await retries.once("a", ("x", 2), work)
+        assert await cache.run_once("a", ("x", 1), work) == 1
+        assert await cache.run_once("b", ("x", 1), work) == 2
+        with pytest.raises(RequestRejectedError) as reused:
+            await cache.run_once("a", ("x", 2), work)
         assert reused.value.reason == "REQUEST_ID_REUSED"
-        assert work.begun == 2
+        assert work.started == 2
 
     asyncio.run(run())
 
 
-def test_content_is_told_apart_by_every_part() -> None:
+def test_request_id_reused_with_differently_split_content_is_rejected() -> None:
     async def run() -> None:
-        retries = IdempotencyCache[int]()
+        cache = IdempotencyCache[int]()
         work = Work()
         work.go.set()
-        await retries.once("a", ("x", "yz"), work)
-        with pytest.raises(RefusedError):
-            await retries.once("a", ("xy", "z"), work)
+        await cache.run_once("a", ("x", "yz"), work)
+        with pytest.raises(RequestRejectedError):
+            await cache.run_once("a", ("xy", "z"), work)
 
     asyncio.run(run())
 
 
-def test_a_caller_that_leaves_stops_nothing() -> None:
+def test_canceled_call_does_not_cancel_the_write() -> None:
     async def run() -> None:
-        retries = IdempotencyCache[int]()
+        cache = IdempotencyCache[int]()
         work = Work()
-        call = asyncio.ensure_future(retries.once("a", (), work))
+        call = asyncio.ensure_future(cache.run_once("a", (), work))
         await asyncio.sleep(0)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
         work.go.set()
-        assert await retries.once("a", (), work) == 1
-        assert work.begun == 1
+        assert await cache.run_once("a", (), work) == 1
+        assert work.started == 1
 
     asyncio.run(run())
 
 
-def test_a_failure_may_be_tried_again() -> None:
+def test_failed_write_can_be_retried_with_the_same_request_id() -> None:
     async def run() -> None:
-        retries = IdempotencyCache[int]()
+        cache = IdempotencyCache[int]()
         results: list[Any] = [ValueError("first"), 7]
 
         async def work() -> int:
@@ -90,47 +90,47 @@ def test_a_failure_may_be_tried_again() -> None:
             return int(result)
 
         with pytest.raises(ValueError, match="first"):
-            await retries.once("a", (), work)
-        assert not knows(retries, "a")
-        assert await retries.once("a", (), work) == 7
-        assert knows(retries, "a")
+            await cache.run_once("a", (), work)
+        assert not is_cached(cache, "a")
+        assert await cache.run_once("a", (), work) == 7
+        assert is_cached(cache, "a")
 
     asyncio.run(run())
 
 
-def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "WRITES_REMEMBERED", 6)
-    monkeypatch.setattr(quotas, "WRITES_UNDER_WAY", 2)
+def test_idempotency_cache_limits_finished_and_pending_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "MAX_CACHED_WRITES", 6)
+    monkeypatch.setattr(quotas, "MAX_PENDING_WRITES", 2)
 
     async def run() -> None:
-        retries = IdempotencyCache[int]()
+        cache = IdempotencyCache[int]()
         done = Work()
         slow = Work()
         done.go.set()
-        first = asyncio.ensure_future(retries.once("slow", (), slow))
+        first = asyncio.ensure_future(cache.run_once("slow", (), slow))
         for number in range(10):
-            await retries.once(str(number), (), done)
-            known = [old for old in range(number + 1) if knows(retries, str(old))]
+            await cache.run_once(str(number), (), done)
+            known = [old for old in range(number + 1) if is_cached(cache, str(old))]
             assert known == list(range(max(0, number - 5), number + 1))
-        assert knows(retries, "slow"), "what is under way is never forgotten"
-        second = asyncio.ensure_future(retries.once("slow-2", (), slow))
+        assert is_cached(cache, "slow"), "a pending request is never evicted"
+        second = asyncio.ensure_future(cache.run_once("slow-2", (), slow))
         await asyncio.sleep(0)
-        with pytest.raises(RefusedError) as refused:
-            await retries.once("slow-3", (), slow)
-        assert refused.value.reason == "TOO_MANY_PENDING"
+        with pytest.raises(RequestRejectedError) as caught:
+            await cache.run_once("slow-3", (), slow)
+        assert caught.value.reason == "TOO_MANY_PENDING"
         slow.go.set()
         await asyncio.gather(first, second)
 
     asyncio.run(run())
 
 
-def test_callers_have_ids_and_room_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One operator kept all others from writing, and had what they sent forgotten."""
-    monkeypatch.setattr(quotas, "WRITES_REMEMBERED", 3)
-    monkeypatch.setattr(quotas, "WRITE_BYTES_UNDER_WAY", 100)
+def test_idempotency_cache_keeps_ids_and_limits_separate_per_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One operator must not be able to block other callers' writes or evict their results."""
+    monkeypatch.setattr(quotas, "MAX_CACHED_WRITES", 3)
+    monkeypatch.setattr(quotas, "MAX_PENDING_WRITE_BYTES", 100)
 
     async def run() -> None:
-        retries = IdempotencyCache[int]()
+        cache = IdempotencyCache[int]()
         done = Work()
         slow = Work()
         done.go.set()
@@ -138,7 +138,7 @@ def test_callers_have_ids_and_room_of_their_own(monkeypatch: pytest.MonkeyPatch)
         def called_by(name: str, request_id: str, content: str, work: Work) -> asyncio.Task[int]:
             async def call() -> int:
                 quotas.CALLER.set(quotas.Account(name))
-                return await retries.once(request_id, (content,), work)
+                return await cache.run_once(request_id, (content,), work)
 
             return asyncio.ensure_future(call())
 
@@ -146,13 +146,13 @@ def test_callers_have_ids_and_room_of_their_own(monkeypatch: pytest.MonkeyPatch)
         for number in range(10):
             await called_by("greedy", str(number), "y", done)
         large = called_by("greedy", "large", 100 * "y", slow)
-        with pytest.raises(RefusedError) as refused:
+        with pytest.raises(RequestRejectedError) as caught:
             await called_by("greedy", "more", "y", done)
-        assert refused.value.reason == "TOO_MANY_PENDING"
+        assert caught.value.reason == "TOO_MANY_PENDING"
         assert await called_by("honest", "b", "x", done) > first
         assert await called_by("honest", "a", "x", done) == first, "the first result is still known"
         slow.go.set()
         await large
-        assert await called_by("greedy", "a", "other", done) != first, "an id is its caller's own"
+        assert await called_by("greedy", "a", "other", done) != first, "request IDs are scoped to the caller"
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""What a voter says by its policy."""
+"""Tests of how the local voter casts, stores and retransmits votes."""
 
 from __future__ import annotations
 
@@ -12,44 +12,44 @@ from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
 from replication.ledger.admission import read_command
 from replication.ledger.validate import MAX_PROPOSAL_AGE_MS
-from replication.node.local_voter import PURGE_MS, LocalVoter, _Position
+from replication.node.core.local_voter import PURGE_INTERVAL_MS, LocalVoter, VoteState
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Remove, Replace, prove_possession
 from replication.schema.records import SignedBallot
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_a_policy_that_gives_no_reason_still_has_a_vote_where_rules_ask_for_one() -> None:
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(reason_required=True)))
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    voter.committed(book.block(book.batch(book.proposal())))
-    [proposal] = voter.questions
-    voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
+def test_policy_vote_without_reason_counts_when_rules_require_a_reason() -> None:
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(reason_required=True)))
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    voter.committed(ledger.block(ledger.batch(ledger.proposal())))
+    [proposal] = voter.policy_requests
+    voter.policy_voted(proposal.digest, VoteValue.APPROVE, "", ledger.now_ms)
     ballot = voter.ballot()
     assert ballot is not None
-    [[outcome]] = book.block(ballot.body).outcomes.values()
+    [[outcome]] = ledger.block(ballot.body).outcomes.values()
     assert outcome.accepted
     assert not outcome.reason
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_a_request_that_comes_again_takes_back_no_later_vote() -> None:
-    """Though the node was started anew since, and votes may change."""
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
-    proposal = book.proposal()
+def test_manual_vote_retried_after_restart_does_not_undo_later_vote() -> None:
+    """The request ID must survive a restart, even if the voting rules allow vote changes."""
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    proposal = ledger.proposal()
     disk = dict[str, bytes | None]()
-    book.block(book.batch(proposal))
+    ledger.block(ledger.batch(proposal))
 
     def vote(value: VoteValue, request: str) -> str:
-        voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False)
-        voter.restore(said for said in disk.values() if said is not None)
-        outcome = voter.cast(proposal.digest, value, "by hand", book.now_ms, request)
+        voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=False)
+        voter.restore(stored_vote for stored_vote in disk.values() if stored_vote is not None)
+        outcome = voter.cast(proposal.digest, value, "manual", ledger.now_ms, request)
         assert outcome is None or outcome.accepted
         disk.update(voter.writes)
         ballot = voter.ballot()
         if ballot is not None:
-            voter.committed(book.block(ballot.body))
-        return book.application.state.open[proposal.digest].votes["m2"].vote.value
+            voter.committed(ledger.block(ballot.body))
+        return ledger.application.state.open[proposal.digest].votes["m2"].vote.value
 
     assert vote(VoteValue.APPROVE, "first") == "approve"
     assert vote(VoteValue.REJECT, "second") == "reject"
@@ -58,15 +58,15 @@ def test_a_request_that_comes_again_takes_back_no_later_vote() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_votes_that_do_not_fit_into_one_ballot_come_in_several() -> None:
-    """A voter that proposes much at once has the others say much at once."""
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
+def test_votes_exceeding_ballot_size_are_split_into_several_ballots() -> None:
+    """A large burst of proposals from one voter causes a large burst of votes from the others."""
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
     for _ in range(2):
-        proposals = (book.proposal(target=f"agent-{number}") for number in range(250))
-        voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
-    for proposal in voter.questions:
-        voter.chosen(proposal.digest, VoteValue.APPROVE, "x" * 1_000, book.now_ms)
+        proposals = (ledger.proposal(target=f"agent-{number}") for number in range(250))
+        voter.on_agenda(read_command(encode(ledger.batch(*proposals))), ledger.now_ms)
+    for proposal in voter.policy_requests:
+        voter.policy_voted(proposal.digest, VoteValue.APPROVE, "x" * 1_000, ledger.now_ms)
     sizes = []
     while (ballot := voter.ballot()) is not None:
         assert len(ballot.raw) <= MAX_COMMAND_BYTES
@@ -76,199 +76,199 @@ def test_votes_that_do_not_fit_into_one_ballot_come_in_several() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_a_changed_vote_counts_under_a_new_key_too() -> None:
-    """The record counts the votes of a key, and knows none of the new one."""
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
-    proposal = book.proposal()
-    book.block(book.batch(proposal))
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False)
+def test_changed_vote_after_key_replacement_is_counted() -> None:
+    """The ledger counts revisions per key, so the vote restarts at revision 0."""
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    proposal = ledger.proposal()
+    ledger.block(ledger.batch(proposal))
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=False)
     for value in (VoteValue.REJECT, VoteValue.APPROVE):
-        assert voter.cast(proposal.digest, value, "by hand", book.now_ms) is None
+        assert voter.cast(proposal.digest, value, "manual", ledger.now_ms) is None
         ballot = voter.ballot()
         assert ballot is not None
-        voter.committed(book.block(ballot.body))
-    new = book.voter("x1")
-    possession = prove_possession(book.keys["x1"], "m2", book.genesis.nonce)
-    book.change(Replace("m2", replace(new, id="m2", possession=possession)))
-    assert not book.application.state.open[proposal.digest].votes
-    heir = LocalVoter("m2", book.keys["x1"], book.application, has_policy=False)
-    heir.restore(said for said in voter.writes.values() if said is not None)
-    ballot = heir.ballot()
+        voter.committed(ledger.block(ballot.body))
+    new = ledger.voter("x1")
+    possession = prove_possession(ledger.keys["x1"], "m2", ledger.genesis.nonce)
+    ledger.change(Replace("m2", replace(new, id="m2", possession=possession)))
+    assert not ledger.application.state.open[proposal.digest].votes
+    successor = LocalVoter("m2", ledger.keys["x1"], ledger.application, has_policy=False)
+    successor.restore(stored_vote for stored_vote in voter.writes.values() if stored_vote is not None)
+    ballot = successor.ballot()
     assert ballot is not None
-    book.block(ballot.body)
-    assert book.application.state.open[proposal.digest].votes["m2"].vote.value == "approve"
+    ledger.block(ballot.body)
+    assert ledger.application.state.open[proposal.digest].votes["m2"].vote.value == "approve"
 
 
-def many_seen(book: LedgerBuilder, voter: LocalVoter, who: str, count: int) -> None:
-    """A voter shows proposals that are not on record, and the policy approves of what it is asked about."""
-    batch = book.batch(*(book.proposal(by=who, target=f"agent-{number}") for number in range(count)))
-    voter.seen(read_command(encode(batch)), book.now_ms)
-    for proposal in voter.questions:
-        voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
-    voter.questions.clear()
+def announce_proposals(ledger: LedgerBuilder, voter: LocalVoter, proposer: str, count: int) -> None:
+    """Put uncommitted proposals on the agenda, and approve each proposal that the voter passes to its policy."""
+    batch = ledger.batch(*(ledger.proposal(by=proposer, target=f"agent-{number}") for number in range(count)))
+    voter.on_agenda(read_command(encode(batch)), ledger.now_ms)
+    for proposal in voter.policy_requests:
+        voter.policy_voted(proposal.digest, VoteValue.APPROVE, "", ledger.now_ms)
+    voter.policy_requests.clear()
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_early_votes_leave_room_for_those_that_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.node.local_voter.MAX_EARLY_VOTES", 3)
-    monkeypatch.setattr("replication.node.local_voter.MAX_EARLY_VOTES_IN_ALL", 5)
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    for who in ("m1", "m3", "m4"):
-        many_seen(book, voter, who, 4)
+def test_early_votes_beyond_the_limits_are_not_cast(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.node.core.local_voter.MAX_EARLY_VOTES", 3)
+    monkeypatch.setattr("replication.node.core.local_voter.MAX_TOTAL_EARLY_VOTES", 5)
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    for proposer in ("m1", "m3", "m4"):
+        announce_proposals(ledger, voter, proposer, 4)
     ballot = voter.ballot()
     assert ballot is not None
     assert ballot.count == 5
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_ballot_of_early_votes_after_its_block_is_withdrawn() -> None:
-    """It can no longer count, and would take room in the pool."""
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    many_seen(book, voter, "m1", 2)
+def test_ballot_of_early_votes_that_missed_its_block_is_withdrawn() -> None:
+    """The ballot can no longer count, and would occupy space in the mempool."""
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    announce_proposals(ledger, voter, "m1", 2)
     ballot = voter.ballot()
     assert ballot is not None
-    assert voter.committed(book.block(book.batch(book.proposal(by="m4")))) == [ballot.digest]
+    assert voter.committed(ledger.block(ledger.batch(ledger.proposal(by="m4")))) == [ballot.digest]
     assert voter.ballot() is None
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_early_vote_on_a_proposal_that_never_comes_is_forgotten() -> None:
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    many_seen(book, voter, "m1", 1)
-    voter.committed(book.block(after_ms=MAX_PROPOSAL_AGE_MS - PURGE_MS))
+def test_early_vote_on_proposal_that_is_never_committed_is_purged() -> None:
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    announce_proposals(ledger, voter, "m1", 1)
+    voter.committed(ledger.block(after_ms=MAX_PROPOSAL_AGE_MS - PURGE_INTERVAL_MS))
     voter.purge()
     assert None not in voter.writes.values()
-    voter.committed(book.block(after_ms=PURGE_MS))
+    voter.committed(ledger.block(after_ms=PURGE_INTERVAL_MS))
     voter.purge()
     assert [*voter.writes.values()] == [None]
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_what_the_record_knows_better_is_not_said_again() -> None:
-    """A node that has lost its disk asks its policy once more; its old vote is on record."""
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
-    proposal = book.proposal()
-    book.block(book.batch(proposal), *book.votes(proposal, reject="m2"))
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
-    voter._known[proposal.digest] = _Position("m1", proposal.created_ms, is_open=True)
-    voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
+def test_policy_vote_with_earlier_vote_in_audit_log_is_not_sent() -> None:
+    """A node that has lost its disk evaluates its policy again, although its earlier vote is committed."""
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    proposal = ledger.proposal()
+    ledger.block(ledger.batch(proposal), *ledger.votes(proposal, reject="m2"))
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    voter.on_agenda(read_command(encode(ledger.batch(proposal))), ledger.now_ms)
+    voter._known[proposal.digest] = VoteState("m1", proposal.created_ms, is_open=True)
+    voter.policy_voted(proposal.digest, VoteValue.APPROVE, "", ledger.now_ms)
     assert (voter.ballot(), voter.has_ordinary_votes) == (None, False)
 
 
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("action", ["governance", "release"])
-def test_voter_with_a_release_or_change_on_the_agenda_casts_no_early_vote(action: str) -> None:
-    """The effect of these depends on their position in the audit log."""
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    batch = book.batch(book.proposal(action, "m4", evidence=Remove("m4")))
-    voter.seen(read_command(encode(batch)), book.now_ms)
-    assert not voter.questions
-    voter.committed(book.block(batch))
-    assert voter.questions == [*batch.proposals]
+def test_release_or_governance_proposal_on_agenda_gets_no_early_vote(action: str) -> None:
+    """The effect of such a proposal depends on its position in the audit log."""
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    batch = ledger.batch(ledger.proposal(action, "m4", evidence=Remove("m4")))
+    voter.on_agenda(read_command(encode(batch)), ledger.now_ms)
+    assert not voter.policy_requests
+    voter.committed(ledger.block(batch))
+    assert voter.policy_requests == [*batch.proposals]
 
 
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("early", list(VoteValue))
 def test_missed_early_vote_is_reconsidered_only_if_it_approved(early: VoteValue, *, restarts: bool) -> None:
-    """An old approval may be out of date. A coordinator must not get a second answer by dropping a rejection."""
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    batch = book.batch(book.proposal())
-    voter.seen(read_command(encode(batch)), book.now_ms)
-    voter.chosen(voter.questions.pop().digest, early, "first answer", book.now_ms)
+    """An old approval may be stale, but a coordinator must not get a second evaluation by dropping a rejection."""
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    batch = ledger.batch(ledger.proposal())
+    voter.on_agenda(read_command(encode(batch)), ledger.now_ms)
+    voter.policy_voted(voter.policy_requests.pop().digest, early, "first answer", ledger.now_ms)
     assert voter.ballot() is not None
-    voter.committed(book.block())
+    voter.committed(ledger.block())
     if restarts:
         stored = [raw for raw in voter.writes.values() if raw is not None]
-        voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
+        voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
         voter.restore(stored)
-    voter.seen(read_command(encode(batch)), book.now_ms)
-    assert (voter.questions, voter.ballot()) == ([], None), "a proposal gets one early vote"
+    voter.on_agenda(read_command(encode(batch)), ledger.now_ms)
+    assert (voter.policy_requests, voter.ballot()) == ([], None), "a proposal gets one early vote"
 
-    voter.committed(book.block(batch))
-    for proposal in voter.questions:
-        voter.chosen(proposal.digest, VoteValue.REJECT, "second answer", book.now_ms)
+    voter.committed(ledger.block(batch))
+    for proposal in voter.policy_requests:
+        voter.policy_voted(proposal.digest, VoteValue.REJECT, "second answer", ledger.now_ms)
     ballot = voter.ballot()
     assert ballot is not None
-    book.block(ballot.body)
-    vote = book.store.state.open[batch.proposals[0].digest].votes["m2"].vote
+    ledger.block(ballot.body)
+    vote = ledger.store.state.open[batch.proposals[0].digest].votes["m2"].vote
     expected = ("reject", "second answer") if early is VoteValue.APPROVE else (early.value, "first answer")
     assert (vote.value, vote.reason) == expected
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_nobody_uses_up_a_voters_share_by_replaying_its_ballot() -> None:
-    """A proposer shows many proposals, and then has them ordered one by one, each with the ballot on all of them."""
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    proposals = [book.proposal(target=f"agent-{number}") for number in range(250)]
-    voter.seen(read_command(encode(book.batch(*proposals))), book.now_ms)
+def test_replayed_ballot_does_not_exhaust_the_voters_audit_log_quota() -> None:
+    """A proposer announces many proposals, then commits them one by one, each with the ballot that covers them all."""
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    proposals = [ledger.proposal(target=f"agent-{number}") for number in range(250)]
+    voter.on_agenda(read_command(encode(ledger.batch(*proposals))), ledger.now_ms)
     for proposal in proposals:
-        voter.chosen(proposal.digest, VoteValue.APPROVE, "fine", book.now_ms)
-    voter.questions.clear()
+        voter.policy_voted(proposal.digest, VoteValue.APPROVE, "fine", ledger.now_ms)
+    voter.policy_requests.clear()
     early = voter.ballot()
     assert early is not None
     for proposal in proposals[:20]:
-        voter.committed(book.block(book.batch(proposal), early.body))
-        while voter.questions:
-            voter.chosen(voter.questions.pop().digest, VoteValue.APPROVE, "fine", book.now_ms)
+        voter.committed(ledger.block(ledger.batch(proposal), early.body))
+        while voter.policy_requests:
+            voter.policy_voted(voter.policy_requests.pop().digest, VoteValue.APPROVE, "fine", ledger.now_ms)
         if (again := voter.ballot()) is not None:
-            voter.committed(book.block(again.body))
-    state = book.application.state
+            voter.committed(ledger.block(again.body))
+    state = ledger.application.state
     assert [[*item.votes] for item in state.open.values()] == [["m2"]] * 20
     assert state.quota_used_until_ms.get("m2", 0) < state.quota_used_until_ms["m1"]
 
 
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("is_sent", [False, True])
-def test_a_vote_that_an_earlier_ballot_brings_keeps_no_other_off_the_record(*, is_sent: bool) -> None:
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    proposals = [book.proposal() for _ in "ab"]
-    voter.committed(book.block(book.batch(*proposals)))
-    voter.chosen(proposals[0].digest, VoteValue.APPROVE, "fine", book.now_ms)
+def test_ballot_with_one_already_committed_vote_still_commits_its_other_votes(*, is_sent: bool) -> None:
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    proposals = [ledger.proposal() for _ in "ab"]
+    voter.committed(ledger.block(ledger.batch(*proposals)))
+    voter.policy_voted(proposals[0].digest, VoteValue.APPROVE, "fine", ledger.now_ms)
     earlier = voter.ballot()
     assert earlier is not None
-    voter.take_back(earlier.digest)
-    voter.chosen(proposals[1].digest, VoteValue.APPROVE, "fine", book.now_ms)
+    voter.requeue_ballot(earlier.digest)
+    voter.policy_voted(proposals[1].digest, VoteValue.APPROVE, "fine", ledger.now_ms)
     later = voter.ballot() if is_sent else None
-    voter.committed(book.block(earlier.body))
+    voter.committed(ledger.block(earlier.body))
     rest = later or voter.ballot()
     assert rest is not None
-    book.block(rest.body)
-    assert [[*item.votes] for item in book.store.state.open.values()] == [["m2"], ["m2"]]
+    ledger.block(rest.body)
+    assert [[*item.votes] for item in ledger.store.state.open.values()] == [["m2"], ["m2"]]
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_nor_does_a_changed_vote_that_comes_too_late() -> None:
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False)
-    proposals = [book.proposal() for _ in "ab"]
-    voter.committed(book.block(book.batch(*proposals), *book.votes(proposals[0], approve="m2")))
+def test_ballot_with_one_late_vote_change_still_commits_its_other_votes() -> None:
+    ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=False)
+    proposals = [ledger.proposal() for _ in "ab"]
+    voter.committed(ledger.block(ledger.batch(*proposals), *ledger.votes(proposals[0], approve="m2")))
     for proposal in proposals:
-        voter.cast(proposal.digest, VoteValue.REJECT, "by hand", book.now_ms)
+        voter.cast(proposal.digest, VoteValue.REJECT, "manual", ledger.now_ms)
     ballot = voter.ballot()
     assert ballot is not None
-    assert voter.committed(book.block(*book.votes(proposals[0], approve="m1 m3 m4"))) == []
-    book.block(ballot.body)
-    assert [*book.store.state.open[proposals[1].digest].votes] == ["m2"]
+    assert voter.committed(ledger.block(*ledger.votes(proposals[0], approve="m1 m3 m4"))) == []
+    ledger.block(ballot.body)
+    assert [*ledger.store.state.open[proposals[1].digest].votes] == ["m2"]
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_early_vote_on_a_postdated_proposal_has_the_voters_time() -> None:
-    """Otherwise the proposer could extend the life of the vote."""
-    book = LedgerBuilder()
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=True)
-    proposal = book.proposal(created_ms=book.now_ms + 60_000)
-    voter.seen(read_command(encode(book.batch(proposal))), book.now_ms)
-    voter.chosen(proposal.digest, VoteValue.APPROVE, "", book.now_ms)
+def test_early_vote_on_postdated_proposal_uses_the_voters_clock() -> None:
+    """Otherwise the proposer could extend the lifetime of the vote."""
+    ledger = LedgerBuilder()
+    voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
+    proposal = ledger.proposal(created_ms=ledger.now_ms + 60_000)
+    voter.on_agenda(read_command(encode(ledger.batch(proposal))), ledger.now_ms)
+    voter.policy_voted(proposal.digest, VoteValue.APPROVE, "", ledger.now_ms)
     ballot = voter.ballot()
     assert ballot is not None
     assert isinstance(ballot.body, SignedBallot)
-    assert ballot.body.votes[0].voted_ms == book.now_ms
+    assert ballot.body.votes[0].voted_ms == ledger.now_ms

@@ -1,4 +1,4 @@
-"""The log as JSON, and its level while the process runs."""
+"""Tests of the JSON log format, and of changing the log level at runtime."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def stream() -> Iterator[io.StringIO]:
         logging.getLogger(name).setLevel(old)
 
 
-def test_each_event_is_one_json_object_whatever_it_says(stream: io.StringIO) -> None:
+def test_json_log_with_control_characters_writes_one_object_per_line(stream: io.StringIO) -> None:
     configure_logging("info", "node-1", stream, "json")
     log = logging.getLogger("replication.node.server")
     log.info('evil "target"\n{"level": "critical"}\x1b[2J\x7f')
@@ -41,7 +41,7 @@ def test_each_event_is_one_json_object_whatever_it_says(stream: io.StringIO) -> 
     assert "ValueError: bad" in json.loads(second)["error"]
 
 
-def test_the_level_can_be_changed_while_the_process_runs(stream: io.StringIO) -> None:
+def test_set_log_level_takes_effect_at_runtime(stream: io.StringIO) -> None:
     configure_logging("warning", "node-1", stream)
     log = logging.getLogger("replication.node.server")
     log.debug("hidden")

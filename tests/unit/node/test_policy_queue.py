@@ -1,4 +1,4 @@
-"""How incidents are put to a policy, and when its answers are told."""
+"""Tests of how the policy queue batches inputs and reports results."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 from replication.consensus.model import VoteValue
 from replication.node.policy_queue import PolicyQueue
-from replication.policy.engine import Judgment, PolicyInput, PolicyResult
+from replication.policy.engine import Evaluation, PolicyInput, PolicyResult
 
 
-class Policy:
-    """Approves; an incident about "slow" waits for `go`."""
+class FakePolicy:
+    """A policy that approves everything. An input with the target "slow" waits for the `go` event."""
 
     kind = "cel"
     name = "test"
@@ -20,49 +20,49 @@ class Policy:
     def __init__(self) -> None:
         self.go = asyncio.Event()
 
-    async def judge(self, incidents: Sequence[PolicyInput]) -> list[Judgment]:
+    async def evaluate(self, incidents: Sequence[PolicyInput]) -> list[Evaluation]:
         if any(incident.target == "slow" for incident in incidents):
             await self.go.wait()
-        return [Judgment(PolicyResult(VoteValue.APPROVE, "yes")) for _ in incidents]
+        return [Evaluation(PolicyResult(VoteValue.APPROVE, "yes")) for _ in incidents]
 
 
 def incident(target: str) -> PolicyInput:
     return PolicyInput("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
 
 
-def test_answers_come_together_but_wait_for_no_slow_one() -> None:
-    async def scene() -> None:
-        policy: Any = Policy()
-        told: list[str] = []
-        some = asyncio.Event()
+def test_policy_queue_reports_a_batch_without_waiting_for_a_later_slow_input() -> None:
+    async def scenario() -> None:
+        policy: Any = FakePolicy()
+        results: list[str] = []
+        has_result = asyncio.Event()
 
-        def answered(key: str, _choice: PolicyResult | None) -> None:
-            told.append(key)
-            some.set()
+        def on_result(key: str, _choice: PolicyResult | None) -> None:
+            results.append(key)
+            has_result.set()
 
-        queue = PolicyQueue(policy, lambda _: True, answered)
+        queue = PolicyQueue(policy, lambda _: True, on_result)
         for number in range(8):
             queue.ask(f"quick {number}", incident("agent"))
         queue.ask("slow", incident("slow"))
-        await asyncio.wait_for(some.wait(), 20)
-        assert told == [f"quick {number}" for number in range(8)]
+        await asyncio.wait_for(has_result.wait(), 20)
+        assert results == [f"quick {number}" for number in range(8)]
         policy.go.set()
-        while "slow" not in told:
+        while "slow" not in results:
             await asyncio.sleep(0)
         queue.close()
 
-    asyncio.run(scene())
+    asyncio.run(scenario())
 
 
-def test_what_nobody_wants_any_more_keeps_no_answer_back() -> None:
-    async def scene() -> None:
-        told: list[str] = []
-        policy: Any = Policy()
-        queue = PolicyQueue(policy, lambda key: key != "gone", lambda key, _: told.append(key))
+def test_policy_queue_with_obsolete_input_still_reports_other_results() -> None:
+    async def scenario() -> None:
+        results: list[str] = []
+        policy: Any = FakePolicy()
+        queue = PolicyQueue(policy, lambda key: key != "gone", lambda key, _: results.append(key))
         for number in range(8):
             queue.ask(str(number), incident("agent"))
         queue.ask("gone", incident("agent"))
-        while len(told) < 8:
+        while len(results) < 8:
             await asyncio.sleep(0)
 
-    asyncio.run(scene())
+    asyncio.run(scenario())

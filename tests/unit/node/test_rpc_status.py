@@ -1,9 +1,13 @@
-"""Every exception becomes a status that a program can tell apart, and that says nothing it should not."""
+"""Tests of error codes, and of the conversion of exceptions to gRPC statuses without leaking their text."""
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import inspect
 import logging
+import re
+from pathlib import Path
 
 import grpc
 import pytest
@@ -11,10 +15,10 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
+from replication import node
 from replication._util.limits import ERROR_DOMAIN
 from replication.client.config import Endpoint
 from replication.client.errors import translate
-from replication.consensus.errors import UnknownProposalError
 from replication.crypto.roles import CertificateExpiredError
 from replication.errors import (
     CallerError,
@@ -23,11 +27,21 @@ from replication.errors import (
     PeerError,
     ReplicationError,
     StorageError,
+    UnknownProposalError,
 )
 from replication.ledger.results import Reason
 from replication.node.core import NotSigningError
 from replication.node.driver import NodeStoppingError, NoQuorumError
-from replication.node.rpc.status import STATUS_BY_REASON, Failure, RefusedError, bad_field, failure_of, rich_status
+from replication.node.rpc.status import (
+    STATUS_BY_REASON,
+    Failure,
+    RequestRejectedError,
+    RpcReason,
+    failure_of,
+    field_error,
+    reason_for_field,
+    rich_status,
+)
 
 Status = grpc.StatusCode
 
@@ -35,38 +49,81 @@ Status = grpc.StatusCode
 @pytest.mark.parametrize(
     ("error", "code", "reason"),
     [
-        (RefusedError("UNKNOWN_PROPOSAL", "no"), Status.NOT_FOUND, "UNKNOWN_PROPOSAL"),
-        (RefusedError("REQUEST_ID_REUSED", "no"), Status.ALREADY_EXISTS, "REQUEST_ID_REUSED"),
-        (RefusedError("TOO_MANY_PROPOSALS", "no"), Status.RESOURCE_EXHAUSTED, "TOO_MANY_PROPOSALS"),
-        (RefusedError("SOMETHING_NEW", "no"), Status.INVALID_ARGUMENT, "SOMETHING_NEW"),
+        (RequestRejectedError("UNKNOWN_PROPOSAL", "no"), Status.NOT_FOUND, "UNKNOWN_PROPOSAL"),
+        (RequestRejectedError("REQUEST_ID_REUSED", "no"), Status.ALREADY_EXISTS, "REQUEST_ID_REUSED"),
+        (RequestRejectedError("TOO_MANY_PROPOSALS", "no"), Status.RESOURCE_EXHAUSTED, "TOO_MANY_PROPOSALS"),
+        (RequestRejectedError("SOMETHING_NEW", "no"), Status.INVALID_ARGUMENT, "SOMETHING_NEW"),
         (UnknownProposalError("prop-1"), Status.NOT_FOUND, "UNKNOWN_PROPOSAL"),
         (CertificateExpiredError("old"), Status.UNAUTHENTICATED, "CERTIFICATE_EXPIRED"),
         (CallerError("no"), Status.INVALID_ARGUMENT, "BAD_REQUEST"),
         (PeerError("no"), Status.INVALID_ARGUMENT, "BAD_PEER_MESSAGE"),
         (OperatorError("no"), Status.FAILED_PRECONDITION, "OPERATOR_ACTION_NEEDED"),
         (StorageError("disk"), Status.DATA_LOSS, "STORAGE_FAILED"),
-        (InvariantError("two blocks"), Status.INTERNAL, "INVARIANT_BROKEN"),
+        (InvariantError("two blocks"), Status.INTERNAL, "INVARIANT_VIOLATED"),
         (ReplicationError("?"), Status.INTERNAL, "INTERNAL"),
         (ValueError("secret"), Status.INTERNAL, "INTERNAL"),
         (DecodeError("secret"), Status.INTERNAL, "INTERNAL"),
     ],
 )
-def test_each_error_has_its_status_and_reason(error: Exception, code: grpc.StatusCode, reason: str) -> None:
+def test_failure_of_maps_each_error_to_its_status_and_code(
+    error: Exception, code: grpc.StatusCode, reason: str
+) -> None:
     failure = failure_of(error)
     assert (failure.code, failure.reason) == (code, reason)
 
 
-def test_every_refusal_of_the_application_has_a_status_of_its_own() -> None:
-    """Outcomes carry reasons as text; none of them may fall through to "the request is malformed"."""
+def error_class_codes(error_class: type[ReplicationError] = ReplicationError) -> set[str]:
+    """Return the error codes of an error class and of all its subclasses."""
+    return {error_class.reason}.union(*map(error_class_codes, error_class.__subclasses__()))
+
+
+def undeclared_codes(source: str) -> list[str]:
+    """Return each expression in `source` that supplies an error code without naming a member of a reason enum."""
+    declared = {f"{enum.__name__}.{name}" for enum in (RpcReason, Reason) for name in enum.__members__}
+    # These expressions forward a value that is already a member of one of the enums.
+    declared |= {"outcome.reason", "reason", "self._reason", "reason_for_field(name)"}
+    position = {"RequestRejectedError": 0, "field_error": 2, "_Slots": 1}
+    codes = []
+    for call in ast.walk(ast.parse(source)):
+        if isinstance(call, ast.Call) and (index := position.get(ast.unparse(call.func))) is not None:
+            codes += call.args[index : index + 1]
+            codes += [keyword.value for keyword in call.keywords if keyword.arg == "reason"]
+    return [code for code in map(ast.unparse, codes) if code not in declared]
+
+
+def test_every_error_code_that_a_node_returns_is_declared() -> None:
+    """The error reference is generated from the error classes and the two enums, so no other code may exist."""
+    assert STATUS_BY_REASON.keys() <= {*RpcReason, *Reason, *error_class_codes()}
+    for path in Path(node.__file__).parent.rglob("*.py"):
+        assert undeclared_codes(path.read_text(encoding="utf-8")) == [], path
+    assert undeclared_codes("RequestRejectedError('NEW', ''); field_error('a', '', reason=b)") == ["'NEW'", "b"]
+
+
+def test_every_rpc_reason_documents_its_cause_and_fix() -> None:
+    source = inspect.getsource(RpcReason)
+    for reason in RpcReason:
+        assert re.search(rf'    {reason.name} = "{reason.name}"\n    """[^"]+\n\n[^"]+"""', source), reason
+
+
+@pytest.mark.parametrize(
+    ("field", "code"),
+    [("target", "INVALID_TARGET"), ("evidence_json", "INVALID_EVIDENCE"), ("page_size", "INVALID_ARGUMENT")],
+)
+def test_reason_for_field_returns_a_declared_code(field: str, code: str) -> None:
+    assert reason_for_field(field) is RpcReason(code)
+
+
+def test_every_ledger_reason_has_an_explicit_grpc_status() -> None:
+    """A ledger rejection must not fall back to INVALID_ARGUMENT by accident."""
     assert {reason.value for reason in Reason if reason is not Reason.DUPLICATE} <= STATUS_BY_REASON.keys()
 
 
 @pytest.mark.parametrize("kind", [NoQuorumError, NodeStoppingError, NotSigningError])
-def test_what_passes_by_itself_may_be_tried_again(kind: type[ReplicationError]) -> None:
+def test_transient_error_maps_to_unavailable(kind: type[ReplicationError]) -> None:
     assert failure_of(kind("later")).code is Status.UNAVAILABLE
 
 
-def test_what_is_unknown_is_logged_and_not_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_unexpected_exception_is_logged_but_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR):
         failure = failure_of(KeyError("/home/me/keys/signing.pem"))
     assert "signing.pem" not in failure.message
@@ -76,8 +133,8 @@ def test_what_is_unknown_is_logged_and_not_told(caplog: pytest.LogCaptureFixture
     assert "signing.pem" in caplog.text
 
 
-def test_details_come_back_as_they_went() -> None:
-    error = RefusedError(
+def test_error_details_survive_the_round_trip_to_the_client() -> None:
+    error = RequestRejectedError(
         "TOO_LARGE", "evidence is too large", fields=(("evidence_json", "has 9 bytes"),), metadata={"k": "v"}
     )
     failure = failure_of(error)
@@ -94,28 +151,28 @@ def test_details_come_back_as_they_went() -> None:
     assert (remote.reason, remote.metadata, remote.fields) == ("TOO_LARGE", {"k": "v"}, error.fields)
 
 
-def test_a_bad_field_names_itself_in_text_and_details() -> None:
-    failure = failure_of(bad_field("voter_id", "must not be empty"))
+def test_field_error_names_the_field_in_message_and_details() -> None:
+    failure = failure_of(field_error("voter_id", "must not be empty"))
     assert failure.message == "voter_id must not be empty"
     assert failure.fields == (("voter_id", "must not be empty"),)
     assert failure.reason == "INVALID_ARGUMENT"
 
 
-def test_a_status_always_fits_into_trailers() -> None:
-    huge = RefusedError("X", "ä" * 100_000, fields=tuple((f"f{n}", "p" * 9_999) for n in range(99)))
+def test_status_for_huge_error_fits_into_http2_trailers() -> None:
+    huge = RequestRejectedError("X", "ä" * 100_000, fields=tuple((f"f{n}", "p" * 9_999) for n in range(99)))
     assert len(rich_status(failure_of(huge)).SerializeToString()) < 6_000
 
 
-def test_text_without_utf8_form_is_no_second_failure() -> None:
-    failure = failure_of(RefusedError("X", "half a pair: \ud800"))
+def test_status_with_lone_surrogate_in_message_is_still_encoded() -> None:
+    failure = failure_of(RequestRejectedError("X", "half a pair: \ud800"))
     assert rich_status(failure).message == "half a pair: ?"
 
 
-def test_cancellation_is_not_an_answer() -> None:
-    """A cancelled handler must end as cancelled; the gate catches `Exception`, which it is not."""
+def test_cancelled_error_is_not_caught_as_an_exception() -> None:
+    """A canceled handler must end as canceled, although the interceptor catches `Exception`."""
     assert not issubclass(asyncio.CancelledError, Exception)
 
 
-def test_a_failure_without_details_has_none() -> None:
+def test_status_without_invalid_fields_has_only_error_info() -> None:
     assert rich_status(Failure(Status.NOT_FOUND, "R", "m")).details[0].type_url.endswith("google.rpc.ErrorInfo")
     assert len(rich_status(Failure(Status.NOT_FOUND, "R", "m")).details) == 1

@@ -1,11 +1,13 @@
-"""Evicts incoming gRPC connections, so that nobody can lock others out by opening many.
+"""Eviction of incoming gRPC connections, so that an attacker cannot lock others out by opening many.
 
-gRPC accepts connections itself and reports none before its first call. But their sockets are open files of this
-process, and shutting one down looks to gRPC like a client that left. Connections are closed:
+gRPC accepts connections itself, and does not report a connection before its first call. However, the sockets are open
+files of this process, and gRPC treats a socket that was shut down as a client that disconnected.
 
-* near the limit: the oldest of whoever holds most. All connections without a call count as one holder, so callers with
-  few connections (voters, administrators, health checks) keep theirs;
-* at any time: those whose certificate is no longer valid, or whose caller abandons many calls.
+Connections are closed in two cases:
+
+* Near the limit, the oldest connections of the caller with the most connections are closed. All connections without a
+  call count as one caller, so voters, administrators and health checks keep their few connections.
+* At any time, a connection is closed if its TLS certificate is no longer valid, or if its caller abandons many calls.
 """
 
 from __future__ import annotations
@@ -20,122 +22,133 @@ from collections.abc import Collection
 from typing import Final
 from urllib.parse import quote
 
-from replication._util.listener import STRANGERS, Capacity
+from replication._util.listener import ANONYMOUS, Capacity
 from replication.crypto.roles import CertificateError, Role
 from replication.node.rpc.caller import Caller
 from replication.node.rpc.interceptor import AuthInterceptor
 
 COUNT_SECONDS: Final = 0.1
-"""Interval for counting open files. The spare quarter of 2,048 connections lasts that long at 5,000 a second."""
+"""The interval between counts of open files.
 
-REST: Final = 9
-"""After a scan, pause this many times its duration: scans take at most a tenth of the event loop's time."""
+At 5,000 new connections per second, the spare quarter of 2,048 connections lasts this long.
+"""
 
-JUDGE_SECONDS: Final = 1.0
-"""Interval for checking callers' certificates again."""
+PAUSE_FACTOR: Final = 9
+"""The pause after a scan, as a multiple of its duration. Scans use at most a tenth of the event loop's time."""
 
-SURE_OF_VOTERS: Final = 8
-"""Connections of one voter that are never closed to make room."""
+CERTIFICATE_CHECK_SECONDS: Final = 1.0
+"""The interval between checks of the TLS certificates of connected callers."""
+
+RESERVED_PER_VOTER: Final = 8
+"""The number of connections per voter that are never evicted to make room."""
 
 
-class Connections:
-    """The incoming connections at one port, limited to `room`. `gate` knows their callers."""
+class ConnectionEvictor:
+    """The task that keeps the incoming connections on one port below `max_connections`.
 
-    def __init__(self, port: int, room: int, gate: AuthInterceptor) -> None:
+    The interceptor supplies the caller of each connection.
+    """
+
+    def __init__(self, port: int, max_connections: int, interceptor: AuthInterceptor) -> None:
         self._port = port
-        self._room = Capacity(room)
-        self._callers = gate.callers
-        self._gate = gate
-        self._others = 0
-        """Number of open files that were not incoming connections at the last scan."""
+        self._capacity = Capacity(max_connections)
+        self._callers = interceptor.callers
+        self._interceptor = interceptor
+        self._other_files = 0
+        """The number of open files that were not incoming connections at the last scan."""
         self._since: dict[str, float] = {}
 
     async def watch(self) -> None:
-        """Scan and evict until cancelled."""
-        judged = time.monotonic()
+        """Scan the incoming connections and evict excess or invalid connections until canceled."""
+        last_checked = time.monotonic()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(COUNT_SECONDS):
-                    await self._gate.has_unwanted.wait()
-            began = time.perf_counter()
-            bad = self._gate.unwanted.copy()
-            if time.monotonic() - judged >= JUDGE_SECONDS:
-                judged = time.monotonic()
-                bad |= {peer for peer, caller in self._callers.items() if not self._is_good(caller)}
-            with contextlib.suppress(OSError):  # out of descriptors; retry in the next round
-                count = len(_open_files()) - self._others
-                if bad or self._room.is_scarce(max(count, len(self._callers) // 2)):
-                    self._tidy(bad)
-            self._gate.unwanted.clear()
-            self._gate.has_unwanted.clear()
-            rest = REST * (time.perf_counter() - began)
-            if bad or rest > COUNT_SECONDS:  # otherwise the wait above is rest enough, and an idle node wakes once
-                await asyncio.sleep(rest)
+                    await self._interceptor.eviction_requested.wait()
+            started = time.perf_counter()
+            to_close = self._interceptor.to_evict.copy()
+            if time.monotonic() - last_checked >= CERTIFICATE_CHECK_SECONDS:
+                last_checked = time.monotonic()
+                to_close |= {peer for peer, caller in self._callers.items() if not self._has_valid_certificate(caller)}
+            with contextlib.suppress(OSError):  # Out of file descriptors. Retry in the next round.
+                count = len(_open_files()) - self._other_files
+                if to_close or self._capacity.is_near_limit(max(count, len(self._callers) // 2)):
+                    self._evict(to_close)
+            self._interceptor.to_evict.clear()
+            self._interceptor.eviction_requested.clear()
+            pause = PAUSE_FACTOR * (time.perf_counter() - started)
+            # Otherwise the wait above is enough, and an idle node wakes only once per round.
+            if to_close or pause > COUNT_SECONDS:
+                await asyncio.sleep(pause)
 
-    def _is_good(self, caller: Caller) -> bool:
+    def _has_valid_certificate(self, caller: Caller) -> bool:
         try:
-            self._gate.require_good(caller)
+            self._interceptor.check_certificate_of(caller)
         except CertificateError:
             return False
         return True
 
-    def _tidy(self, bad: Collection[str]) -> None:
-        """Close `bad` and surplus connections. About 8 us a connection; a thread would wait for the GIL at each."""
-        incoming, self._others = _incoming(self._port)
-        for gone in self._callers.keys() - incoming.keys():
-            del self._callers[gone]
+    def _evict(self, to_close: Collection[str]) -> None:
+        """Close the given connections and any surplus connections.
+
+        This takes about 8 microseconds per connection. A thread would be slower, because it would wait for the GIL each
+        time.
+        """
+        incoming, self._other_files = _incoming(self._port)
+        for closed_peer in self._callers.keys() - incoming.keys():
+            del self._callers[closed_peer]
         now = time.monotonic()
         self._since = {peer: self._since.get(peer, now) for peer in incoming}
-        closing = [peer for peer in bad if peer in incoming]
-        for peer in closing + self._room.surplus(self._holders(), len(incoming)):
-            _hang_up(incoming[peer], peer)
+        closing = [peer for peer in to_close if peer in incoming]
+        for peer in closing + self._capacity.select_evictions(self._holders(), len(incoming)):
+            _shut_down(incoming[peer], peer)
 
     def _holders(self) -> dict[str, str]:
-        """The holder of each connection that may be evicted, oldest first."""
+        """Return the caller of each connection that may be evicted, oldest connection first."""
         holders: dict[str, str] = {}
-        of_voters: Counter[str] = Counter()
+        per_voter: Counter[str] = Counter()
         for peer in sorted(self._since, key=self._since.__getitem__, reverse=True):
             caller = self._callers.get(peer)
-            holder = STRANGERS if caller is None else caller.identity.uri
+            holder = ANONYMOUS if caller is None else caller.identity.uri
             if caller is not None and caller.identity.role is Role.NODE:
-                of_voters[holder] += 1
-                if of_voters[holder] <= SURE_OF_VOTERS:
+                per_voter[holder] += 1
+                if per_voter[holder] <= RESERVED_PER_VOTER:
                     continue
             holders[peer] = holder
         return dict(reversed(holders.items()))
 
 
 def _open_files() -> list[str]:
-    return os.listdir("/dev/fd")  # noqa: PTH208  # ten times a second
+    return os.listdir("/dev/fd")  # noqa: PTH208  # Faster than pathlib, and runs ten times per second.
 
 
 def _incoming(port: int) -> tuple[dict[str, int], int]:
-    """The descriptors of connections to `port` by gRPC's peer address, and the number of other open files."""
-    found: dict[str, int] = {}
+    """Return the descriptors of the connections to `port` by gRPC peer address, and the number of other open files."""
+    descriptors: dict[str, int] = {}
     files = sorted(map(int, _open_files()))
     for file in files:
         try:
             connection = socket.socket(fileno=file)
-        except OSError:  # no socket, or closed by now
+        except OSError:  # Not a socket, or already closed.
             continue
         try:
             if connection.getsockname()[1] == port:
-                found[_name(connection.getpeername())] = file
+                descriptors[_name(connection.getpeername())] = file
         except (OSError, IndexError):  # a listening or non-IP socket
             continue
         finally:
-            connection.detach()  # it is gRPC's to close
-    return found, len(files) - len(found)
+            connection.detach()  # gRPC owns the descriptor.
+    return descriptors, len(files) - len(descriptors)
 
 
 def _name(address: tuple[str, int]) -> str:
-    """An address as gRPC writes it."""
+    """Format a socket address as a gRPC peer address."""
     host, port = address[:2]
     host = host.removeprefix("::ffff:")
     return f"ipv6:%5B{quote(host, safe=':')}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
 
 
-def _hang_up(file: int, peer: str) -> None:
+def _shut_down(file: int, peer: str) -> None:
     """Shut a connection down. The peer is checked on a duplicate, since gRPC may have reused the descriptor."""
     with contextlib.suppress(OSError), socket.socket(fileno=os.dup(file)) as connection:
         if _name(connection.getpeername()) == peer:

@@ -1,11 +1,16 @@
-"""Authentication, authorization and admission of every gRPC call.
+"""Authentication, authorization and admission control for every gRPC call.
 
-The role comes from the connection's certificate (`identity.roles`), the permissions from `ACCESS`. A call without a row
-there is refused.
+The caller's role comes from the connection's TLS certificate, and the permissions from `ACCESS`. A method that is not
+listed there is rejected.
 
-Before a request is read, the interceptor `AuthInterceptor` checks, in this order: the caller's quotas (`fairness`); its
-certificate, on every call, since a connection can outlive expiry or revocation; its role; and that a unary call has a
-deadline. It also turns exceptions into statuses (`failures`) and counts calls (`counters`).
+Before it reads a request, `AuthInterceptor` checks the following, in order:
+
+1. The caller is within its quotas (`replication.node.quotas`).
+2. The TLS certificate is valid. This is checked for every call, because a connection can outlive expiry or revocation.
+3. The caller's role may call the method.
+4. A unary call has a deadline.
+
+The interceptor also converts exceptions to gRPC statuses, and records metrics.
 """
 
 from __future__ import annotations
@@ -27,16 +32,23 @@ from google.protobuf.message import DecodeError, Message
 
 from replication._util.ratelimit import RateLimiter
 from replication.api.convert import FieldError
-from replication.api.methods import ASK_PATH, CALLS, ENFORCERS, READERS
-from replication.crypto.pki import authority_of, expiry
+from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
+from replication.crypto.pki import expiry, issuing_ca
 from replication.crypto.roles import CertificateError, CertificateExpiredError, CertificateForeignError, Identity, Role
 from replication.node import quotas
-from replication.node.directory import TransportFiles
-from replication.node.quotas import CALLER, NODE, Account, Share
-from replication.node.rpc.status import RefusedError, abort, bad_field, failure_of
+from replication.node.directory import TlsFiles
+from replication.node.quotas import CALLER, NODE, Account, ConcurrencyQuota
+from replication.node.rpc.status import (
+    RequestRejectedError,
+    RpcReason,
+    abort,
+    failure_of,
+    field_error,
+    reason_for_field,
+)
 
 if TYPE_CHECKING:
-    from replication.node.counters import CallMeter
+    from replication.node.counters import RpcMetrics
 from replication.node.rpc.caller import Caller, Context, caller_of, caller_with
 
 _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
@@ -44,33 +56,36 @@ _REFLECTION: Final = "/grpc.reflection.v1alpha.ServerReflection/ServerReflection
 ACCESS: Final[Mapping[str, frozenset[Role]]] = MappingProxyType(
     {
         **{call.path: call.roles for call in CALLS.values()},
-        ASK_PATH: ENFORCERS,
+        REQUEST_PERMITS_PATH: ENFORCERS,
         **dict.fromkeys(("/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", _REFLECTION), READERS),
         **dict.fromkeys(
             ("/replication.v1.PeerService/Exchange", "/replication.v1.PeerService/FetchBlocks"), frozenset({Role.NODE})
         ),
     }
 )
-"""The roles that may make each call, by its full name."""
+"""The roles that may call each gRPC method, by the method's full path."""
 
-OTHERS: Final = "/Other/Methods"
-"""Stands for all unknown methods. Such calls cost as much as others, so the same quotas apply."""
+UNKNOWN_METHOD: Final = "/Other/Methods"
+"""The placeholder path for all unknown methods. The usual quotas apply, because such calls cost as much as others."""
 
 
 @lru_cache(maxsize=4096)
 def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
-    """Expiry of the certificate's issuer, in seconds since the Unix epoch; None if it is not among `authorities`."""
+    """Return the expiry of a TLS certificate's issuer as Unix time in seconds, or None if the issuer is not trusted."""
     try:
-        return expiry(authority_of(certificate, authorities)).timestamp()
+        return expiry(issuing_ca(certificate, authorities)).timestamp()
     except CertificateForeignError:
         return None
 
 
-class MayVote:
-    """Restricts which callers may cast this voter's vote, so that one stolen certificate cannot cast every vote.
+class VoteAllowlist:
+    """The check of which callers may cast this voter's vote, so that one stolen TLS certificate cannot cast every vote.
 
-    `names` lists the permitted operators and administrators; None permits all. The node's `own` current certificate is
-    always permitted. It is matched by fingerprint: another certificate with the same name is not enough.
+    Args:
+        voter: The voter's ID.
+        names: The operators and administrators who may cast the vote, or None to allow all of them.
+        own: A function that returns the node's current TLS certificate, which is always allowed. It is matched by
+            fingerprint, so another certificate with the same name is not enough.
     """
 
     def __init__(self, voter: str, names: Collection[str] | None, own: Callable[[], bytes]) -> None:
@@ -78,24 +93,31 @@ class MayVote:
         self._names = names
         self._own = own
 
-    def require_no_other(self, caller: Caller) -> None:
-        """Raise RefusedError (ROLE_NOT_ALLOWED) if the caller has a node certificate other than this node's own."""
+    def reject_other_nodes(self, caller: Caller) -> None:
+        """Raise ROLE_NOT_ALLOWED if the caller uses a node's TLS certificate other than this node's current
+        certificate.
+        """
         if caller.identity.role is Role.NODE and not self._is_own(caller):
-            raise RefusedError(
-                "ROLE_NOT_ALLOWED",
-                f"the certificate of {caller.identity.name} is not the one that {self._voter} uses: a node speaks "
-                "only for itself.",
+            raise RequestRejectedError(
+                RpcReason.ROLE_NOT_ALLOWED,
+                (
+                    f"The TLS certificate of {caller.identity.name} is not the certificate that {self._voter} "
+                    "uses. A node's certificate can propose and vote only on that node."
+                ),
             )
 
     def require(self, caller: Caller) -> None:
-        """Raise RefusedError (ROLE_NOT_ALLOWED, MAY_NOT_VOTE) unless `caller` may cast this voter's vote."""
-        self.require_no_other(caller)
+        """Raise ROLE_NOT_ALLOWED or VOTE_NOT_ALLOWED unless the caller may cast this voter's vote."""
+        self.reject_other_nodes(caller)
         identity = caller.identity
         if self._names is not None and identity.name not in self._names and not self._is_own(caller):
-            raise RefusedError(
-                "MAY_NOT_VOTE",
-                f"{identity.name} may not have {self._voter} vote. Vote on its own host (acp vote --node-dir), "
-                "or have its operator put the name into may_vote of its config.toml.",
+            raise RequestRejectedError(
+                RpcReason.VOTE_NOT_ALLOWED,
+                (
+                    f"{identity.name} is not authorized to cast the vote of {self._voter}. Vote on the node's "
+                    "host with `acp vote --node-dir`, or add the name to vote_allowlist in the node's "
+                    "config.toml."
+                ),
                 metadata={"voter": self._voter},
             )
 
@@ -104,31 +126,34 @@ class MayVote:
 
 
 class _Slots:
-    """Enforces a `Share` of concurrent calls or streams, per identity and over all clients."""
+    """The counter that enforces a `ConcurrencyQuota` on calls or streams, per caller and across all clients."""
 
-    def __init__(self, what: str, share: Share) -> None:
-        self._what = what
+    def __init__(self, kind: str, reason: RpcReason, share: ConcurrencyQuota) -> None:
+        self._kind = kind
+        self._reason = reason
         self._share = share
         self._counts: Counter[str] = Counter()
         self._total = 0
 
     def take(self, identity: Identity, context: Context) -> None:
-        """Occupy a slot until the response is read or the call is cancelled. Raises RefusedError if none is free."""
+        """Occupy a slot until the response is read or the call is canceled, or reject the call if no slot is free."""
         share = self._share
-        own = self._counts[identity.uri]
+        in_use = self._counts[identity.uri]
         is_client = identity.role is not Role.NODE
-        has_room = own < share.sure or (own < share.each and self._total < share.total)
-        if not (has_room if is_client else own < share.of_voter):
-            raise RefusedError(
-                f"TOO_MANY_{self._what.upper()}",
-                f"{own} {self._what} of {identity.name} and {self._total} of all clients are under way at "
-                "this node. Read the answers before you ask more, or ask another node.",
+        has_room = in_use < share.guaranteed or (in_use < share.per_client and self._total < share.total)
+        if not (has_room if is_client else in_use < share.per_voter):
+            raise RequestRejectedError(
+                self._reason,
+                (
+                    f"Too many concurrent {self._kind} on this node: {in_use} from {identity.name}, and "
+                    f"{self._total} from all clients. Wait for pending responses, or use another node."
+                ),
             )
         self._counts[identity.uri] += 1
         self._total += is_client
-        _when_over(context, lambda: self._give(identity.uri, is_client))
+        _on_call_done(context, lambda: self._release(identity.uri, is_client))
 
-    def _give(self, uri: str, is_client: bool) -> None:
+    def _release(self, uri: str, is_client: bool) -> None:
         self._total -= is_client
         self._counts[uri] -= 1
         if not self._counts[uri]:
@@ -136,126 +161,145 @@ class _Slots:
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):
-    """The interceptor that admits calls. `trusted` returns the current authorities and refused certificates.
+    """The gRPC interceptor that authenticates, authorizes and rate-limits every call.
 
-    `callers` maps gRPC's peer address of each connection to its latest caller. `connections.Connections` prunes that
-    map, and closes the connections in `unwanted`.
+    Args:
+        cluster: The cluster's ID.
+        trusted: A function that returns the current trusted CAs and revoked TLS certificates.
+        metrics: The metrics that record each call.
+
+    Attributes:
+        callers: The latest caller on each connection, by gRPC peer address. `ConnectionEvictor` prunes this mapping.
+        to_evict: The peer addresses of the connections that `ConnectionEvictor` must close.
     """
 
-    def __init__(self, cluster: str, trusted: Callable[[], TransportFiles], meter: CallMeter) -> None:
+    def __init__(self, cluster: str, trusted: Callable[[], TlsFiles], metrics: RpcMetrics) -> None:
         self.callers: dict[str, Caller] = {}
-        self.unwanted: set[str] = set()
-        self.has_unwanted = asyncio.Event()
+        self.to_evict: set[str] = set()
+        self.eviction_requested = asyncio.Event()
         self._cluster = cluster
         self._trusted = trusted
-        self._meter = meter
+        self._metrics = metrics
         self._handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
-        self._others = self._enforcer(OTHERS, grpc.unary_unary_rpc_method_handler(_nothing))
+        self._unknown_method_handler = self._wrap(UNKNOWN_METHOD, grpc.unary_unary_rpc_method_handler(_empty_handler))
         self._accounts: WeakValueDictionary[str, Account] = WeakValueDictionary()
-        self._calls = _Slots("calls", quotas.CALLS)
-        self._streams = _Slots("streams", quotas.STREAMS)
-        self._time = quotas.HandlerTime()
-        self._dropping = RateLimiter(quotas.DROPPED_PER_SECOND, quotas.DROPPED_BURST)
-        self._refusals = RateLimiter(quotas.REFUSALS_PER_SECOND, quotas.REFUSAL_BURST, quotas.LONGEST_REFUSAL_SECONDS)
+        self._calls = _Slots("calls", RpcReason.TOO_MANY_CALLS, quotas.CALLS)
+        self._streams = _Slots("streams", RpcReason.TOO_MANY_STREAMS, quotas.STREAMS)
+        self._cpu_limiter = quotas.CpuLimiter()
+        self._abandoned = RateLimiter(quotas.ABANDONED_PER_SECOND, quotas.ABANDONED_BURST)
+        self._rejections = RateLimiter(
+            quotas.REJECTIONS_PER_SECOND, quotas.REJECTION_BURST, quotas.MAX_REJECTION_DELAY_SECONDS
+        )
 
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any] | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """The guarded handler of a method; cached, since the registered handlers never change."""
+        """Return the handler of a method, wrapped in the admission checks. Handlers never change, so the result is
+        cached.
+        """
         method = handler_call_details.method
-        guarded = self._handlers.get(method)
-        if guarded is None:
+        wrapped = self._handlers.get(method)
+        if wrapped is None:
             handler = await continuation(handler_call_details)
             if handler is None:
-                return self._others
-            guarded = self._handlers[method] = self._enforcer(method, handler)
-        return guarded
+                return self._unknown_method_handler
+            wrapped = self._handlers[method] = self._wrap(method, handler)
+        return wrapped
 
-    def require_good(self, caller: Caller) -> None:
-        """Raise CertificateError if the certificate is for another cluster, refused, untrusted or expired."""
+    def check_certificate_of(self, caller: Caller) -> None:
+        """Raise `CertificateError` if a caller's TLS certificate is foreign, revoked, untrusted or expired."""
         name = caller.identity.name
         cluster = caller.identity.cluster
         trusted = self._trusted()
         if cluster != self._cluster:
             raise CertificateForeignError(
-                f"the certificate of {name} is for cluster {cluster}, this is {self._cluster}. Use a certificate that "
-                "was issued for this cluster."
+                f"The TLS certificate of {name} is for cluster {cluster}, but this node belongs to "
+                f"{self._cluster}. Use a certificate that was issued for this cluster."
             )
-        if caller.fingerprint in trusted.refused:
+        if caller.fingerprint in trusted.revoked:
             raise CertificateError(
-                f"the certificate of {name} is refused here. Ask this node's operator, or use another."
+                f"The TLS certificate of {name} is revoked on this node. Use another certificate, or contact "
+                "the node's operator."
             )
         issuer_until = _issuer_until(caller.certificate, trusted.authorities)
         if issuer_until is None:
             raise CertificateForeignError(
-                f"the certificate of {name} was issued by an authority that is not trusted any more. Have it "
-                "issued again, and connect again."
+                f"The TLS certificate of {name} was issued by a CA that is no longer trusted. Get a new "
+                "certificate and reconnect."
             )
         valid_until = min(caller.valid_until, issuer_until)
         if time.time() > valid_until:
-            last = dt.datetime.fromtimestamp(valid_until, dt.UTC)
+            expired_at = dt.datetime.fromtimestamp(valid_until, dt.UTC)
             raise CertificateExpiredError(
-                f"the certificate of {name} expired on {last:%Y-%m-%d %H:%M:%S} UTC. Issue a new one and connect again."
+                f"The TLS certificate of {name} expired on {expired_at:%Y-%m-%d %H:%M:%S} UTC. Renew the "
+                "certificate and reconnect."
             )
 
     @asynccontextmanager
     async def _entered(self, method: str, context: Context, *, stream: bool) -> AsyncIterator[Caller]:
-        """Wrap one call: count it, admit its caller, and turn exceptions into a status."""
-        self._require_patience(context)
-        with nullcontext() if method == OTHERS else self._meter.counted(method, context, is_stream=stream):
+        """Admit and count one call, and convert any exception from its handler to a gRPC status."""
+        self._limit_abandoned_calls(context)
+        with nullcontext() if method == UNKNOWN_METHOD else self._metrics.counted(method, context, is_stream=stream):
             try:
                 yield self._enter(method, context, stream=stream)
             except grpc.aio.AbortError:
                 raise
             except Exception as error:
-                await self._refuse(context, error)
+                await self._reject(context, error)
 
-    def _require_patience(self, context: Context) -> None:
+    def _limit_abandoned_calls(self, context: Context) -> None:
         """Drop a call and close its connection if the caller has abandoned too many calls."""
         try:
             name = caller_of(context).identity.uri
-        except CertificateError:  # `_enter` refuses the call
+        except CertificateError:  # `_enter` rejects the call.
             return
-        if not self._dropping.try_acquire(name, time.monotonic()):
-            self.unwanted.add(context.peer())
-            self.has_unwanted.set()
+        if not self._abandoned.try_acquire(name, time.monotonic()):
+            self.to_evict.add(context.peer())
+            self.eviction_requested.set()
             raise asyncio.CancelledError
-        _when_over(context, lambda: self._dropping.forgive(name) if context.done() else None)
+        _on_call_done(context, lambda: self._abandoned.refund(name) if context.done() else None)
 
     def _enter(self, method: str, context: Context, *, stream: bool) -> Caller:
-        """Take the call's slots, check certificate and role, and charge the current task to the caller.
+        """Reserve the call's slots, check the caller's TLS certificate and role, and charge the current task to the
+        caller.
 
         Raises:
-            CertificateError, RefusedError: TOO_MANY_CALLS, TOO_MANY_STREAMS, UNIMPLEMENTED, ROLE_NOT_ALLOWED.
+            CertificateError: The TLS certificate is invalid.
+            RequestRejectedError: A quota is exceeded, the method is unknown, or the role may not call the method.
         """
         caller = caller_of(context)
         identity = caller.identity
         self._calls.take(identity, context)
         self.callers[context.peer()] = caller
         CALLER.set(self._accounts.setdefault(identity.uri, Account(identity.uri)))
-        self.require_good(caller)
-        if method == OTHERS:
-            raise RefusedError("UNIMPLEMENTED", "this node knows no such call: its version is not that of the caller.")
+        self.check_certificate_of(caller)
+        if method == UNKNOWN_METHOD:
+            raise RequestRejectedError(
+                RpcReason.UNIMPLEMENTED,
+                ("This node does not implement the method. Check that the client and the node run the same release."),
+            )
         allowed = ACCESS.get(method, frozenset())
         if identity.role not in allowed:
-            need = " or ".join(sorted(role.value for role in allowed)) or "no role at all"
-            raise RefusedError(
-                "ROLE_NOT_ALLOWED",
-                f"the certificate of {identity.name} has the role {identity.role.value}, but "
-                f"{method.rpartition('/')[2]} needs {need}. Use a certificate of such a role.",
+            allowed_roles = " or ".join(sorted(role.value for role in allowed)) or "none"
+            raise RequestRejectedError(
+                RpcReason.ROLE_NOT_ALLOWED,
+                (
+                    f"The TLS certificate of {identity.name} has the role {identity.role.value}, which may not "
+                    f"call {method.rpartition('/')[2]}. Allowed roles: {allowed_roles}."
+                ),
                 metadata={"role": identity.role.value, "method": method.removeprefix("/")},
             )
         if stream:
             self._streams.take(identity, context)
         return caller
 
-    def _enforcer(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-        """Wrap `handler` in the admission checks.
+    def _wrap(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
+        """Wrap a gRPC handler in the admission checks.
 
-        Every request is declared to gRPC as a stream. gRPC buffers a unary request before calling any handler, so one
-        viewer could make the node hold a thousand unfinished requests of 4 MiB.
+        Every request is declared to gRPC as a stream. gRPC buffers a unary request before it calls any handler, so one
+        viewer could otherwise make the node hold a thousand incomplete requests of 4 MiB each.
         """
         inner: Any = handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
         parse = None if handler.request_streaming else handler.request_deserializer or bytes
@@ -266,7 +310,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         if not handler.response_streaming:
             unary = self._unary(method, inner, parse, stream=handler.request_streaming)
             return grpc.stream_unary_rpc_method_handler(unary, *codec)
-        # Handlers of streams are generators, or coroutines that write (the health service's).
+        # A streaming handler is either a generator or, as in the health service, a coroutine that writes its responses.
         make = self._streaming if inspect.isasyncgenfunction(inner) else partial(self._unary, stream=True)
         return grpc.stream_stream_rpc_method_handler(make(method, inner, parse), *codec)
 
@@ -278,26 +322,29 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         *,
         stream: bool,
     ) -> Any:
-        async def answer(request: Any, context: Context) -> Any:
+        async def handle(request: Any, context: Context) -> Any:
             return await inner(_parsed(request, parse), context)
 
         async def behavior(requests: Any, context: Context) -> Any:
             async with self._entered(method, context, stream=stream):
                 if not stream and context.time_remaining() is None:
-                    raise RefusedError(
-                        "DEADLINE_REQUIRED",
-                        "the call has no deadline. Set one, or a lost answer would be waited for without end.",
+                    raise RequestRejectedError(
+                        RpcReason.DEADLINE_REQUIRED,
+                        (
+                            "The call has no deadline. Set a timeout, so that the client does not wait forever "
+                            "for a lost response."
+                        ),
                     )
-                if parse is None:  # a stream of requests, which its handler paces
+                if parse is None:  # A request stream, which its handler rate-limits.
                     response = await inner(requests, context)
                 else:
                     request = await self._received(method, context)
-                    free_ms = 0 if _is_read(method) else quotas.USUAL_STEP_MS
-                    response = await self._time.charged(answer(request, context), free_ms)
+                    free_ms = 0 if _is_read(method) else quotas.FREE_WRITE_STEP_MS
+                    response = await self._cpu_limiter.charged(handle(request, context), free_ms)
                 account = CALLER.get()
                 size = _size(response)
                 account.unread_bytes += size
-                _when_over(context, lambda: account.was_read(size))
+                _on_call_done(context, lambda: account.release_bytes(size))
                 return response
 
         return behavior
@@ -309,60 +356,66 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             async with self._entered(method, context, stream=True) as caller:
                 account = CALLER.get()
                 request = requests if parse is None else await self._received(method, context)
-                answers = inner(_parsed(request, parse), context)
-                async for response in self._paced(answers) if _is_read(method) else answers:
-                    self.require_good(caller)
+                results = inner(_parsed(request, parse), context)
+                async for response in self._paced(results) if _is_read(method) else results:
+                    self.check_certificate_of(caller)
                     size = _size(response)
                     account.unread_bytes += size
                     try:
-                        yield response  # comes back when the caller has room for more
+                        yield response  # Resumes when the caller's flow-control window has room.
                     finally:
-                        account.was_read(size)
+                        account.release_bytes(size)
 
         return responses
 
     async def _received(self, method: str, context: Context) -> Any:
-        """The bytes of the one request of a call, once its caller is within its share of time. Raises RefusedError."""
-        async with CALLER.get().receiving:  # held while it rests, so that its other requests stay on the line
+        """Read the single request of a call, and return its bytes once the caller is within its share of CPU time.
+
+        Raises:
+            RequestRejectedError: The request is too large or did not arrive in time.
+        """
+        async with CALLER.get().receiving:  # Held while throttled, so that the caller's other requests stay unread.
             try:
                 async with asyncio.timeout(quotas.RECEIVE_SECONDS):
                     request = await context.read()
             except TimeoutError:
-                message = f"the request did not arrive within {quotas.RECEIVE_SECONDS:g} s"
-                raise RefusedError("REQUEST_INCOMPLETE", message) from None
+                message = f"The request did not arrive within {quotas.RECEIVE_SECONDS:g} s"
+                raise RequestRejectedError(RpcReason.REQUEST_INCOMPLETE, message) from None
             if isinstance(request, bytes) and len(request) > quotas.REQUEST_BYTES:
-                message = f"the request has {len(request)} bytes, and at most {quotas.REQUEST_BYTES} are allowed"
-                del request  # the error would keep it for as long as the refusal is delayed
-                raise RefusedError("REQUEST_TOO_LARGE", message)
-            await self._time.rest(quotas.CALL_MS if _is_read(method) else 0)
+                message = (
+                    f"The request is {len(request)} bytes, which exceeds the limit of {quotas.REQUEST_BYTES} bytes"
+                )
+                del request  # The traceback would keep the request in memory while the rejection is delayed.
+                raise RequestRejectedError(RpcReason.REQUEST_TOO_LARGE, message)
+            await self._cpu_limiter.throttle(quotas.CALL_MS if _is_read(method) else 0)
             return request
 
-    async def _paced(self, answers: AsyncIterator[Any]) -> AsyncIterator[Any]:
-        """The answers of a stream, as fast as its caller's share of time allows."""
-        while (answer := await self._time.charged(_next(answers), 0)) is not None:
-            yield answer
-            await self._time.rest()
+    async def _paced(self, responses: AsyncIterator[Any]) -> AsyncIterator[Any]:
+        """Yield the responses of a stream as fast as the caller's share of CPU time allows."""
+        while (response := await self._cpu_limiter.charged(_next(responses), 0)) is not None:
+            yield response
+            await self._cpu_limiter.throttle()
 
-    async def _refuse(self, context: Context, error: Exception) -> NoReturn:
-        """Abort a call, after a delay if its caller had many refusals. Only calls that hold a slot are delayed."""
+    async def _reject(self, context: Context, error: Exception) -> NoReturn:
+        """Abort a call, after a delay if the call holds a slot and its caller has had many rejections."""
         account = CALLER.get()
         if account is not NODE:
-            await asyncio.sleep(self._refusals.reserve(account.name, time.monotonic()))
+            await asyncio.sleep(self._rejections.reserve(account.name, time.monotonic()))
         await abort(context, failure_of(error))
 
 
 def _size(response: Any) -> int:
-    """Size in bytes of a response: a protobuf message, encoded bytes, or None."""
+    """Return the size in bytes of a response, which is a protobuf message, encoded bytes or None."""
     return response.ByteSize() if isinstance(response, Message) else len(response or b"")
 
 
-def _when_over(context: Context, function: Callable[[], None]) -> None:
-    """Call `function` once the response has been sent or the call is cancelled."""
-    context.add_done_callback(lambda _: function())  # type: ignore[arg-type]  # any function will do
+def _on_call_done(context: Context, function: Callable[[], None]) -> None:
+    """Call `function` once the response has been sent or the call is canceled."""
+    context.add_done_callback(lambda _: function())  # type: ignore[arg-type]  # The type stubs are too narrow.
 
 
-async def _nothing(_request: bytes, _context: Context) -> bytes:
-    """Placeholder handler for unknown methods; admission refuses them before it runs."""
+async def _empty_handler(_request: bytes, _context: Context) -> bytes:
+    """Stand in as the handler for unknown methods, which are rejected before the handler runs."""
     return b""
 
 
@@ -370,18 +423,24 @@ def _is_read(method: str) -> bool:
     return Role.VIEWER in ACCESS.get(method, ())
 
 
-async def _next(answers: AsyncIterator[Any]) -> Any:
-    return await anext(answers, None)
+async def _next(responses: AsyncIterator[Any]) -> Any:
+    return await anext(responses, None)
 
 
 def _parsed(request: Any, parse: Callable[[bytes], Any] | None) -> Any:
-    """What a request says; a stream of requests stays as it is. Raises RefusedError."""
+    """Parse a request, or return a request stream unchanged.
+
+    Raises:
+        RequestRejectedError: The request is malformed or has an invalid field.
+    """
     if parse is None:
         return request
     try:
         return parse(request)
     except FieldError as error:
         name = error.field.partition(".")[0]
-        raise bad_field(name, error.problem, f"INVALID_{name.removesuffix('_json').upper()}") from error
-    except (DecodeError, TypeError) as error:  # no bytes at all: the call has ended without a request
-        raise RefusedError("MALFORMED_MESSAGE", f"the request is not the message it must be: {error}") from error
+        raise field_error(name, error.problem, reason_for_field(name)) from error
+    except (DecodeError, TypeError) as error:  # TypeError: the call ended without a request.
+        raise RequestRejectedError(
+            RpcReason.MALFORMED_MESSAGE, f"The request is not a valid protobuf message for this method: {error}"
+        ) from error

@@ -1,8 +1,10 @@
-"""The server side of peer connections: incoming messages, and requests for blocks.
+"""The server side of peer connections, which receives protocol messages and serves blocks.
 
-`access` has checked that the caller has the role node in this cluster; a stream's Hello must match its certificate.
-Membership is not required, because former and future voters must be able to learn of epoch changes. Messages reach the
-driver in order, with back-pressure on a stream that exceeds its quota.
+The interceptor has already checked that the caller has the `node` role in this cluster. A stream's Hello message must
+match the caller's TLS certificate. The caller does not have to be a current voter, because former and future voters
+must be able to learn of epoch changes.
+
+Messages reach the driver in order. A stream that exceeds its quota is slowed by back-pressure.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from replication._util.ratelimit import RateLimiter
 from replication.errors import InvariantError, PeerError
 from replication.node.peers import FETCH_BYTES, WELCOME, Hello
 from replication.node.rpc.caller import Context, caller_of
-from replication.node.rpc.status import RefusedError
+from replication.node.rpc.status import RequestRejectedError, RpcReason
 from replication.v1 import peer_pb2
 
 if TYPE_CHECKING:
@@ -30,41 +32,46 @@ if TYPE_CHECKING:
 
 
 HELLO_SECONDS: Final = 5.0
-"""Time allowed for a new stream to send its Hello."""
+"""The time limit for a new stream to send its Hello message."""
 
-FRAMES_AT_ONCE: Final = 64
-"""Messages taken from one stream before yielding to the event loop."""
+MESSAGES_PER_YIELD: Final = 64
+"""The number of messages that are read from one stream before yielding to the event loop."""
 
 MESSAGES_PER_SECOND: Final = 5_000
+"""The message rate limit per peer, which holds a flood to about a fifth of the node's time. Further messages wait."""
 MESSAGE_BURST: Final = 10_000
-LONGEST_MESSAGE_SECONDS: Final = 1.0
-"""Message rate per voter, which limits a flood to about a fifth of the node's time. Further messages wait."""
+MAX_MESSAGE_DELAY_SECONDS: Final = 1.0
 
-ENVELOPE_MESSAGES: Final = 2
-BYTES_A_MESSAGE: Final = 4096
-"""An envelope counts for so many messages by itself, and for one more for so many bytes, whatever it holds."""
+ENVELOPE_COST: Final = 2
+"""The number of messages that each envelope counts toward the rate limit, in addition to its contents."""
+BYTES_PER_MESSAGE: Final = 4096
+"""The envelope size that counts as one additional message toward the rate limit."""
 
 PAGES_PER_SECOND: Final = 20
+"""The rate limit for pages of blocks per peer. It allows 40 MiB/s, which is more than a peer can verify."""
 PAGE_BURST: Final = 40
-LONGEST_PAGE_SECONDS: Final = 2.0
-"""Rate of block pages per voter: 40 MiB a second, more than it can verify. Further requests wait."""
+MAX_PAGE_DELAY_SECONDS: Final = 2.0
 
 
 class PeerService:
-    """The peer service of `voter`."""
+    """The gRPC service that other nodes call to send messages and fetch blocks."""
 
     def __init__(self, voter: str, cluster: str, driver: Driver) -> None:
         self._voter = voter
         self._cluster = cluster
         self._driver = driver
         self._streams: dict[str, asyncio.Task[Any]] = {}
-        self._pages = RateLimiter(PAGES_PER_SECOND, PAGE_BURST, LONGEST_PAGE_SECONDS)
-        self._messages = RateLimiter(MESSAGES_PER_SECOND, MESSAGE_BURST, LONGEST_MESSAGE_SECONDS)
+        self._pages = RateLimiter(PAGES_PER_SECOND, PAGE_BURST, MAX_PAGE_DELAY_SECONDS)
+        self._messages = RateLimiter(MESSAGES_PER_SECOND, MESSAGE_BURST, MAX_MESSAGE_DELAY_SECONDS)
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Register the handlers. Streamed requests arrive as bytes, so that each is checked before it is parsed."""
+        """Register the service with a gRPC server. Streamed requests arrive as bytes, so that they are charged before
+        parsing.
+        """
         handlers = {
-            "Exchange": grpc.stream_unary_rpc_method_handler(self.exchange, None, peer_pb2.Goodbye.SerializeToString),
+            "Exchange": grpc.stream_unary_rpc_method_handler(
+                self.exchange, None, peer_pb2.ExchangeResponse.SerializeToString
+            ),
             "FetchBlocks": grpc.unary_unary_rpc_method_handler(
                 self.fetch_blocks, peer_pb2.FetchBlocksRequest.FromString, peer_pb2.BlockPage.SerializeToString
             ),
@@ -72,40 +79,41 @@ class PeerService:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("replication.v1.PeerService", handlers),))
 
     async def stop(self) -> None:
-        """Cancel all incoming streams, which never end by themselves."""
+        """Cancel all incoming peer streams, which would otherwise stay open indefinitely."""
         streams = list(self._streams.values())
         for stream in streams:
             stream.cancel()
         await asyncio.gather(*streams, return_exceptions=True)
 
-    async def exchange(self, envelopes: AsyncIterator[bytes], context: Context) -> peer_pb2.Goodbye:
-        """Take in the messages of one node until its stream ends. A new stream ends the one before."""
+    async def exchange(self, envelopes: AsyncIterator[bytes], context: Context) -> peer_pb2.ExchangeResponse:
+        """Receive a peer's messages until its stream ends or the same peer opens a new stream."""
         sender = caller_of(context).identity.name
         if sender == self._voter:
-            raise RefusedError(
-                "SELF_CONNECTION", f"the caller is {sender}, and so is this node. Look at the addresses."
+            raise RequestRejectedError(
+                RpcReason.SELF_CONNECTION,
+                f"{sender} has connected to itself. Check the voters' addresses and [peers] in config.toml.",
             )
         envelopes = aiter(envelopes)
-        await self._meet(envelopes, sender)
-        own = asyncio.current_task()
-        if own is None:
-            raise InvariantError("a call that no task carries out")
-        before = self._streams.get(sender)
-        if before is not None:
-            before.cancel()
-        self._streams[sender] = own
+        await self._check_hello(envelopes, sender)
+        task = asyncio.current_task()
+        if task is None:
+            raise InvariantError("The gRPC handler is not running in an asyncio task")
+        previous = self._streams.get(sender)
+        if previous is not None:
+            previous.cancel()
+        self._streams[sender] = task
         try:
             await context.send_initial_metadata((WELCOME,))
             async for envelope in envelopes:
-                await self._take_in(sender, envelope)
+                await self._receive_envelope(sender, envelope)
         finally:
-            if self._streams.get(sender) is own:
+            if self._streams.get(sender) is task:
                 del self._streams[sender]
-        return peer_pb2.Goodbye()
+        return peer_pb2.ExchangeResponse()
 
     async def fetch_blocks(self, request: peer_pb2.FetchBlocksRequest, context: Context) -> peer_pb2.BlockPage:
-        """A page of committed blocks with their commit certificates, for any node of the cluster."""
-        first = min(request.from_height, MAX_INTEGER)  # above any height, and what SQLite can hold
+        """Return a page of committed blocks with their commit certificates. Any node of the cluster may call this."""
+        first = min(request.from_height, MAX_INTEGER)  # Above any real height, and within SQLite's integer range.
 
         def page(store: Store) -> peer_pb2.BlockPage:
             blocks = [
@@ -119,50 +127,63 @@ class PeerService:
             await asyncio.sleep(seconds)
         return await self._driver.read(page)
 
-    async def _take_in(self, sender: str, envelope: bytes) -> None:
-        """Hand over the messages of one envelope."""
+    async def _receive_envelope(self, sender: str, envelope: bytes) -> None:
+        """Pass the messages of one envelope to the driver."""
         number = 0
         for number, raw in enumerate(await self._open(sender, envelope), start=1):
-            if number % FRAMES_AT_ONCE == 0:
-                await asyncio.sleep(self._messages.reserve(sender, time.monotonic(), FRAMES_AT_ONCE))
+            if number % MESSAGES_PER_YIELD == 0:
+                await asyncio.sleep(self._messages.reserve(sender, time.monotonic(), MESSAGES_PER_YIELD))
             await self._driver.receive(sender, raw)
-        seconds = self._messages.reserve(sender, time.monotonic(), number % FRAMES_AT_ONCE)
+        seconds = self._messages.reserve(sender, time.monotonic(), number % MESSAGES_PER_YIELD)
         if seconds:
             await asyncio.sleep(seconds)
 
     async def _open(self, sender: str, envelope: bytes) -> Sequence[bytes]:
-        """The messages in an envelope. Raises PeerError, which ends the stream: no node sends anything else."""
-        # Paid for first: an envelope may hold no message, and a new stream would cancel a wait that came afterwards.
-        count = ENVELOPE_MESSAGES + len(envelope) // BYTES_A_MESSAGE
+        """Charge an envelope to its sender, and return the messages in it.
+
+        Raises:
+            PeerError: The data is not an envelope. This ends the stream, because an honest node sends only envelopes.
+        """
+        # Charge before parsing. An envelope can be empty, and a peer could cancel a later delay by opening a new
+        # stream.
+        count = ENVELOPE_COST + len(envelope) // BYTES_PER_MESSAGE
         if seconds := self._messages.reserve(sender, time.monotonic(), count):
             await asyncio.sleep(seconds)
         try:
             return peer_pb2.Envelope.FromString(envelope).messages
         except DecodeError as error:
-            raise PeerError(f"this is no envelope: {error}") from error
+            raise PeerError(f"The peer sent data that is not an Envelope message: {error}") from error
 
-    async def _meet(self, envelopes: AsyncIterator[bytes], sender: str) -> None:
-        """Check the Hello that a stream begins with."""
+    async def _check_hello(self, envelopes: AsyncIterator[bytes], sender: str) -> None:
+        """Check the Hello message at the start of a peer's stream."""
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 first = await anext(envelopes, b"")
             (raw,) = await self._open(sender, first)
             hello = decode(raw, Hello)
         except (TimeoutError, ValueError, PeerError):
-            raise RefusedError(
-                "HELLO_MISSING", "a stream must begin with one message, and that must be a Hello"
+            raise RequestRejectedError(
+                RpcReason.HELLO_MISSING, "A peer stream must start with an envelope that contains only a Hello message"
             ) from None
-        if abs(hello.version - PROTOCOL_VERSION) > 1:  # neighbors both speak the version that the rules name
-            raise RefusedError(
-                "WRONG_PROTOCOL_VERSION",
-                f"{sender} speaks version {hello.version}, this node version {PROTOCOL_VERSION}. "
-                "Upgrade all nodes to one release before any goes on to the next.",
+        if abs(hello.version - PROTOCOL_VERSION) > 1:  # Adjacent releases both support the cluster's active version.
+            raise RequestRejectedError(
+                RpcReason.WRONG_PROTOCOL_VERSION,
+                (
+                    f"{sender} uses protocol version {hello.version}, but this node uses version "
+                    f"{PROTOCOL_VERSION}. Upgrade all nodes to one release before you upgrade any node to the "
+                    "next."
+                ),
             )
         if hello.cluster != self._cluster:
-            raise RefusedError(
-                "WRONG_CLUSTER",
-                f"{sender} is of the cluster {hello.cluster}, this node of {self._cluster}. "
-                "Give both the same genesis file.",
+            raise RequestRejectedError(
+                RpcReason.WRONG_CLUSTER,
+                (
+                    f"{sender} belongs to cluster {hello.cluster}, but this node belongs to {self._cluster}. "
+                    "Install the same genesis file on both nodes."
+                ),
             )
         if hello.voter != sender:
-            raise RefusedError("WRONG_VOTER", f"the certificate is that of {sender}, but the Hello says {hello.voter}")
+            raise RequestRejectedError(
+                RpcReason.WRONG_VOTER,
+                f"The TLS certificate is for {sender}, but the Hello message is from {hello.voter}",
+            )

@@ -1,9 +1,11 @@
-"""Errors as clients get them: a gRPC status with `google.rpc` details, made from any exception.
+"""Error codes, and the conversion of exceptions to gRPC statuses with `google.rpc` details.
 
-Every status carries an ErrorInfo of the domain ``agent-consensus`` whose reason is stable (UPPER_SNAKE), and
-a BadRequest that names the fields at fault where there are any; the text is for approvers. `failure_of` is
-total. What it does not know becomes INTERNAL with a number to look for in the node's log, and nothing of the
-exception itself: its text could hold anything.
+Every status has an `ErrorInfo` with the domain `agent-consensus` and a stable error code as its reason. The code is a
+member of `RpcReason`, a member of `ledger.results.Reason`, or the `reason` of an error class. If specific fields are
+invalid, a `BadRequest` names them. The message is for people, and its wording can change.
+
+An unexpected exception becomes INTERNAL, with an ID to look up in the node's log. The client receives nothing from the
+exception itself, because its text could contain secrets.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import logging
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Any, Final, NoReturn
 
 import grpc
@@ -19,7 +22,7 @@ from google.protobuf.any import pack
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no types
 
-from replication._util.limits import ERROR_DOMAIN, shortened
+from replication._util.limits import ERROR_DOMAIN, truncate_text
 from replication.crypto.roles import CertificateError
 from replication.errors import (
     CallerError,
@@ -29,38 +32,251 @@ from replication.errors import (
     ReplicationError,
     StorageError,
 )
+from replication.ledger.results import Reason
+from replication.node.core import NotSigningError
+from replication.node.driver import NodeStoppingError, NoQuorumError
 
 MAX_MESSAGE_CHARACTERS: Final = 1_000
-"""A status travels in HTTP/2 trailers, twice; peers refuse trailers of more than 8 KiB."""
+"""The maximum length of an error message. The message appears twice in the HTTP/2 trailers, which are limited to 8 KiB.
+"""
 
-_REASONS: Final = {
-    # The caller is at fault.
-    grpc.StatusCode.INVALID_ARGUMENT: "DEADLINE_REQUIRED REASON_REQUIRED REVISION_OUT_OF_ORDER UNKNOWN_ACTION",
-    grpc.StatusCode.NOT_FOUND: "UNKNOWN_DEVICE UNKNOWN_FILE UNKNOWN_PROPOSAL UNKNOWN_VOTER",
-    grpc.StatusCode.ALREADY_EXISTS: "REQUEST_ID_REUSED",
-    grpc.StatusCode.PERMISSION_DENIED: "MAY_NOT_VOTE ROLE_NOT_ALLOWED",
-    # The state of the cluster does not allow it.
+
+class RpcReason(StrEnum):
+    """The error codes with which a node's RPC layer rejects a request before it reaches the ledger."""
+
+    INVALID_ARGUMENT = "INVALID_ARGUMENT"
+    """A field of the request has an invalid value.
+
+    Correct the field that the message names.
+    """
+
+    INVALID_ACTION = "INVALID_ACTION"
+    """The proposal's action is malformed, or is `permit`, which clients cannot propose.
+
+    Use an action from the voting rules. Request permits through `PermitClient`.
+    """
+
+    INVALID_TARGET = "INVALID_TARGET"
+    """The proposal's target is malformed, or the action requires a target and none was given.
+
+    Specify an agent name, or `*` for all agents.
+    """
+
+    INVALID_EVIDENCE = "INVALID_EVIDENCE"
+    """The evidence is not a valid JSON object.
+
+    Remove duplicate keys, non-finite numbers and excessive nesting.
+    """
+
+    INVALID_SEEN = "INVALID_SEEN"
+    """The `seen` field is malformed, is set on an action other than `release`, or is combined with `default_seen`.
+
+    Set at most one of the two fields, only on a release, to a proposal number.
+    """
+
+    INVALID_RECEIPT = "INVALID_RECEIPT"
+    """The `receipt` field does not contain a signed receipt.
+
+    Submit the receipt exactly as the executor signed it.
+    """
+
+    INVALID_STATEMENT = "INVALID_STATEMENT"
+    """The statement from an approver's device is malformed, has an invalid signature, or is for another cluster.
+
+    Sign the statement again with a device that is enrolled in this cluster.
+    """
+
+    EVIDENCE_TOO_LARGE = "EVIDENCE_TOO_LARGE"
+    """The evidence exceeds the size limit.
+
+    Include only the data that the voters need for their decision.
+    """
+
+    REQUEST_TOO_LARGE = "REQUEST_TOO_LARGE"
+    """The encoded request exceeds the node's size limit.
+
+    Send a smaller request.
+    """
+
+    REQUEST_INCOMPLETE = "REQUEST_INCOMPLETE"
+    """The request did not arrive in full within the node's receive timeout.
+
+    Check the network connection and retry.
+    """
+
+    MALFORMED_MESSAGE = "MALFORMED_MESSAGE"
+    """The request is missing or is not the protobuf message that the method expects.
+
+    Generate the client from the protobuf definitions of the node's release.
+    """
+
+    DEADLINE_REQUIRED = "DEADLINE_REQUIRED"
+    """The gRPC call has no deadline.
+
+    Set a timeout on every call that is not a stream.
+    """
+
+    UNIMPLEMENTED = "UNIMPLEMENTED"
+    """The node does not implement the gRPC method.
+
+    Check that the client and the node run the same release.
+    """
+
+    UNKNOWN_FILE = "UNKNOWN_FILE"
+    """The requested file is not part of a recent status list.
+
+    Fetch `head.json` again, and request the files that it lists.
+    """
+
+    UNKNOWN_VOTER = "UNKNOWN_VOTER"
+    """No voter has the given ID.
+
+    Run `acp admin voters list` to see the voters.
+    """
+
+    ROLE_NOT_ALLOWED = "ROLE_NOT_ALLOWED"
+    """The role or name in the caller's TLS certificate does not permit the call.
+
+    Use a TLS certificate with the role that the message names. A node's own TLS certificate can propose and vote only
+    on that node, and an enforcement point can request permits only under its own name.
+    """
+
+    VOTE_NOT_ALLOWED = "VOTE_NOT_ALLOWED"
+    """The caller is not authorized to cast this node's vote.
+
+    Vote on the node's host with `acp vote --node-dir`, or add the caller's name to `vote_allowlist` in the node's
+    config.toml.
+    """
+
+    EVIDENCE_MISSING = "EVIDENCE_MISSING"
+    """The node cannot vote because it has not yet fetched the proposal's evidence from its peers.
+
+    Retry in a few seconds.
+    """
+
+    NOT_DECIDED = "NOT_DECIDED"
+    """The proposal is still open, so it has no decision certificate.
+
+    Wait for the decision and retry.
+    """
+
+    NOT_EXECUTOR = "NOT_EXECUTOR"
+    """The cluster has executors, and only an executor can sign a receipt.
+
+    Run `acp proposal receipt` on an executor's host.
+    """
+
+    TOO_MANY_CALLS = "TOO_MANY_CALLS"
+    """The caller has too many concurrent calls on this node.
+
+    Wait for pending responses, or use another node.
+    """
+
+    TOO_MANY_STREAMS = "TOO_MANY_STREAMS"
+    """The caller has too many open streams on this node.
+
+    Close unused streams, or use another node.
+    """
+
+    TOO_MANY_PENDING = "TOO_MANY_PENDING"
+    """The caller has too many writes that are waiting to be committed on this node.
+
+    Wait for pending responses and retry.
+    """
+
+    HELLO_MISSING = "HELLO_MISSING"
+    """A peer's stream did not start with a single Hello message in time.
+
+    Check that the peer runs a compatible release.
+    """
+
+    SELF_CONNECTION = "SELF_CONNECTION"
+    """A node connected to itself.
+
+    Check the voters' addresses, and the `[peers]` table in config.toml.
+    """
+
+    WRONG_CLUSTER = "WRONG_CLUSTER"
+    """A peer belongs to a different cluster.
+
+    Install the same genesis file on both nodes.
+    """
+
+    WRONG_PROTOCOL_VERSION = "WRONG_PROTOCOL_VERSION"
+    """The protocol versions of two nodes differ by more than 1.
+
+    Upgrade all nodes to one release before you upgrade any node to the next.
+    """
+
+    WRONG_VOTER = "WRONG_VOTER"
+    """The voter ID in a peer's Hello message differs from the name in its TLS certificate.
+
+    Check `id` in the peer's config.toml, and the TLS certificate that the peer uses.
+    """
+
+
+_REASONS: Final[Mapping[grpc.StatusCode, tuple[str, ...]]] = {
+    grpc.StatusCode.INVALID_ARGUMENT: (
+        Reason.REASON_REQUIRED,
+        Reason.REVISION_OUT_OF_ORDER,
+        Reason.UNKNOWN_ACTION,
+        RpcReason.DEADLINE_REQUIRED,
+    ),
+    grpc.StatusCode.NOT_FOUND: (
+        Reason.UNKNOWN_DEVICE,
+        Reason.UNKNOWN_PROPOSAL,
+        RpcReason.UNKNOWN_FILE,
+        RpcReason.UNKNOWN_VOTER,
+    ),
+    grpc.StatusCode.ALREADY_EXISTS: (Reason.REQUEST_ID_REUSED,),
+    grpc.StatusCode.PERMISSION_DENIED: (RpcReason.ROLE_NOT_ALLOWED, RpcReason.VOTE_NOT_ALLOWED),
     grpc.StatusCode.FAILED_PRECONDITION: (
-        "ALREADY_EXECUTED ALREADY_VOTED GOVERNANCE_REFUSED NOT_APPROVED NOT_DECIDED NOT_EXECUTOR NOT_PROPOSER "
-        "DEVICE_REFUSED SEEN_TOO_HIGH EARLY_VOTE_MISSED "
-        "PROPOSAL_EXPIRED PROPOSAL_NOT_OPEN PROPOSAL_TOO_NEW PROPOSAL_TOO_OLD REJOIN_REFUSED TARGET_LOCKED "
-        "VERDICTS_OUT_OF_ORDER TOO_MANY_RECEIPTS VIEW_RECORDED WRONG_CLUSTER WRONG_PROTOCOL_VERSION EVIDENCE_MISSING"
+        Reason.ALREADY_EXECUTED,
+        Reason.ALREADY_VOTED,
+        Reason.DEVICE_REFUSED,
+        Reason.EARLY_VOTE_MISSED,
+        Reason.GOVERNANCE_REFUSED,
+        Reason.NOT_APPROVED,
+        Reason.NOT_PROPOSER,
+        Reason.PROPOSAL_EXPIRED,
+        Reason.PROPOSAL_NOT_OPEN,
+        Reason.PROPOSAL_TOO_NEW,
+        Reason.PROPOSAL_TOO_OLD,
+        Reason.REJOIN_REFUSED,
+        Reason.SEEN_TOO_HIGH,
+        Reason.TARGET_LOCKED,
+        Reason.TOO_MANY_RECEIPTS,
+        Reason.VERDICTS_OUT_OF_ORDER,
+        Reason.VIEW_ALREADY_RECORDED,
+        RpcReason.EVIDENCE_MISSING,
+        RpcReason.NOT_DECIDED,
+        RpcReason.NOT_EXECUTOR,
+        RpcReason.WRONG_CLUSTER,
+        RpcReason.WRONG_PROTOCOL_VERSION,
     ),
-    # Limits.
     grpc.StatusCode.RESOURCE_EXHAUSTED: (
-        "RECORD_GROWS_TOO_FAST TOO_MANY_CALLS TOO_MANY_PENDING TOO_MANY_PROPOSALS "
-        "TOO_MANY_RESTRICTIONS TOO_MANY_STREAMS"
+        Reason.AUDIT_LOG_QUOTA_EXCEEDED,
+        Reason.TOO_MANY_PROPOSALS,
+        Reason.TOO_MANY_RESTRICTIONS,
+        RpcReason.TOO_MANY_CALLS,
+        RpcReason.TOO_MANY_PENDING,
+        RpcReason.TOO_MANY_STREAMS,
     ),
-    grpc.StatusCode.UNIMPLEMENTED: "UNIMPLEMENTED",
-    # A fault of the program, which approvers should hear of.
-    grpc.StatusCode.INTERNAL: "UNFORESEEN",
-    # A retry, later or at another node, may succeed.
-    grpc.StatusCode.UNAVAILABLE: "EPOCH_OVER NOT_SIGNING NO_QUORUM_OF_NODES SHUTTING_DOWN",
+    grpc.StatusCode.UNIMPLEMENTED: (RpcReason.UNIMPLEMENTED,),
+    # A bug, which must be logged for the operator.
+    grpc.StatusCode.INTERNAL: (Reason.INTERNAL_RULE_ERROR,),
+    # A retry, later or on another node, can succeed.
+    grpc.StatusCode.UNAVAILABLE: (
+        NoQuorumError.reason,
+        NodeStoppingError.reason,
+        NotSigningError.reason,
+        Reason.EPOCH_ENDED,
+    ),
 }
-STATUS_BY_REASON: Final = {reason: code for code, reasons in _REASONS.items() for reason in reasons.split()}
-"""The status of each reason that has one of its own; for all others the class of the error decides."""
+STATUS_BY_REASON: Final = {reason: code for code, reasons in _REASONS.items() for reason in reasons}
+"""The gRPC status for each error code. The status for a code that is not listed depends on the error's class."""
 
-# The first class that fits counts, so special ones stand before their families.
+# The first match wins, so subclasses come before their base classes.
 _STATUS_BY_CLASS: Final[tuple[tuple[type[ReplicationError], grpc.StatusCode], ...]] = (
     (CertificateError, grpc.StatusCode.UNAUTHENTICATED),
     (CallerError, grpc.StatusCode.INVALID_ARGUMENT),
@@ -75,7 +291,15 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """One failed call: status, stable reason, text, the fields at fault (name, problem), further facts."""
+    """The error response to one gRPC call.
+
+    Attributes:
+        code: The gRPC status code.
+        reason: The stable error code.
+        message: The human-readable message.
+        fields: The name and the problem of each invalid request field.
+        metadata: Additional machine-readable details.
+    """
 
     code: grpc.StatusCode
     reason: str
@@ -84,10 +308,11 @@ class Failure:
     metadata: Mapping[str, str] = field(default_factory=dict)
 
 
-class RefusedError(CallerError, reason="INVALID_ARGUMENT"):
-    """A request that cannot be carried out; the reason decides on the status (`STATUS_BY_REASON`).
+class RequestRejectedError(CallerError, reason="INVALID_ARGUMENT"):
+    """The node rejected a request because one of its fields has an invalid value.
 
-    `fields` are the fields at fault with what is wrong with each; `metadata` are further facts as text.
+    Correct the field that the message names. The node also raises this class with the more specific codes of
+    `RpcReason` and `ledger.results.Reason`.
     """
 
     def __init__(
@@ -98,19 +323,32 @@ class RefusedError(CallerError, reason="INVALID_ARGUMENT"):
         fields: tuple[tuple[str, str], ...] = (),
         metadata: Mapping[str, str] | None = None,
     ) -> None:
+        """Create the error.
+
+        Args:
+            reason: The error code, which selects the gRPC status through `STATUS_BY_REASON`.
+            message: The human-readable message.
+            fields: The name and the problem of each invalid request field.
+            metadata: Additional machine-readable details.
+        """
         super().__init__(message)
-        vars(self)["reason"] = reason  # the class attribute stays the default of the class
+        vars(self)["reason"] = str(reason)  # Set on the instance, so that the class keeps its default.
         self.fields = fields
         self.metadata = dict(metadata or {})
 
 
-def bad_field(name: str, problem: str, reason: str = RefusedError.reason) -> RefusedError:
-    """The error for one malformed field of a request; `problem` follows the name in a sentence."""
-    return RefusedError(reason, f"{name} {problem}", fields=((name, problem),))
+def field_error(name: str, problem: str, reason: RpcReason = RpcReason.INVALID_ARGUMENT) -> RequestRejectedError:
+    """Return the error for one invalid request field. The message is the field's name followed by `problem`."""
+    return RequestRejectedError(reason, f"{name} {problem}", fields=((name, problem),))
+
+
+def reason_for_field(name: str) -> RpcReason:
+    """Return the error code for an invalid request field: the field's own code if it has one, else INVALID_ARGUMENT."""
+    return RpcReason.__members__.get(f"INVALID_{name.removesuffix('_json').upper()}", RpcReason.INVALID_ARGUMENT)
 
 
 def failure_of(error: BaseException) -> Failure:
-    """What a client is told about `error`. Never raises; unknown exceptions are logged with a number."""
+    """Convert any exception to the error response for the client. An unexpected exception is logged with an ID."""
     if not isinstance(error, ReplicationError):
         return _internal(error)
     code = STATUS_BY_REASON.get(error.reason) or next(
@@ -121,14 +359,14 @@ def failure_of(error: BaseException) -> Failure:
     return Failure(
         code,
         error.reason,
-        shortened(str(error), MAX_MESSAGE_CHARACTERS),
-        tuple((name, shortened(problem, 300)) for name, problem in getattr(error, "fields", ())[:8]),
+        truncate_text(str(error), MAX_MESSAGE_CHARACTERS),
+        tuple((name, truncate_text(problem, 300)) for name, problem in getattr(error, "fields", ())[:8]),
         getattr(error, "metadata", None) or {},
     )
 
 
 def rich_status(failure: Failure) -> status_pb2.Status:
-    """The failure as a `google.rpc.Status`."""
+    """Convert an error response to a `google.rpc.Status` message."""
     info = error_details_pb2.ErrorInfo(reason=failure.reason, domain=ERROR_DOMAIN, metadata=dict(failure.metadata))
     details = [pack(info)]
     if failure.fields:
@@ -142,17 +380,20 @@ def rich_status(failure: Failure) -> status_pb2.Status:
 
 
 async def abort(context: grpc.aio.ServicerContext[Any, Any], failure: Failure) -> NoReturn:
-    """End the call with this failure. Always raises `grpc.aio.AbortError`."""
-    # Given trailing metadata replaces what was set before, such as the id of the call.
+    """End a gRPC call with an error response. This always raises `grpc.aio.AbortError`."""
+    # `abort` replaces the trailing metadata, so keep the existing entries, such as the call ID.
     before = context.trailing_metadata() or ()
     status = rpc_status.to_status(rich_status(failure))
     await context.abort(status.code, status.details, (*before, *status.trailing_metadata))
-    raise InvariantError("abort came back")  # for the type checker: it always raises
+    raise InvariantError("gRPC returned from abort() without raising")  # Unreachable; satisfies the type checker.
 
 
 def _internal(error: BaseException) -> Failure:
-    number = secrets.token_hex(4)
-    _log.error("internal error %s while answering a call", number, exc_info=error)
+    error_id = secrets.token_hex(4)
+    _log.error("internal error %s while handling a call", error_id, exc_info=error)
     reason = error.reason if isinstance(error, ReplicationError) else "INTERNAL"
-    message = f"the node failed inside (error {number}). Look for this number in its log and report it."
+    message = (
+        f"Internal error in the node (error {error_id}). Search the node's log for this ID, and report the error "
+        "as a bug."
+    )
     return Failure(grpc.StatusCode.INTERNAL, reason, message)

@@ -1,7 +1,8 @@
-"""The list as a node serves it: to clients by `GetStatusListFile`, and to anybody in plain HTTP if `status_list.listen` is set.
+"""Serving of the status list: over gRPC to clients, and over plain HTTP if `status_list.listen` is set.
 
-A request for the head may name the one that the follower has, and is then answered as soon as there is another: in
-HTTP by `If-None-Match` with `Prefer: wait=SECONDS` (RFC 7240). The ETag of a file is its SHA-256.
+A request for the head can name the version that the client already has. The node then responds as soon as there is a
+newer version. Over HTTP, the client sends `If-None-Match` with `Prefer: wait=SECONDS` (RFC 7240). The ETag of a file is
+its SHA-256 hash.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Final
 
-from replication._util.listener import Answer, Connection, Listener, OneRequest
+from replication._util.listener import Connection, HttpResponse, Listener, SingleRequestProtocol
 from replication._util.ratelimit import RateLimiter
 from replication.node.driver import Driver, NodeStoppingError
 from replication.node.quotas import CALLER, Account
@@ -27,31 +28,44 @@ from replication.verify.status_list import HEAD_FILE
 MAX_WAIT_SECONDS: Final = 30
 
 REQUESTS_PER_SECOND: Final = 100
+"""The HTTP request rate limit per IP address. Connections beyond the limit are closed."""
 REQUESTS_BURST: Final = 1000
-"""For each address. A new follower fetches some 260 files; beyond its share, an address is hung up on."""
+"""The burst size of HTTP requests per IP address. A new client fetches about 260 files."""
 
-REQUESTS_PER_SECOND_IN_ALL: Final = 500
-"""For all addresses together, and as many at once: about a third of a core. Further ones wait to be accepted."""
+TOTAL_REQUESTS_PER_SECOND: Final = 500
+"""The rate limit and burst size for all HTTP requests together, which is about a third of one core.
 
-BYTES_A_REQUEST: Final = 64 * 1024
-REFUSAL: Final = 0.1
-"""An answer counts as one more request for so many bytes, and hanging up as this part of one."""
+Further connections wait to be accepted.
+"""
+
+BYTES_PER_REQUEST: Final = 64 * 1024
+"""The response size that counts as one additional request toward the total rate limit."""
+REJECTION_COST: Final = 0.1
+"""The fraction of a request that a rejected connection counts toward the total rate limit."""
 
 
 class StatusListService:
-    """The list of one node."""
+    """The service that returns the files of a node's status list."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._files = StatusListFiles()
-        self._each = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST)
-        self._all = RateLimiter(REQUESTS_PER_SECOND_IN_ALL, REQUESTS_PER_SECOND_IN_ALL, MAX_WAIT_SECONDS)
+        self._address_limiter = RateLimiter(REQUESTS_PER_SECOND, REQUESTS_BURST)
+        self._total_limiter = RateLimiter(TOTAL_REQUESTS_PER_SECOND, TOTAL_REQUESTS_PER_SECOND, MAX_WAIT_SECONDS)
 
     async def file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
-        """A file, if there is one of this name. A head with the SHA-256 `unless`, or one that no quorum has signed yet,
-        is held back until it changes, for `wait_seconds` at most. Raises NodeStoppingError.
+        """Return a file of the status list, or None if no file has that name.
+
+        If the head has the SHA-256 hash `unless`, or no quorum has signed it yet, wait up to `wait_seconds` for a new
+        head.
+
+        Raises:
+            NodeStoppingError: The node is shutting down.
         """
-        changed, replica = self._driver.list_changed, self._driver.core.replica  # taken first, so no change is missed
+        changed, replica = (
+            self._driver.status_list_changed,
+            self._driver.core.replica,
+        )  # Get the event before the read, so that no change is missed.
         raw = await self._driver.read(lambda store: self._files.read(store, replica.fresh, name))
         if name != HEAD_FILE or raw is None or not wait_seconds:
             return raw
@@ -62,32 +76,45 @@ class StatusListService:
                 await changed.wait()
         return await self.file(name)
 
-    async def serve(self, place: socket.socket, connections: int) -> None:
-        """Serve HTTP until cancelled."""
-        CALLER.set(Account("followers"))  # all of them together have the turns of one client at reading
-        with place:
-            listener = Listener(lambda visit: OneRequest(partial(self._answer, visit)), connections, None, self._admits)
-            await listener.serve(place)
+    async def serve(self, listening_socket: socket.socket, max_connections: int) -> None:
+        """Serve the status list over HTTP until canceled."""
+        CALLER.set(Account("followers"))  # All HTTP clients share the read quota of one caller.
+        with listening_socket:
+            listener = Listener(
+                lambda connection: SingleRequestProtocol(partial(self._handle, connection)),
+                max_connections,
+                None,
+                self._admits,
+            )
+            await listener.serve(listening_socket)
 
     async def _admits(self, address: str) -> bool:
-        is_served = self._each.try_acquire(address, time.monotonic())
-        await asyncio.sleep(self._all.reserve("", time.monotonic(), 1 if is_served else REFUSAL))
+        is_served = self._address_limiter.try_acquire(address, time.monotonic())
+        await asyncio.sleep(self._total_limiter.reserve("", time.monotonic(), 1 if is_served else REJECTION_COST))
         return is_served
 
-    async def _answer(self, visit: Connection, method: str, path: str, headers: Mapping[str, str]) -> Answer:
+    async def _handle(self, connection: Connection, method: str, path: str, headers: Mapping[str, str]) -> HttpResponse:
         if method not in ("GET", "HEAD"):
             return HTTPStatus.NOT_IMPLEMENTED, {}, b""
-        with suppress(OSError):  # it may be gone
-            visit.used_by(visit.connection.getpeername()[0])
+        with suppress(OSError):  # The client may have disconnected.
+            connection.mark_used(connection.connection.getpeername()[0])
         unless = headers.get("if-none-match", "").strip('"')
         wait = re.search(r"\bwait=([0-9]{1,9})", headers.get("prefer", ""))
         try:
             raw = await self.file(path.partition("?")[0].removeprefix("/"), unless, int(wait[1]) if wait else 0)
         except NodeStoppingError:
             return HTTPStatus.SERVICE_UNAVAILABLE, {}, b""
-        about = {"Cache-Control": "no-cache", "Content-Type": "application/json"}
+        response_headers = {"Cache-Control": "no-cache", "Content-Type": "application/json"}
         if raw is None:
-            return HTTPStatus.NOT_FOUND, about, b'{"error":"there is only /head.json, and what it names"}\n'
-        self._all.reserve("", time.monotonic(), len(raw) / BYTES_A_REQUEST)
+            return (
+                HTTPStatus.NOT_FOUND,
+                response_headers,
+                b'{"error":"Not found. Request /head.json or a file that it lists."}\n',
+            )
+        self._total_limiter.reserve("", time.monotonic(), len(raw) / BYTES_PER_REQUEST)
         etag = sha256(raw).hexdigest()
-        return HTTPStatus.NOT_MODIFIED if etag == unless else HTTPStatus.OK, {**about, "ETag": f'"{etag}"'}, raw
+        return (
+            HTTPStatus.NOT_MODIFIED if etag == unless else HTTPStatus.OK,
+            {**response_headers, "ETag": f'"{etag}"'},
+            raw,
+        )

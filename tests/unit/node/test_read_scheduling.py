@@ -1,4 +1,4 @@
-"""Reads of the record take turns, whoever asks for how many, and pages have a bounded size."""
+"""Tests that database reads are scheduled fairly among callers, and that pages have a bounded size."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from replication._util.codec import encode
 from replication.node import quotas
 from replication.node.driver import Driver, NodeStoppingError
 from replication.node.peers import PeerConnections
-from replication.node.quotas import CALLER, Account, Readers
+from replication.node.quotas import CALLER, Account, ReadScheduler
 from replication.node.rpc import client_service
 from replication.storage.database import Store
 
@@ -24,7 +24,7 @@ STORE = cast("Store", None)
 
 
 def as_caller(account: Account, function: Callable[[], Any]) -> Any:
-    """Call a function as the gate has handlers run."""
+    """Call a function on behalf of an account, as the interceptor does for handlers."""
 
     def work() -> Any:
         CALLER.set(account)
@@ -33,11 +33,11 @@ def as_caller(account: Account, function: Callable[[], Any]) -> Any:
     return copy_context().run(work)
 
 
-def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "READING_NS", 0)  # one at a time
+def test_read_scheduler_alternates_between_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "READ_SLICE_NS", 0)  # One read per slice.
 
     async def scenario() -> None:
-        readers = Readers()
+        readers = ReadScheduler()
         done = []
         greedy = Account("greedy")
         honest = Account("honest")
@@ -45,32 +45,32 @@ def test_reads_of_different_callers_take_turns(monkeypatch: pytest.MonkeyPatch) 
             as_caller(greedy, lambda: readers.add(lambda _, number=number: done.append(number)))  # type: ignore[misc]  # noqa: B023
         answer = as_caller(honest, lambda: readers.add(lambda _: done.append("honest")))
         while not answer.done():
-            assert readers.serve(STORE), "there is more"
+            assert readers.serve(STORE), "more reads are queued"
         assert done == [0, "honest"]
 
     asyncio.run(scenario())
 
 
-def test_who_does_not_read_its_answers_is_given_no_more() -> None:
+def test_read_scheduler_skips_caller_with_too_many_unread_bytes() -> None:
     async def scenario() -> None:
-        readers = Readers()
-        rude = Account("rude")
+        readers = ReadScheduler()
+        slow_reader = Account("slow_reader")
         other = Account("other")
-        rude.unread_bytes = quotas.UNREAD_BYTES
-        waiting = as_caller(rude, lambda: readers.add(lambda _: 1))
+        slow_reader.unread_bytes = quotas.UNREAD_BYTES
+        waiting = as_caller(slow_reader, lambda: readers.add(lambda _: 1))
         answered = as_caller(other, lambda: readers.add(lambda _: 2))
-        assert not readers.serve(STORE), "nothing that may be read now is left"
+        assert not readers.serve(STORE), "no runnable read remains"
         assert (waiting.done(), await answered) == (False, 2)
-        rude.was_read(1)
+        slow_reader.release_bytes(1)
         readers.serve(STORE)
         assert await waiting == 1
 
     asyncio.run(scenario())
 
 
-def test_a_read_that_fails_or_is_not_wanted_any_more_harms_no_other() -> None:
+def test_failed_or_canceled_read_does_not_affect_other_reads() -> None:
     async def scenario() -> None:
-        readers = Readers()
+        readers = ReadScheduler()
         left, failed, fine = (readers.add(function) for function in (len, lambda _: 1 / 0, lambda _: 3))  # type: ignore[arg-type]
         left.cancel()
         readers.serve(STORE)
@@ -81,11 +81,11 @@ def test_a_read_that_fails_or_is_not_wanted_any_more_harms_no_other() -> None:
     asyncio.run(scenario())
 
 
-def test_who_waits_when_the_node_stops_is_told() -> None:
+def test_driver_stop_fails_waiting_callers_with_node_stopping_error() -> None:
     async def scenario() -> None:
         core: Any = SimpleNamespace(application=SimpleNamespace(state=SimpleNamespace(size=1)))
         driver = Driver(core, STORE, cast("PeerConnections", None))
-        vars(driver)["_is_writing"] = True  # so nothing is read
+        vars(driver)["_is_writing"] = True  # Keeps the reads queued.
         waiting = [asyncio.ensure_future(work) for work in (driver.read(lambda _: 4), driver.wait_beyond(1))]
         await asyncio.sleep(0)
         await driver.stop()
@@ -96,42 +96,42 @@ def test_who_waits_when_the_node_stops_is_told() -> None:
     asyncio.run(scenario())
 
 
-class Record:
-    """Gives what the store would, and knows how much was read in one go."""
+class FakeDriver:
+    """A driver that runs reads directly and records the size of the largest read."""
 
     def __init__(self) -> None:
-        self.most = 0
+        self.max_batch = 0
 
     async def read(self, function: Callable[[Any], Any]) -> Any:
-        found = function(None)
-        self.most = max(self.most, len(found))
-        return found
+        pages = function(None)
+        self.max_batch = max(self.max_batch, len(pages))
+        return pages
 
 
 @given(st.lists(st.integers(0, 3_000), max_size=150), st.integers(1, 120), st.integers(1, 10_000))
-def test_pages_are_bounded_and_leave_nothing_out(sizes: list[int], size: int, most_bytes: int) -> None:
-    record = Record()
+def test_pagination_respects_size_limits_and_returns_every_item(sizes: list[int], size: int, max_bytes: int) -> None:
+    driver = FakeDriver()
     texts = [f"{number}:{'x' * length}" for number, length in enumerate(sizes)]
-    asked: Any = SimpleNamespace(_driver=record)
+    service: Any = SimpleNamespace(_driver=driver)
 
     def read(_: object, after: int, count: int) -> list[tuple[int, str]]:
-        return [(place, texts[place - 1]) for place in range(after + 1, len(texts) + 1)][:count]
+        return [(cursor, texts[cursor - 1]) for cursor in range(after + 1, len(texts) + 1)][:count]
 
     async def all_pages() -> list[tuple[str, ...]]:
-        found = []
-        place = 0
+        pages = []
+        cursor = 0
         while True:
-            items, place = await client_service.Service._page(asked, place, size, read)
-            found.append(items)
-            if not place:
-                return found
-            assert items, "it goes on"
+            items, cursor = await client_service.ClientService._page(service, cursor, size, read)
+            pages.append(items)
+            if not cursor:
+                return pages
+            assert items, "a page that has a successor is not empty"
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_service, "PAGE_BYTES", most_bytes)
-        found = asyncio.run(all_pages())
-    assert [item for items in found for item in items] == texts
-    assert record.most <= quotas.ITEMS_AT_ONCE
-    for items in found:
+        patch.setattr(client_service, "PAGE_BYTES", max_bytes)
+        pages = asyncio.run(all_pages())
+    assert [item for items in pages for item in items] == texts
+    assert driver.max_batch <= quotas.READ_BATCH_SIZE
+    for items in pages:
         assert len(items) <= size
-        assert len(items) <= 1 or sum(len(encode(item)) for item in items) <= most_bytes
+        assert len(items) <= 1 or sum(len(encode(item)) for item in items) <= max_bytes

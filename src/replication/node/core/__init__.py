@@ -1,0 +1,13 @@
+"""The deterministic part of a node, which both the real node and the simulator drive.
+
+These modules read no clock, draw no random numbers and open no files or sockets. The linter enforces this.
+
+* `state_machine`: `Core`, which combines the replica, the ledger, the local voter and block synchronization.
+* `local_voter`: the votes of this node, cast by its policy or manually.
+* `permit_evaluator`: the verdicts of this node on permit requests.
+* `inbox`: the fair queue of incoming peer messages.
+"""
+
+from replication.node.core.state_machine import Core, Fetch, NotSigningError, Ready, UnhandledMessageError
+
+__all__ = ["Core", "Fetch", "NotSigningError", "Ready", "UnhandledMessageError"]

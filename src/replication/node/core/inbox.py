@@ -1,0 +1,108 @@
+"""The queue of incoming peer messages, which shares the node's processing time fairly among the senders."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from math import inf
+from typing import Final
+
+from replication._util.ratelimit import FairQueue, RateLimiter
+
+MAX_BYTES_PER_PEER: Final = 8 * 1024 * 1024
+"""The queue size at which the node stops reading a peer's stream. With 100 voters, the total stays under 1 GB."""
+
+MIN_MESSAGE_BYTES: Final = 4 * 1024
+"""The minimum size that is charged for a message, which limits a peer's queue to 2,048 messages."""
+
+CPU_SHARE: Final = 0.25
+"""The fraction of this node's time that one sender may use. A busy honest voter needs about a tenth."""
+
+BURST_MS: Final = 250
+"""The processing time that a sender may use in a burst before it is paused."""
+
+MAX_PAUSE_SECONDS: Final = 10.0
+"""The longest pause for a sender that has exceeded its share of processing time."""
+
+INVALID_COST_FACTOR: Final = 10
+"""The cost multiplier for invalid messages, which honest voters almost never send."""
+
+FREE_BATCH_MS: Final = 5.0
+"""The processing time per batch of proposals that is charged at the normal rate."""
+
+BATCH_COST_FACTOR: Final = 4
+"""The cost multiplier for the time that a batch of proposals takes beyond `FREE_BATCH_MS`.
+
+The coordinator, the followers and their policies read the batch's evidence one after another while the block waits.
+"""
+
+_LANES: Final = {
+    " batches": b'"type":"signedbatch"},"type":"offer"}',
+    " overdue batches": b'"type":"signedbatch"},"overdue":true,"type":"offer"}',
+}
+"""The lanes for batches of proposals, with the suffix of the canonical JSON that identifies their messages.
+
+An honest voter sends expensive batches for its clients, and forwards those of faulty voters. Separate lanes keep that
+cost from pausing the voter's acknowledgements and ballots.
+"""
+
+
+def lane_of(sender: str, raw: bytes) -> str:
+    """Return the name of the queue for an encoded message, without parsing the message."""
+    return sender + next((name for name, suffix in _LANES.items() if raw.endswith(suffix)), "")
+
+
+class Inbox:
+    """Incoming peer messages, fair-queued by the processing time that each sender has used.
+
+    A sender that uses more than `CPU_SHARE` of the time is paused, because a flood would otherwise consume all idle
+    capacity.
+    """
+
+    def __init__(self) -> None:
+        self._waiting: FairQueue[str, tuple[str, bytes]] = FairQueue()
+        self._queued_bytes: defaultdict[str, int] = defaultdict(int)
+        self._paused_until_ms: defaultdict[str, float] = defaultdict(float)
+        self._limiter = RateLimiter(1000 * CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
+        self.length = 0
+
+    def is_full(self, sender: str) -> bool:
+        """Return whether a sender's queued messages have reached `MAX_BYTES_PER_PEER`."""
+        return self._queued_bytes[sender] >= MAX_BYTES_PER_PEER
+
+    def add(self, sender: str, raw: bytes) -> None:
+        """Queue a message, even if the sender's queue is full."""
+        self._queued_bytes[sender] += max(len(raw), MIN_MESSAGE_BYTES)
+        self.length += 1
+        self._waiting.add(lane_of(sender, raw), (sender, raw))
+
+    def take(self, now_ms: float) -> tuple[str, bytes] | None:
+        """Remove and return the next sender and message, or None if the inbox is empty or all senders are paused."""
+        item = self._waiting.take(lambda lane: self._resumes_ms(lane) <= now_ms)
+        if item is None:
+            return None
+        sender, raw = item[1]
+        self.length -= 1
+        self._queued_bytes[sender] -= max(len(raw), MIN_MESSAGE_BYTES)
+        return sender, raw
+
+    def charge(self, sender: str, raw: bytes, cost_ms: float, now_ms: float, *, is_invalid: bool = False) -> None:
+        """Charge the processing time of a message to its sender."""
+        cost_ms *= INVALID_COST_FACTOR if is_invalid else 1
+        lane = lane_of(sender, raw)
+        self._waiting.charge(lane, cost_ms)
+        excess_ms = 0 if lane == sender else max(0, cost_ms - FREE_BATCH_MS)
+        for name, charged_ms in {lane: BATCH_COST_FACTOR * excess_ms, sender: cost_ms - excess_ms}.items():
+            self._paused_until_ms[name] = now_ms + 1000 * self._limiter.reserve(name, now_ms / 1000, charged_ms)
+
+    def charge_authors(self, authors: list[str], cost_ms: float) -> None:
+        """Split a block's execution time among the authors of its commands. This lowers priority but never pauses."""
+        for author in authors:
+            self._waiting.charge(author, cost_ms / len(authors))
+
+    def due_ms(self, now_ms: float) -> float:
+        """Return the time at which the next message can be taken, or infinity if the inbox is empty."""
+        return min((max(now_ms, self._resumes_ms(lane)) for lane in self._waiting), default=inf)
+
+    def _resumes_ms(self, lane: str) -> float:
+        """Return the time at which both a lane and its sender are no longer paused."""
+        return max(self._paused_until_ms[lane], self._paused_until_ms[lane.partition(" ")[0]])

@@ -1,0 +1,410 @@
+"""This node's votes, cast by its policy or manually (PROTOCOL.md §8 and §17.4).
+
+An *ordinary vote* is cast on a committed proposal. An *early vote* is cast on a proposal in the coordinator's agenda,
+so that the proposal, its votes and its tally can share one block. That halves the latency of a decision.
+
+An early vote counts only in the block of its agenda, and only for some seconds. The voter casts at most one for each
+proposal. If the early vote misses that block, the voter casts an ordinary vote once the proposal is committed:
+
+* After an early approval, the policy is evaluated again, because the approval may be out of date.
+* Any other vote is repeated. Otherwise a coordinator could drop rejections until a nondeterministic policy approves.
+
+The voter therefore remembers an early vote until the proposal is too old to be committed
+(`ledger.validate.MAX_PROPOSAL_AGE_MS`). `MAX_EARLY_VOTES` bounds that memory.
+
+Every vote is durable before it is sent, and never changes. Sending a vote again, in any ballot, is harmless.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec.structs import replace
+
+from replication._util.codec import CanonicalStruct, MalformedError, decode, encode
+from replication._util.limits import PROTOCOL_VERSION
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.model import VoteValue
+from replication.crypto.keys import Signer
+from replication.ledger.admission import count_fitting, read_command
+from replication.ledger.application import VotingApplication
+from replication.ledger.execution import Execution
+from replication.ledger.results import Outcome, Reason, refused
+from replication.ledger.state import OpenProposal
+from replication.ledger.validate import MAX_PROPOSAL_AGE_MS, MAX_PROPOSAL_AHEAD_MS, check_vote, gets_early_votes
+from replication.ordering.application import Command
+from replication.ordering.limits import MAX_PENDING_PER_VOTER
+from replication.policy.approvers import ApproverPolicy
+from replication.schema.epochs import UpdateRules
+from replication.schema.records import Inline, Proposal, SignedBallot, SignedBatch, Vote
+
+MAX_EARLY_VOTES: Final = 512
+"""The maximum number of early votes on one proposer's uncommitted proposals. Honest load stays below this limit."""
+
+MAX_TOTAL_EARLY_VOTES: Final = MAX_PENDING_PER_VOTER // 4
+"""The maximum number of early votes across all proposers, which leaves room in the mempool for ordinary votes."""
+
+MAX_REQUEST_IDS: Final = 16
+"""The number of request IDs of manual votes that are kept per proposal. A retry of an older request is a new vote."""
+
+PURGE_INTERVAL_MS: Final = 10_000
+"""The interval, in block time, between purges of obsolete early votes."""
+
+
+class _StoredVote(CanonicalStruct, frozen=True):
+    """A vote as it is stored on disk. `created_ms` is the proposal's creation time according to its proposer."""
+
+    vote: Vote
+    created_ms: int
+    requests: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class VoteState:
+    """The local voter's state for one proposal.
+
+    Attributes:
+        agenda_height: The height of the block for which the proposal was first announced, or 0.
+        vote: The vote, or None until the policy or an operator has voted.
+        requests: The request IDs of manual votes, oldest first.
+    """
+
+    proposer: str
+    created_ms: int
+    is_open: bool = False
+    agenda_height: int = 0
+    vote: Vote | None = None
+    requests: tuple[str, ...] = ()
+
+
+class LocalVoter:
+    """The component that casts, stores and retransmits this node's votes."""
+
+    def __init__(
+        self,
+        voter: str,
+        key: Signer,
+        application: VotingApplication,
+        *,
+        has_policy: bool,
+        approver_policy: ApproverPolicy | None = None,
+    ) -> None:
+        self.writes: dict[str, bytes | None] = {}
+        """The changes that must be on disk before the next ballot is sent. None deletes a key."""
+        self.policy_requests: list[Proposal] = []
+        """Proposals that the policy must evaluate."""
+        self._voter = voter
+        self._key = key
+        self._application = application
+        self._has_policy = has_policy
+        self.approver_policy = approver_policy
+        self._known: dict[str, VoteState] = {}
+        self._unsent_early: dict[str, Vote] = {}
+        self._unsent_ordinary: dict[str, Vote] = {}
+        """Votes that wait for a ballot, by the digest of their proposal."""
+        self.awaiting_policy: set[str] = set()
+        """The digests of the proposals for which the policy has not returned a result yet."""
+        self._early_vote_counts: Counter[str] = Counter()
+        self._ballots: dict[str, tuple[Vote, ...]] = {}
+        """The votes of each ballot that is in flight, by the ballot's digest."""
+        self._purged_ms = 0
+
+    def restore(self, stored_votes: Iterable[bytes]) -> None:
+        """Load the stored votes at startup, and resume voting on the open proposals."""
+        for raw in stored_votes:
+            record = decode(raw, _StoredVote)
+            digest = record.vote.proposal
+            self._known[digest] = VoteState("", record.created_ms, vote=record.vote, requests=record.requests)
+            if self._application.state.finished(digest) is not None:
+                self._forget(digest)
+            else:
+                self._queue(record.vote)
+        for item in self._application.state.open.values():
+            self._on_opened(item)
+        self.begin_epoch()
+
+    # ------------------------------------------------------------------------------------------------------- inputs
+
+    def on_agenda(self, command: Command, now_ms: int) -> None:
+        """Request a policy evaluation for each proposal of a batch that is on the agenda for the next block."""
+        state = self._application.state
+        for proposal in command.body.proposals if isinstance(command.body, SignedBatch) else ():
+            digest = proposal.digest
+            if digest in self._known:
+                continue
+            # An older proposal would be purged soon, which would free its proposer's early vote slot at no cost.
+            is_fresh = abs(now_ms - proposal.created_ms) <= MAX_PROPOSAL_AHEAD_MS
+            if not self._has_policy or not is_fresh or not self._has_early_vote_slot(proposal.proposer):
+                continue
+            if state.known(digest) is None and gets_early_votes(proposal):
+                self._known[digest] = VoteState(proposal.proposer, proposal.created_ms, agenda_height=state.height + 1)
+                self._early_vote_counts[proposal.proposer] += 1
+                self._request_policy(proposal)
+
+    def committed(self, execution: Execution) -> list[str]:
+        """Process a durable block, and return the digests of the ballots that no longer need to be ordered."""
+        self._unsent_early.clear()
+        for new in execution.state.block.effects.opened:
+            if (item := self._application.state.open.get(new.proposal.digest)) is not None:
+                self._on_opened(item)
+        for tally in execution.state.block.effects.decided:
+            self._forget(tally.proposal)
+        finished = [
+            ballot
+            for ballot, votes in self._ballots.items()
+            if ballot in execution.outcomes or not any(map(self._can_still_count, votes))
+        ]
+        for ballot in finished:
+            self.requeue_ballot(ballot)
+        self._vote_from_approvals(execution.state.block.touched)
+        return finished
+
+    def _vote_from_approvals(self, digests: Iterable[str]) -> None:
+        """Vote on each given proposal whose committed approver votes satisfy this node's approver policy."""
+        state = self._application.state
+        if self.approver_policy is None:
+            return
+        for digest in digests:
+            item = state.open.get(digest)
+            if item is not None and self._voter not in item.votes:
+                choice = self.approver_policy.vote(item.proposal.action, item.approvals, state.approvers, state.epoch)
+                if choice is not None:
+                    self.policy_voted(digest, *choice, state.time_ms)
+
+    def awaits_policy(self, digest: str) -> bool:
+        """Return whether the policy's result for a proposal is still needed."""
+        return digest in self.awaiting_policy
+
+    def policy_voted(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
+        """Cast the policy's vote, unless the proposal is finished or this voter has already voted manually."""
+        tracked = self._known.get(digest)
+        item = self._application.state.open.get(digest)
+        self.awaiting_policy.discard(digest)
+        if tracked is None or tracked.vote is not None:
+            return
+        # A proposal that needs an upgrade is evaluated again when the node restarts with the newer release.
+        if item is not None and (self._voter in item.votes or _needs_upgrade(item.proposal)):
+            return
+        # The voting rules may require a reason, and a vote without a reason could then never count.
+        reason = reason or "decided by policy"
+        height = 0 if tracked.is_open else tracked.agenda_height
+        # The timestamp of an early vote limits its lifetime, so the proposer must have no influence on it.
+        voted_ms = now_ms if height else max(now_ms, tracked.created_ms)
+        self._record_vote(Vote(digest, value.value, reason, 0, voted_ms, height=height))
+
+    def cast(
+        self, digest: str, value: VoteValue, reason: str, now_ms: int, request: str = "", requested_by: str = ""
+    ) -> Outcome | None:
+        """Cast a manual vote on a proposal.
+
+        Repeating the latest vote does not cast a new vote. Neither does repeating a `request` ID, even if another vote
+        was cast in between.
+
+        Returns:
+            The outcome if it is already known, or None if the vote is waiting to be committed.
+        """
+        state = self._application.state
+        item = state.open.get(digest)
+        if item is None:
+            return check_vote(state, self._sign_ballot((Vote(digest, value.value, reason, 0, now_ms),)), 0).outcome
+        if value is VoteValue.APPROVE and _needs_upgrade(item.proposal):
+            message = (
+                f"{self._voter} supports protocol versions only up to {PROTOCOL_VERSION}. Upgrade the node before "
+                "you approve this proposal."
+            )
+            return refused(Reason.GOVERNANCE_REFUSED, message, item.id)
+        recorded = item.votes.get(self._voter)
+        tracked = self._known.setdefault(
+            digest, VoteState(item.proposal.proposer, item.proposal.created_ms, is_open=True)
+        )
+        last = tracked.vote or (None if recorded is None else recorded.vote)
+        is_retry = bool(request) and request in tracked.requests
+        if last is not None and (is_retry or (last.value, last.reason) == (value.value, reason)):
+            return None if recorded is None or recorded.vote != last else Outcome(True, "", "", item.id, recorded.entry)
+        if last is not None and (recorded is None or recorded.vote != last):
+            return refused(
+                Reason.ALREADY_VOTED, f"{self._voter} already has a pending {last.value} vote on {item.id}", item.id
+            )
+        revision = 0 if recorded is None else recorded.vote.revision + 1
+        vote = Vote(digest, value.value, reason, revision, max(now_ms, tracked.created_ms), requested_by)
+        # Validate first, because a stored vote can never be taken back.
+        check = check_vote(state, self._sign_ballot((vote,)), 0)
+        if check.outcome is None:
+            tracked.requests = (*tracked.requests, request)[-MAX_REQUEST_IDS:]
+            self._record_vote(vote)
+        return check.outcome
+
+    # ------------------------------------------------------------------------------------------------------- outputs
+
+    def ballot(self, *, early: bool = True, ordinary: bool = True) -> Command | None:
+        """Sign the unsent votes of the chosen kinds, as many as fit into one ballot. Return None if there are none."""
+        queues = [
+            queue for queue, is_chosen in ((self._unsent_early, early), (self._unsent_ordinary, ordinary)) if is_chosen
+        ]
+        candidates = [vote for queue in queues for vote in queue.values() if self._can_still_count(vote)]
+        count = count_fitting(candidates)
+        votes = tuple(candidates[:count])
+        for queue in queues:
+            queue.clear()
+        for vote in candidates[count:]:
+            self._queue(vote)
+        if not votes:
+            return None
+        command = read_command(encode(self._sign_ballot(votes)))
+        self._ballots[command.digest] = votes
+        return command
+
+    @property
+    def has_early_votes(self) -> bool:
+        """Whether early votes wait for a ballot."""
+        return bool(self._unsent_early)
+
+    @property
+    def has_ordinary_votes(self) -> bool:
+        """Whether ordinary votes wait for a ballot."""
+        return bool(self._unsent_ordinary)
+
+    @property
+    def ballots_in_flight(self) -> int:
+        """The number of ballots with ordinary votes that were sent and still have to be ordered."""
+        return sum(any(not vote.height for vote in votes) for votes in self._ballots.values())
+
+    def unrecorded_since_ms(self) -> list[int]:
+        """Return, for each vote on an open proposal that the audit log lacks, since when it could have been ordered.
+
+        This compares the votes with the committed state, and not with the queues, so it also reports a lost vote.
+        """
+        times_ms = []
+        for digest, item in self._application.state.open.items():
+            vote = self._known[digest].vote if digest in self._known else None
+            if vote is not None and not self._is_recorded(vote):
+                times_ms.append(max(item.proposed_ms, vote.voted_ms))
+        return times_ms
+
+    def requeue_ballot(self, ballot: str) -> None:
+        """Stop tracking a ballot, and queue those of its votes again that can still count."""
+        for vote in self._ballots.pop(ballot):
+            self._queue(vote)
+
+    def begin_epoch(self) -> None:
+        """Queue the votes again that the audit log lacks, because the ballots of the previous epoch are void."""
+        self._ballots.clear()
+        for item in self._application.state.open.values():
+            self._resubmit_vote(item)
+        # Also runs at startup; f or the group may have changed.
+        self._vote_from_approvals(self._application.state.open)
+
+    def purge(self) -> None:
+        """Forget the early votes on proposals that are too old to be committed."""
+        state = self._application.state
+        if state.time_ms - self._purged_ms < PURGE_INTERVAL_MS:
+            return
+        self._purged_ms = state.time_ms
+        for digest, tracked in list(self._known.items()):
+            # The next block has a later time, so the proposal can never be committed.
+            if not tracked.is_open and tracked.created_ms <= state.time_ms - MAX_PROPOSAL_AGE_MS:
+                self._forget(digest)
+
+    # ------------------------------------------------------------------------------------------------------- helpers
+
+    def _sign_ballot(self, votes: tuple[Vote, ...]) -> SignedBallot:
+        state = self._application.state
+        return SignedBallot.by(self._voter, self._key, state.genesis.cluster, state.epoch.number, votes)
+
+    def _request_policy(self, proposal: Proposal) -> None:
+        self.policy_requests.append(proposal)
+        self.awaiting_policy.add(proposal.digest)
+
+    def _record_vote(self, vote: Vote) -> None:
+        digest = vote.proposal
+        self.awaiting_policy.discard(digest)
+        tracked = self._known[digest]
+        tracked.vote = vote
+        self.writes[f"vote {digest}"] = encode(_StoredVote(vote, tracked.created_ms, tracked.requests))
+        self._queue(vote)
+
+    def _queue(self, vote: Vote) -> None:
+        if self._can_still_count(vote):
+            (self._unsent_early if vote.height else self._unsent_ordinary)[vote.proposal] = vote
+
+    def _can_still_count(self, vote: Vote) -> bool:
+        """Return whether this is the voter's current vote, and a later block can still record it."""
+        tracked = self._known.get(vote.proposal)
+        if tracked is None or tracked.vote != vote:
+            return False
+        return vote.height > self._application.state.height if vote.height else not self._is_recorded(vote)
+
+    def _on_opened(self, item: OpenProposal) -> None:
+        """Start to vote on a proposal that has been committed and is still open."""
+        digest = item.proposal.digest
+        tracked = self._known.get(digest)
+        if tracked is None:
+            tracked = self._known[digest] = VoteState(item.proposal.proposer, item.proposal.created_ms)
+            if self._has_policy and self._voter not in item.votes:
+                self._request_policy(item.proposal)
+        elif not tracked.is_open:
+            self._release_early_vote_slot(tracked)
+        tracked.is_open = True
+        self._resubmit_vote(item)
+
+    def _resubmit_vote(self, item: OpenProposal) -> None:
+        """Resubmit this voter's vote on an open proposal if the audit log does not contain that vote."""
+        digest = item.proposal.digest
+        tracked = self._known.get(digest)
+        if tracked is None or (vote := tracked.vote) is None or self._is_recorded(vote):
+            return
+        if vote.height and vote.value == VoteValue.APPROVE:
+            tracked.vote = self.writes[f"vote {digest}"] = None
+            if self._has_policy:
+                self._request_policy(item.proposal)
+        # Revisions are counted for each key, so after a key change the voter starts again at 0.
+        elif vote.height or (vote.revision and self._voter not in item.votes):
+            self._record_vote(replace(vote, height=0, revision=0))
+        else:
+            self._queue(vote)
+
+    def _is_recorded(self, vote: Vote) -> bool:
+        """Return whether the audit log contains this vote on an open proposal, or a later revision of the vote."""
+        item = self._application.state.open.get(vote.proposal)
+        recorded = None if item is None else item.votes.get(self._voter)
+        return recorded is not None and recorded.vote.revision >= vote.revision
+
+    def _forget(self, digest: str) -> None:
+        tracked = self._known.pop(digest, None)
+        self._unsent_early.pop(digest, None)
+        self._unsent_ordinary.pop(digest, None)
+        self.awaiting_policy.discard(digest)
+        if tracked is not None:
+            if not tracked.is_open:
+                self._release_early_vote_slot(tracked)
+            if tracked.vote is not None:
+                self.writes[f"vote {digest}"] = None
+
+    def _has_early_vote_slot(self, proposer: str) -> bool:
+        return (
+            self._early_vote_counts[proposer] < MAX_EARLY_VOTES
+            and self._early_vote_counts.total() < MAX_TOTAL_EARLY_VOTES
+        )
+
+    def _release_early_vote_slot(self, tracked: VoteState) -> None:
+        """Free the proposer's early vote slot after its proposal is committed or has become too old."""
+        self._early_vote_counts[tracked.proposer] -= 1
+        if self._early_vote_counts[tracked.proposer] <= 0:
+            del self._early_vote_counts[tracked.proposer]
+
+
+def _needs_upgrade(proposal: Proposal) -> bool:
+    """Return whether a proposal switches the cluster to a protocol version that this release does not support.
+
+    A voter never approves such a proposal, even manually. A version that a quorum cannot run would halt the cluster,
+    and no vote could then undo the change (§10).
+    """
+    if proposal.action != GOVERNANCE or not isinstance(proposal.evidence, Inline):
+        return False
+    try:
+        return decode(bytes(proposal.evidence.text), UpdateRules).rules.protocol_version > PROTOCOL_VERSION
+    except MalformedError:
+        return False  # A governance change that does not update the rules.

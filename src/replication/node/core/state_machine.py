@@ -1,0 +1,894 @@
+"""The state machine of a node: the replica, the ledger, the local voter and block synchronization, without I/O.
+
+The driver passes inputs as method calls, together with the current time. `Core.ready` then returns the work to do, in
+this order: write everything atomically, send messages, and reply to waiting clients. Safety depends on one rule: no
+message leaves the node before the state that it commits the node to is on disk.
+
+The driver can pass many inputs before it calls `ready`, so that a burst costs one fsync. It must call `ready` as soon
+as `is_full` is true.
+
+    core.receive(peer, message, now)                  # a message from a peer
+    core.propose(ticket, proposal)                    # a request from a client
+    for request in core.take_policy_requests(): ...   # evaluate the policy, then call core.policy_voted(...)
+    ready = core.ready(now)
+    store.write(ready.write)
+    core.written(ready, now)                          # then send, reply and fetch
+
+The real node (`replication.node.driver`) and the simulator drive the same class. A *ticket* is an opaque value that the
+core returns with the reply to a request. Times are in milliseconds. `§4` refers to section 4 of `ordering/PROTOCOL.md`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from replication._util.codec import encode
+from replication._util.limits import PROTOCOL_VERSION
+from replication.consensus.model import VoteValue
+from replication.crypto.keys import Signer
+from replication.errors import OperatorError, PeerError, ReplicationError
+from replication.ledger.admission import count_fitting
+from replication.ledger.application import VotingApplication
+from replication.ledger.execution import Execution
+from replication.ledger.quotas import DAY_MS
+from replication.ledger.results import Outcome, Reason, refused
+from replication.ledger.state import FinishedProposal, OpenProposal, is_withdrawn
+from replication.node.core.local_voter import LocalVoter
+from replication.ordering.application import Command, CommandError
+from replication.ordering.batching import BatchTimer
+from replication.ordering.block_sync import BlockSync
+from replication.ordering.mempool import MempoolFullError
+from replication.ordering.messages import (
+    OFFER_BYTES,
+    Heartbeat,
+    Message,
+    Proposed,
+    is_worth_parsing,
+    read_message,
+)
+from replication.ordering.pacemaker import ReplicaSettings
+from replication.ordering.replica import Committed, Replica, Restored, Send
+from replication.ordering.safety_rules import SafetyState
+from replication.policy.approvers import ApproverPolicy
+from replication.schema.genesis import Genesis
+from replication.schema.records import (
+    MAX_ITEMS,
+    Block,
+    Close,
+    Disclosure,
+    Inline,
+    Ordered,
+    Proposal,
+    QuorumCertificate,
+    Receipt,
+    Relay,
+    Signed,
+    SignedBatch,
+    VerdictRoot,
+)
+from replication.schema.status_list import Hold
+from replication.storage.database import Write
+from replication.storage.evidence import Disclosures
+from replication.storage.retention import Retention
+from replication.storage.status_list_files import status_list_time_ms
+
+Ticket = Any
+Body = Close | Receipt | Relay | VerdictRoot
+
+MAX_TICKS: Final = 4
+"""The maximum number of replica ticks in one call of `Core.ready`."""
+CONTACT_GRACE_HEARTBEATS: Final = 7
+"""The number of heartbeat intervals by which a peer's heartbeat can be late before the peer counts as unreachable."""
+
+MAX_PENDING_RECEIPTS: Final = 64
+"""The maximum number of uncommitted receipts per executor at one node, which is as many as fit into a block."""
+
+MAX_BALLOTS_IN_FLIGHT: Final = 2
+"""The number of uncommitted ballots with ordinary votes at which further votes are held for the next ballot (§8).
+
+The other nodes run a timer for only one command of this node at a time. A faulty coordinator can therefore delay each
+ballot in turn, and without this limit a vote could end up behind a long queue.
+"""
+
+SWEEP_INTERVAL_MS: Final = 200
+"""The interval between checks for pending commands that can no longer take effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fetch:
+    """A request to a peer for the committed blocks from `height` onward.
+
+    The driver must pass the response, or an empty page, to `Core.fetched` within `timeout_ms`.
+    """
+
+    peer: str
+    height: int
+    timeout_ms: int
+    started_ms: int
+    is_for_evidence: bool = False
+    """Whether this node already has the blocks and needs only the evidence attached to them."""
+
+
+@dataclass(slots=True)
+class Ready:
+    """The work that the driver must perform after a turn of the core, in field order."""
+
+    send_before_write: list[Send] = field(default_factory=list)
+    """Messages that depend on no unwritten state, and can therefore be sent before the write."""
+    write: Write = field(default_factory=Write)
+    send: list[Send] = field(default_factory=list)
+    replies: list[tuple[Ticket, Outcome | ReplicationError]] = field(default_factory=list)
+    fetches: list[Fetch] = field(default_factory=list)
+    state: SafetyState | None = None
+
+
+@dataclass(slots=True)
+class _Submission:
+    """A command that this node has submitted and that is not committed yet."""
+
+    command: Command
+    tickets: list[list[Ticket]]
+    """The tickets that wait for each item of the command."""
+    since_ms: int
+    resign: Callable[[], Ordered] | None
+    """A function that signs the command again for a new epoch, or None if another party signed the command."""
+
+
+class Core:
+    """The deterministic state machine of one node.
+
+    Input methods raise `PeerError` for an invalid message. Anything that the message proved before the error is kept.
+    They raise `InvariantError` if the process must stop.
+    """
+
+    def __init__(
+        self,
+        voter: str,
+        key: Signer,
+        genesis: Genesis,
+        application: VotingApplication,
+        restored: Restored,
+        stored_votes: Iterable[bytes] = (),
+        *,
+        disclosures: Disclosures,
+        has_policy: bool = False,
+        approver_policy: ApproverPolicy | None = None,
+        settings: ReplicaSettings | None = None,
+    ) -> None:
+        self.voter = voter
+        self.genesis = genesis
+        self.application = application
+        self.replica: Replica[Execution] = Replica(voter, genesis.cluster, key, application, restored, settings)
+        self.local_voter = LocalVoter(voter, key, application, has_policy=has_policy, approver_policy=approver_policy)
+        self.local_voter.restore(stored_votes)
+        self.last_contact: dict[str, tuple[int, Heartbeat | None]] = {}
+        """The time of each peer's latest message, and the peer's latest heartbeat."""
+        self._key = key
+        self._settings = settings or ReplicaSettings()
+        self._durable = restored.hard_state
+        self._bodies = {f"body {block.hash}" for block in restored.bodies}
+        """The storage keys of the block bodies that are on disk but not committed."""
+        self._block_sync = BlockSync()
+        self._disclosures = disclosures
+        self._retention = Retention(disclosures)
+        self._disclosed: dict[int, bytes] = {}
+        """Fetched evidence that is not written to disk yet, by proposal number."""
+        self._awaiting_evidence: list[Proposal] = []
+        """Open proposals that the policy will evaluate once their evidence has been fetched."""
+        self._peers: set[str] = set()
+        self._fetching: Fetch | None = None
+        """The request for new blocks that is in flight. Requests for evidence run beside it."""
+        self._peers_not_ahead: set[str] = set()
+        """Peers that reported no newer block. With f + 1 such peers, this node has caught up with at least one honest
+        voter.
+        """
+        self._queued_proposals: deque[tuple[Ticket | None, Proposal, Disclosure | None]] = deque()
+        self._originals: dict[str, tuple[Proposal, Disclosure | None]] = {}
+        """This voter's proposals that another voter duplicated first, by the digest of the open duplicate."""
+        self._submissions: dict[str, _Submission] = {}
+        self._batch = BatchTimer()
+        """The timer that decides when the next batch of proposals is sent (§8)."""
+        self._ballot_deadline_ms: int | None = None
+        """The time until which a ballot waits for policy evaluations that are still running (§8)."""
+        self._last_ballot_ms = 0
+        """The time at which the last ballot with ordinary votes was submitted."""
+        self._started_ms = 0
+        self._is_mempool_full = False
+        """Whether this voter's share of the mempool is full, so that further votes must wait for the next sweep."""
+        self._vote_waiters: dict[str, list[Ticket]] = {}
+        """The tickets that wait for a manual vote to be committed, by proposal digest."""
+        self._decision_waiters: dict[str, list[Ticket]] = {}
+        self._replies: list[tuple[Ticket, Outcome | ReplicationError]] = []
+        self._epoch = application.epoch.number
+        self._last_sweep_ms = 0
+        self._tick_ms = 0
+        """The time of the replica's next tick."""
+        self._next_probe_ms = 0
+        """The earliest time at which a node that is not signing polls its peers for blocks again.
+
+        Such a node must poll because peers might not send it anything, for example after its voter's key was replaced.
+        """
+
+    # --------------------------------------------------------------------------------------------------- - peer inputs
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the driver must process `ready` before it passes another input.
+
+        This is true after a block is committed, because the next input might read that block from the store.
+        """
+        return bool(self.replica.out.committed)
+
+    def start(self, now_ms: int) -> None:
+        """Start the replica. Call this method before any other input."""
+        self._require_version()
+        self._started_ms = now_ms
+        self.replica.start(now_ms)
+
+    def _require_version(self) -> None:
+        """Raise `UpgradeNeededError` if the cluster uses a newer protocol version than this release supports.
+
+        A node that continued would reject valid blocks or execute them by the wrong rules (§10).
+        """
+        version = self.application.epoch.rules.protocol_version
+        if version > PROTOCOL_VERSION:
+            raise UpgradeNeededError(
+                f"The cluster uses protocol version {version}, but this release supports only versions up to "
+                f"{PROTOCOL_VERSION}. Install the newer release and restart the node. The audit log is intact."
+            )
+
+    def connected(self, peer: str, now_ms: int) -> None:
+        """Record that the connection to a peer is open, and send the peer this node's current state."""
+        self._peers.add(peer)
+        self.replica.peer_connected(peer, now_ms)
+
+    def disconnected(self, peer: str) -> None:
+        """Record that the connection to a peer is closed."""
+        self._peers.discard(peer)
+
+    def in_contact(self, now_ms: int) -> set[str]:
+        """Return the voters from which this node has recently received a message."""
+        beats = (
+            max(3, self.application.epoch.n - 1) + CONTACT_GRACE_HEARTBEATS
+        )  # §11: followers send heartbeats to their peers in rotation.
+        timeout_ms = beats * self._settings.heartbeat_ms * self.replica.timeout_scale
+        return {peer for peer, (heard_ms, _) in self.last_contact.items() if now_ms - heard_ms <= timeout_ms}
+
+    def can_decide(self, now_ms: int) -> bool:
+        """Return whether a commit quorum of voters, including this voter, is reachable."""
+        epoch = self.application.epoch
+        return len(self.in_contact(now_ms)) + (self.voter in epoch) >= epoch.quorum
+
+    def status_list_age_ms(self, now_ms: int) -> int:
+        """Return the age of the newest status list that this node can prove, but at most the node's uptime."""
+        return max(0, now_ms - max(status_list_time_ms(self.application.state, self.replica.fresh), self._started_ms))
+
+    @property
+    def missing_evidence(self) -> list[OpenProposal]:
+        """The open proposals that the policy cannot evaluate, because this node has not fetched their evidence."""
+        return [
+            item for proposal in self._awaiting_evidence if (item := self.application.state.open.get(proposal.digest))
+        ]
+
+    def blocking_hold(self, agent: str) -> Hold | None:
+        """Return a hold that blocks an agent, or None if the agent may run.
+
+        The hold can be in the committed state, or in a block for which this node has signed COMMIT.
+
+        Raises:
+            NotSigningError: The node has not yet recovered which blocks it has signed.
+        """
+        pending = self.replica.possibly_committed()
+        if pending is None:
+            raise NotSigningError(f"{self.voter} cannot determine agent status until it has caught up with the cluster")
+        states = self.application.state, *(execution.state for execution in pending)
+        return next(filter(None, (state.blocking_hold(agent) for state in states)), None)
+
+    def receive_bytes(self, sender: str, raw: bytes, now_ms: int) -> list[str]:
+        """Decode and process a message from a peer.
+
+        Any input either takes effect or raises `PeerError`, even if it triggers an unexpected exception. That is safe
+        because the replica has stored every commitment made up to that point, and a partly committed block raises
+        `InvariantError`.
+
+        Returns:
+            The authors of the commands that the message delivered, so that the driver can charge them for the
+            processing time.
+
+        Raises:
+            PeerError: The message is invalid.
+        """
+        # §13: only blocks are this large. A block that arrives before this node enters its view is retransmitted.
+        if len(raw) > OFFER_BYTES and not self.replica.accepts_blocks_from(sender):
+            return []
+        try:
+            if not is_worth_parsing(raw, self.replica.epoch, self.replica.wanted):
+                return []
+            message, prepared, seen = (
+                read_message(raw),
+                self.replica.hard_state.prepare,
+                len(self.replica.out.announced),
+            )
+            self.receive(sender, message, now_ms)
+            # A stale or repeated block is charged to its sender, because any peer can put others' commands into a
+            # block.
+            if isinstance(message, Proposed) and self.replica.hard_state.prepare not in (prepared, None):
+                return self.application.authors(message.block.commands)
+            return [batch.author for batch in self.replica.out.announced[seen:]]
+        except ReplicationError:
+            raise
+        except Exception as error:
+            raise UnhandledMessageError(
+                f"Unexpected {type(error).__name__} while processing a message from {sender}: {error!s:.200}"
+            ) from error
+
+    def receive(self, sender: str, message: Message, now_ms: int) -> None:
+        """Process a decoded message from an authenticated peer, and raise `PeerError` if the message is invalid."""
+        if sender in self.application.epoch:
+            last = self.last_contact.get(sender, (0, None))[1]
+            self.last_contact[sender] = (now_ms, message if isinstance(message, Heartbeat) else last)
+        self.replica.receive(sender, message, now_ms)
+
+    def fetched(self, fetch: Fetch, page: Sequence[tuple[Block, QuorumCertificate]], height: int, now_ms: int) -> int:
+        """Process a peer's response to a `Fetch`.
+
+        Args:
+            fetch: The request.
+            page: The blocks with their commit certificates. Empty if the request failed or timed out.
+            height: The height that the peer reports.
+            now_ms: The current time.
+
+        Returns:
+            The number of blocks that were consumed. The caller passes the remaining blocks again after `ready`.
+
+        Raises:
+            PeerError: A block or its certificate is invalid.
+        """
+        if fetch.is_for_evidence:
+            blocks = [block for block, _ in page]
+            self._disclosed |= self._retention.answered(fetch.peer, fetch.height, blocks, self.replica.height, now_ms)
+            return len(page)
+        if fetch is not self._fetching:
+            return len(page)  # The request has already timed out.
+        if not page:
+            self._end_fetch(now_ms, helped=False)
+            self._next_probe_ms = now_ms + SWEEP_INTERVAL_MS
+            if 0 < height <= self.replica.height:
+                self._peers_not_ahead.add(fetch.peer)
+            epoch = self.application.epoch
+            # §10: at least one of f + 1 peers is honest. A single peer could make a new voter join before it has caught
+            # up.
+            if len(self._peers_not_ahead.intersection(epoch.ids)) > epoch.max_faulty:
+                self.replica.join(now_ms)
+            return 0
+        self._block_sync.record_height(fetch.peer, height)
+        taken = 0
+        try:
+            for block, certificate in page:
+                self.replica.receive_committed(fetch.peer, block, certificate, now_ms)
+                taken += 1
+                if self.is_full:
+                    break
+        except PeerError:
+            self._end_fetch(now_ms, helped=False)
+            raise
+        if taken == len(page):
+            self._end_fetch(now_ms, helped=page[-1][0].height >= fetch.height)
+        return taken
+
+    def _end_fetch(self, now_ms: int, *, helped: bool) -> None:
+        fetch = self._fetching
+        self._fetching = None
+        if fetch is not None:
+            self._block_sync.record_response(
+                fetch.peer, fetch.height - 1, now_ms - fetch.started_ms, now_ms, helped=helped
+            )
+
+    # ------------------------------------------------------------------------------------------------- - client inputs
+
+    def propose(self, ticket: Ticket, proposal: Proposal, disclosure: Disclosure | None = None) -> None:
+        """Queue a proposal from this voter for ordering. Proposals from the same turn share a signature."""
+        if disclosure is not None and (first := self._first_disclosure(proposal, disclosure)) is not None:
+            proposal = replace(proposal, evidence=first.salted)
+            disclosure = first
+        self._queued_proposals.append((ticket, proposal, disclosure))
+
+    def match_committed_release(self, release: Proposal, disclosure: Disclosure | None) -> Proposal:
+        """Return a release with the `seen` value under which the same request was committed, or unchanged if it was
+        not.
+
+        This applies when the caller omits `seen`. A retry with a newer default would otherwise become a second release,
+        and could end a hold that the caller has never seen.
+        """
+        committed = self.application.state.requested(release.request_id)
+        earlier = [
+            (known.proposal if isinstance(known, OpenProposal) else known, is_withdrawn(known)) for known in committed
+        ]
+        for other, was_withdrawn in sorted(earlier, key=lambda pair: pair[0].proposer != self.voter):
+            if was_withdrawn and other.proposer != self.voter:
+                continue
+            repeated = replace(release, seen=other.seen)
+            if repeated.content == other.content or (disclosure and self._first_disclosure(repeated, disclosure)):
+                return repeated
+        return release
+
+    def _first_disclosure(self, proposal: Proposal, disclosure: Disclosure) -> Disclosure | None:
+        """Return the disclosure under which the same request is already committed, or None.
+
+        A retry that differs only in its salt is the same request (§16).
+        """
+        for known in self.application.state.requested(proposal.request_id):
+            first = self._disclosures.get(known.number)
+            committed = known.proposal if isinstance(known, OpenProposal) else known
+            if first is None or first.evidence != disclosure.evidence:
+                continue
+            counts = committed.proposer == self.voter or not is_withdrawn(known)
+            if counts and replace(proposal, evidence=first.salted).content == committed.content:
+                return first
+        return None
+
+    def vote(
+        self,
+        ticket: Ticket,
+        digest: str,
+        value: VoteValue,
+        reason: str,
+        now_ms: int,
+        request: str = "",
+        requested_by: str = "",
+    ) -> None:
+        """Cast a manual vote on the proposal with the given digest, at most once per `request` ID."""
+        signing_disabled_reason = self.replica.signing_disabled_reason
+        # §9: the node may have voted differently before it lost its disk, and two conflicting votes are an equivocation
+        # (§12).
+        if signing_disabled_reason:
+            self._replies.append(
+                (
+                    ticket,
+                    NotSigningError(f"{self.voter} cannot vote because signing is disabled: {signing_disabled_reason}"),
+                )
+            )
+            return
+        outcome = self.local_voter.cast(digest, value, reason, now_ms, request, requested_by)
+        if outcome is None:
+            self._vote_waiters.setdefault(digest, []).append(ticket)
+        else:
+            self._replies.append((ticket, outcome))
+
+    def await_decision(self, ticket: Ticket, digest: str) -> None:
+        """Reply to `ticket` when the committed proposal with the given digest is decided or expires.
+
+        The outcome is not accepted if another voter made the proposal and has withdrawn it.
+        """
+        known = self.application.state.known(digest)
+        if isinstance(known, FinishedProposal):
+            self._replies.append((ticket, Outcome(self._is_decided(known))))
+        else:
+            self._decision_waiters.setdefault(digest, []).append(ticket)
+
+    def submit_record(self, ticket: Ticket, build: Callable[[int], Body], now_ms: int) -> None:
+        """Sign a record as this voter and submit it for ordering.
+
+        `build` returns the record for a given epoch. It is called again if the epoch changes before the record is
+        committed.
+        """
+
+        def sign() -> Ordered:
+            return Signed.by(self.voter, self._key, build(self.application.epoch.number))
+
+        self._submit([[ticket]], sign(), now_ms, sign)
+
+    def submit_receipt(self, ticket: Ticket, signed: Signed[Receipt], now_ms: int) -> None:
+        """Submit a receipt that an executor has signed for ordering."""
+        # The node retransmits a receipt until it is committed, and a receipt for an unknown proposal is never
+        # committed.
+        if (
+            sum(own.command.author == signed.signer for own in self._submissions.values() if not own.resign)
+            >= MAX_PENDING_RECEIPTS
+        ):
+            error = MempoolFullError(
+                f"{self.voter} already has {MAX_PENDING_RECEIPTS} pending receipts from {signed.signer}. Retry later."
+            )
+            self._replies.append((ticket, error))
+            return
+        self._submit([[ticket]], signed, now_ms, None)
+
+    def _submit(
+        self,
+        tickets: list[list[Ticket]],
+        signed: Ordered,
+        now_ms: int,
+        resign: Callable[[], Ordered] | None,
+        attachments: Sequence[bytes] = (),
+    ) -> None:
+        try:
+            if not self.replica.is_voter:
+                raise NotSigningError(
+                    f"{self.voter} cannot submit requests because signing is disabled: "
+                    f"{self.replica.signing_disabled_reason}. Send the request to another node."
+                )
+            command = self.application.admit(encode(signed))
+            self.application.attach((command,), attachments)
+            known = self._submissions.get(command.digest)
+            if known is not None:
+                for waiting, new in zip(known.tickets, tickets, strict=True):
+                    waiting += new
+                return
+            own = _Submission(command, tickets, now_ms, resign)
+            if self._resolve(own, self._known_outcomes(command, now_ms)):
+                return
+            self.replica.submit(command, now_ms)
+            self._submissions[command.digest] = own
+        except (CommandError, MempoolFullError, NotSigningError) as error:
+            self._replies += [(ticket, error) for waiting in tickets for ticket in waiting]
+
+    def _known_outcomes(self, command: Command, now_ms: int) -> list[Outcome | None]:
+        """Return the outcome of each item of an uncommitted command, or None where the outcome is not known yet."""
+        return self.application.refusals(command, now_ms) or self.application.final_outcomes(command)
+
+    def _resolve(self, own: _Submission, outcomes: Sequence[Outcome | None]) -> bool:
+        """Reply to the tickets of the items that have an outcome, and return whether all items have one."""
+        for index, (tickets, outcome) in enumerate(zip(own.tickets, outcomes, strict=True)):
+            if outcome is not None:
+                self._replies += [(ticket, outcome) for ticket in tickets]
+                tickets.clear()
+                if outcome.reason == Reason.DUPLICATE and isinstance(own.command.body, SignedBatch):
+                    for proposal in own.command.body.proposals[index : index + 1]:
+                        self._remember_original(outcome.proposal_id, proposal, own.command)
+        return all(outcome is not None for outcome in outcomes)
+
+    def _remember_original(self, proposal_id: str, own: Proposal, batch: Command) -> None:
+        """Keep this voter's proposal after another voter's proposal with the same request ID and content was committed.
+
+        A faulty voter could copy a request and then withdraw its copy. The original is then proposed again.
+        """
+        for other in self.application.state.requested(own.request_id):
+            duplicate = other.proposal if isinstance(other, OpenProposal) else other
+            can_be_withdrawn = isinstance(other, OpenProposal) or is_withdrawn(other)
+            if other.id == proposal_id and duplicate.proposer != self.voter and can_be_withdrawn:
+                self._originals[duplicate.digest] = (
+                    own,
+                    None if isinstance(own.evidence, Inline) else batch.disclosures[own.evidence],
+                )
+
+    def with_current_time(self, proposal: Proposal, now_ms: int) -> Proposal:
+        """Return a proposal with the current time, for resubmission after another voter has withdrawn its copy."""
+        return replace(proposal, created_ms=max(now_ms, self.application.state.time_ms))
+
+    def _is_decided(self, finished: FinishedProposal) -> bool:
+        """Return whether a finished proposal is final for this node's clients, which it is unless another voter
+        withdrew it.
+        """
+        return finished.proposer == self.voter or not is_withdrawn(finished)
+
+    # ------------------------------------------------------------------------------------------------------- the policy
+
+    def take_policy_requests(self) -> list[tuple[Proposal, bytes]]:
+        """Return the proposals that the policy must evaluate, each with its evidence as JSON.
+
+        Each proposal is returned once. The driver reports the result, now or later, through `policy_voted` or
+        `policy_deferred`.
+        """
+        seen = self.replica.out.announced
+        self.replica.out.announced = []
+        for command in seen:
+            self.local_voter.on_agenda(command, self.replica.block_time_ms)
+        if not self.local_voter.policy_requests:
+            return []
+        proposals = self.local_voter.policy_requests
+        self.local_voter.policy_requests = []
+        attached = {key: value for command in seen for key, value in command.disclosures.items()}
+        requests = []
+        for proposal in proposals:
+            evidence = proposal.evidence
+            item = self.application.state.open.get(proposal.digest)
+            if isinstance(evidence, Inline):
+                requests.append((proposal, bytes(evidence.text)))
+            elif disclosure := attached.get(evidence) or (item and self._disclosures.get(item.number)):
+                requests.append((proposal, bytes(disclosure.evidence)))
+            # §16: wait for the evidence. Otherwise a peer could change this vote by withholding it.
+            elif item is not None:
+                self._awaiting_evidence.append(proposal)
+        return requests
+
+    def policy_voted(self, digest: str, value: VoteValue, reason: str, now_ms: int) -> None:
+        """Cast the vote that the policy returned for a proposal."""
+        self.local_voter.policy_voted(digest, value, reason, now_ms)
+
+    def policy_deferred(self, digest: str) -> None:
+        """Record that the policy returned no vote for a proposal, which leaves the vote to an approver."""
+        self.local_voter.awaiting_policy.discard(digest)
+
+    # ---------------------------------------------------------------------------------------------------------- output
+
+    def ready(self, now_ms: int) -> Ready:
+        """Advance the timers and return the pending work. The driver performs the work and then calls `written`."""
+        has_voted = False
+        if not self.is_full:
+            has_voted = self._submit_due(now_ms)
+            for _ in range(MAX_TICKS):
+                self.replica.tick(now_ms)
+                self._tick_ms = self.replica.next_tick_ms(now_ms)
+                if self.is_full or self._tick_ms > now_ms:
+                    break
+        out = self.replica.take_output()
+        ready = Ready()
+        # These commands remain until `take_policy_requests` consumes them.
+        self.replica.out.announced = out.announced
+        state = self.replica.hard_state
+        promises = ready.write.hard_state
+        # §3: the safety state, prepared block bodies and votes constrain what this node may sign later, so a write that
+        # contains any of them is synced. The safety state is immutable, so an identity check detects a change.
+        if state is not self._durable:
+            promises["signed"] = encode(state)
+            ready.state = state
+        bodies = {f"body {block.hash}": encode(block) for block in out.bodies if block.height > self.replica.height}
+        promises.update(bodies)
+        if out.committed:
+            # None deletes a key. Block bodies are no longer needed once their height is committed.
+            promises.update(dict.fromkeys(self._bodies - bodies.keys()))
+            self._bodies = set()
+        self._bodies |= bodies.keys()
+        ready.write.committed = out.committed
+        ready.write.disclosed = self._disclosed
+        self._disclosed = {}
+        if not out.committed:
+            ready.write.erased = self._retention.take_expired(now_ms, self._cutoff_ms(now_ms))
+        # §3: a vote must be on disk before its ballot is sent. Until then it does not justify an fsync of its own.
+        if ready.write or has_voted:
+            promises.update(self.local_voter.writes)
+            self.local_voter.writes = {}
+        # §3: a statement that is sent before the write could be lost in a crash and then contradicted.
+        for send in out.send:
+            (ready.send_before_write if send.before_sync or not ready.write else ready.send).append(send)
+        for peer, height in out.behind:
+            if peer in self._peers:
+                self._block_sync.record_height(peer, height)
+        # Replies and fetches wait for the next turn, when the store contains the block that they refer to.
+        if not out.committed:
+            ready.replies = self._replies
+            self._replies = []
+            # §16: the two fetches are independent. Otherwise a peer that always claims one more block could keep this
+            # voter from getting evidence.
+            ready.fetches = list(filter(None, (self._fetch_blocks(now_ms), self._fetch_evidence(now_ms))))
+        return ready
+
+    def written(self, ready: Ready, now_ms: int) -> None:
+        """Record that the write of a `Ready` is durable, and process the blocks that it committed."""
+        if ready.state is not None:
+            self._durable = ready.state
+            self.replica.mark_durable(ready.state)
+        for committed in ready.write.committed:
+            self._on_committed(committed, now_ms)
+            self._tick_ms = now_ms  # Commands that arrived during this block may be waiting for the next.
+        if self._awaiting_evidence and (ready.write.disclosed or ready.write.erased):
+            self.local_voter.policy_requests += self._awaiting_evidence
+            self._awaiting_evidence = []
+
+    def due_ms(self, now_ms: int) -> int:
+        """Return the time at which the driver must call `ready` again if no input arrives."""
+        if self._replies or self.local_voter.policy_requests or self.replica.out.announced:
+            return now_ms
+        times = [self._tick_ms]
+        times += [due for due in (self._batch_due_ms(now_ms), self._ballot_due_ms(now_ms)) if due is not None]
+        if (
+            self._submissions
+            or self._fetching
+            or self._awaiting_evidence
+            or self.replica.signing_disabled_reason
+            or self._is_mempool_full
+        ):
+            times.append(self._last_sweep_ms + SWEEP_INTERVAL_MS)
+        return min(times)
+
+    def _batch_due_ms(self, now_ms: int) -> int | None:
+        """Return the time at which the next batch of proposals is due, or None if no batch can be sent (§8)."""
+        if len(self._queued_proposals) >= MAX_ITEMS:
+            return now_ms
+        # A block holds one batch per voter. A second batch would only wait in the mempool, where it cannot grow.
+        if not self._queued_proposals or any(
+            own.command.announces and any(own.tickets) for own in self._submissions.values()
+        ):
+            return None
+        return self._batch.until_ms if self._batch.is_waiting(len(self._queued_proposals), now_ms) else now_ms
+
+    def _ballot_due_ms(self, now_ms: int) -> int | None:
+        """Return the time at which the next ballot is due, or None if no ballot can be sent (§8)."""
+        if self.replica.signing_disabled_reason or self._is_mempool_full:
+            return None
+        if self._can_send_early_votes:
+            due_ms = now_ms
+        elif self.local_voter.has_ordinary_votes:
+            due_ms = max(now_ms, self._ordinary_votes_due_ms)
+        else:
+            return None
+        return max(due_ms, self._ballot_deadline_ms or 0) if self.local_voter.awaiting_policy else due_ms
+
+    @property
+    def _can_send_early_votes(self) -> bool:
+        """Whether there are early votes, and the block in which they would count has not been proposed yet."""
+        return self.local_voter.has_early_votes and not self.replica.is_busy
+
+    @property
+    def _ordinary_votes_due_ms(self) -> int:
+        """The time from which another ballot with ordinary votes may be submitted."""
+        if self.local_voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT:
+            return 0
+        # Longer than a coordinator can delay one ballot without being replaced, so that the queue cannot grow.
+        return self._last_ballot_ms + (self.application.epoch.n + 2) * self.replica.busy_timeout_ms
+
+    def _submit_due(self, now_ms: int) -> bool:
+        """Submit the batch of proposals and the ballot if they are due, and return whether a ballot was signed."""
+        if now_ms - self._last_sweep_ms >= SWEEP_INTERVAL_MS:
+            self._sweep(now_ms)
+        self._batch.extend(len(self._queued_proposals), now_ms)
+        if self._batch_due_ms(now_ms) == now_ms:
+            self._send_batch(now_ms)
+        has_votes = self._can_send_early_votes or self.local_voter.has_ordinary_votes
+        self._ballot_deadline_ms = (self._ballot_deadline_ms or now_ms + self.replica.grace_ms) if has_votes else None
+        if self._ballot_due_ms(now_ms) != now_ms:
+            return False
+        with_ordinary = self.local_voter.has_ordinary_votes and now_ms >= self._ordinary_votes_due_ms
+        ballot = self.local_voter.ballot(early=self._can_send_early_votes, ordinary=with_ordinary)
+        if ballot is None:
+            return False
+        self._ballot_deadline_ms = None
+        if with_ordinary:
+            self._last_ballot_ms = now_ms
+        try:
+            self.replica.submit(self.application.admit(ballot.raw), now_ms)
+        except MempoolFullError:
+            self.local_voter.requeue_ballot(ballot.digest)
+            self._is_mempool_full = True
+        return True
+
+    def _send_batch(self, now_ms: int) -> None:
+        """Sign as many waiting proposals as fit into one batch, and submit it (§8)."""
+        count = count_fitting(proposal for _, proposal, _ in self._queued_proposals)
+        queued = [self._queued_proposals.popleft() for _ in range(min(len(self._queued_proposals), count))]
+        tickets: dict[str, list[Ticket]] = {}
+        for ticket, proposal, _ in queued:
+            tickets.setdefault(proposal.digest, []).extend([] if ticket is None else [ticket])
+        proposals = tuple({proposal.digest: proposal for _, proposal, _ in queued}.values())
+        lines = {proposal.digest: disclosure.line for _, proposal, disclosure in queued if disclosure is not None}
+
+        def sign() -> Ordered:
+            epoch = self.application.epoch.number
+            return SignedBatch.by(self.voter, self._key, self.genesis.cluster, epoch, proposals)
+
+        self._submit([tickets[item.digest] for item in proposals], sign(), now_ms, sign, [*lines.values()])
+
+    def _on_committed(self, committed: Committed[Execution], now_ms: int) -> None:
+        """Reply to the clients that wait for a durable block, and pass the block to the local voter."""
+        execution = committed.execution
+        for digest, outcomes in execution.outcomes.items():
+            own = self._submissions.pop(digest, None)
+            if own is not None:
+                self._resolve(own, outcomes)
+                if own.command.announces:  # §8: the clients that get a reply now may send their next request.
+                    self._batch = BatchTimer(
+                        own.command.count + len(self._queued_proposals), now_ms, self.replica.grace_ms
+                    )
+        self.replica.withdraw(self.local_voter.committed(execution))
+        for digest, finished in execution.state.block.results.items():
+            original = self._originals.pop(digest, None)
+            if original is not None and is_withdrawn(finished):
+                self._queued_proposals.append((None, self.with_current_time(original[0], now_ms), original[1]))
+            outcome = Outcome(self._is_decided(finished))
+            self._replies += [(ticket, outcome) for ticket in self._decision_waiters.pop(digest, ())]
+        if self._vote_waiters:
+            self._reply_to_manual_votes()
+        if self.application.epoch.number != self._epoch:
+            self._begin_epoch(now_ms)
+
+    def _reply_to_manual_votes(self) -> None:
+        """Reply to the clients whose manual vote is now committed or arrived after the decision."""
+        state = self.application.state
+        for digest in list(self._vote_waiters):
+            known = state.known(digest)
+            if isinstance(known, OpenProposal) and self.voter in known.votes:
+                outcome = Outcome(True, "", "", known.id, known.votes[self.voter].entry)
+            elif isinstance(known, FinishedProposal) and self.voter in known.votes:
+                outcome = Outcome(True, "", "", known.id, known.tally)
+            elif isinstance(known, FinishedProposal):
+                message = f"{known.id} was decided before the vote was committed"
+                outcome = refused(Reason.PROPOSAL_NOT_OPEN, message, known.id, known.tally)
+            else:
+                continue
+            self._replies += [(ticket, outcome) for ticket in self._vote_waiters.pop(digest)]
+
+    def _begin_epoch(self, now_ms: int) -> None:
+        """Sign the pending commands again for the new epoch, because the replica drops those of the old epoch (§10)."""
+        self._epoch = self.application.epoch.number
+        self._require_version()
+        self.local_voter.begin_epoch()
+        old = self._submissions
+        self._submissions = {}
+        for own in old.values():
+            if own.resign is None or not self.replica.is_voter:
+                rejection = refused(
+                    Reason.EPOCH_ENDED,
+                    f"Epoch {self._epoch} began before the request was committed. Send the request again.",
+                )
+                self._resolve(own, [rejection] * len(own.tickets))
+            else:
+                self._submit(own.tickets, own.resign(), own.since_ms, own.resign, own.command.attachments)
+        self.last_contact = {peer: known for peer, known in self.last_contact.items() if peer in self.application.epoch}
+
+    def _sweep(self, now_ms: int) -> None:
+        """Reject and withdraw this voter's pending commands that can no longer take effect (§8).
+
+        No coordinator would order such a command, and this node would then wrongly suspect the coordinator.
+        """
+        self._last_sweep_ms = now_ms
+        self._is_mempool_full = False
+        self.local_voter.purge()
+        self._awaiting_evidence = [item.proposal for item in self.missing_evidence]
+        for digest, own in list(self._submissions.items()):
+            if now_ms - own.since_ms < SWEEP_INTERVAL_MS or self.replica.is_in_current_block(own.command):
+                continue
+            if self._resolve(own, self._known_outcomes(own.command, now_ms)):
+                del self._submissions[digest]
+                self.replica.withdraw([digest])
+        if self._fetching is not None and now_ms - self._fetching.started_ms > 2 * self._fetching.timeout_ms:
+            self._end_fetch(now_ms, helped=False)
+
+    def _cutoff_ms(self, now_ms: int) -> int:
+        """Return the time before which evidence is kept only while it is still needed (§16).
+
+        The cutoff uses this node's clock, because an idle cluster commits no blocks. It is 0 if f + 1 voters report a
+        newer epoch, whose retention period could be longer.
+        """
+        epoch = self.application.epoch
+        ahead = 0
+        for _, beat in self.last_contact.values():
+            ahead += beat is not None and beat.epoch > epoch.number
+        return 0 if ahead > epoch.max_faulty else now_ms - epoch.rules.evidence_retention_days * DAY_MS
+
+    def _fetch_blocks(self, now_ms: int) -> Fetch | None:
+        """Return the next request for missing blocks, or None. Only one such request is in flight at a time (§11)."""
+        if self._fetching is not None:
+            return None
+        height = self.replica.height
+        looking = False
+        # §10: a node that receives no messages may have been removed from the cluster.
+        if now_ms >= self._next_probe_ms:
+            looking = bool(self.replica.signing_disabled_reason) or not self.can_decide(now_ms)
+        peer = self._block_sync.choose(height, self._peers, now_ms, probe=looking)
+        if peer is None:
+            return None
+        timeout_ms = self._block_sync.timeout_ms(peer, height, self._peers)
+        self._fetching = Fetch(peer, height + 1, timeout_ms, now_ms)
+        return self._fetching
+
+    def _fetch_evidence(self, now_ms: int) -> Fetch | None:
+        """Return the next request for the evidence that this node lacks in committed blocks, or None (§16)."""
+        wanted = self._retention.take_request(self._peers, now_ms, self._cutoff_ms(now_ms))
+        return None if wanted is None else Fetch(*wanted, now_ms, is_for_evidence=True)
+
+
+class UpgradeNeededError(OperatorError, reason="UPGRADE_NEEDED"):
+    """The cluster has switched to a protocol version that this release does not support, so the node stopped.
+
+    Install a newer release and restart the node. The node's data is intact.
+    """
+
+
+class UnhandledMessageError(PeerError, reason="INTERNAL_RULE_ERROR"):
+    """A message from a peer raised an unexpected exception instead of failing validation.
+
+    The node drops the message and continues. The missing validation is a bug, so please report it with the log line.
+    """
+
+
+class NotSigningError(ReplicationError, reason="NOT_SIGNING"):
+    """The node cannot sign at the moment.
+
+    The node is not a voter, is recovering from the loss of its data, or cannot commit its permit verdicts. Send the
+    request to another node, and run `acp doctor` to find the cause.
+    """

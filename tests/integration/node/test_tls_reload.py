@@ -1,0 +1,47 @@
+"""Tests of reloading a node's TLS certificate and trusted CAs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.certificates import issue
+
+from replication.admin.ca import rotate, trust
+from replication.admin.provision import provision_cluster
+from replication.crypto.roles import Role
+from replication.node.directory import TlsFiles, open_node_dir
+from replication.node.tls_reload import CertificateReloader
+from replication.verify.genesis_file import load_genesis
+
+
+def test_reloader_returns_a_server_configuration_once_per_change(tmp_path: Path) -> None:
+    """Returning a configuration for every handshake corrupts gRPC's heap under hundreds of connections."""
+    directory = tmp_path / "cluster"
+    provision_cluster(directory, nodes=1)
+    genesis = load_genesis(directory / "genesis.json")
+    with open_node_dir(directory / "node-1") as opened:
+        reloader = CertificateReloader(opened)
+        assert [reloader._new_server_configuration() for _ in range(3)] == [None] * 3
+        authority = (directory / "ca" / "ca.crt").read_bytes(), (directory / "ca" / "ca.key").read_bytes()
+        pair = issue(*authority, genesis.cluster, Role.NODE, "node-1")
+        reloader.files = TlsFiles(*pair, authority[0])
+        assert reloader._new_server_configuration() is not None
+        assert reloader._new_server_configuration() is None
+
+
+def test_reloader_loads_new_trusted_cas_and_ignores_an_invalid_file(tmp_path: Path) -> None:
+    directory = tmp_path / "cluster"
+    provision_cluster(directory, nodes=1)
+    with open_node_dir(directory / "node-1") as opened:
+        reloader = CertificateReloader(opened)
+        first = reloader.authority
+        assert not reloader._reload()
+        trust(directory / "node-1", rotate(directory))
+        assert reloader._reload()
+        assert not reloader._reload()
+        assert reloader.authority == first, "the issuer of the node's certificate is unchanged"
+        assert reloader._new_server_configuration() is not None
+        opened.node_dir.ca_certificate_file.write_bytes(b"corrupt")
+        assert not reloader._reload()
+        assert reloader._new_server_configuration() is None
+        reloader.channel_credentials()
