@@ -1,4 +1,4 @@
-"""An approver's device in a test: a key, and what it signs."""
+"""Simulated approver devices for tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from replication._util.codec import encode
 from replication.crypto.keys import Signer
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import (
-    DEVICE_REQUEST_LIFE_MS,
+    DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,
     Device,
@@ -22,27 +22,30 @@ from replication.schema.records import (
     RemoveApprover,
     RemoveDevice,
 )
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
-EXPIRES_MS = START_MS + DEVICE_REQUEST_LIFE_MS
-"""The default expiry of a device request, which suits a new `LedgerBuilder`."""
+EXPIRES_MS = START_MS + DEVICE_REQUEST_TTL_MS
+"""The default expiry time of a device request, which is valid for a new `LedgerBuilder`."""
 
 
 class Phone:
-    """The key follows from approver and label. Without a `place` it counts as a key file."""
+    """An approver's device, with a key derived from the approver's name and the label.
+
+    A device without an origin counts as a key file.
+    """
 
     def __init__(
         self,
         cluster: str,
         approver: str,
-        place: str = "",
+        origin: str = "",
         label: str = "phone",
         key: Callable[[str], Signer] = real_key,
     ) -> None:
         self.cluster = cluster
         self.approver = approver
         self.key = key(f"{approver}-{label}")
-        self.claim = DeviceSigned.by(self.key, Device(cluster, approver, label, place))
+        self.claim = DeviceSigned.by(self.key, Device(cluster, approver, label, origin))
         self.enrollment: dict[str, Any] = json.loads(encode(EnrollApprover(self.claim)))
 
     def approval(self, digest: str, value: Any = "approve", reason: str = "") -> DeviceSigned[Approval]:
@@ -59,16 +62,19 @@ class Phone:
         )
 
 
-def enrolled(book: LedgerBuilder, approver: str, place: str = "", label: str = "phone") -> Phone:
-    """A new device that the voters have approved."""
-    phone = Phone(book.genesis.cluster, approver, place, label)
+def enrolled(book: LedgerBuilder, approver: str, origin: str = "", label: str = "phone") -> Phone:
+    """Create a device and commit the proposal that enrolls it."""
+    phone = Phone(book.genesis.cluster, approver, origin, label)
     book.decide("governance", approver, evidence=phone.enrollment)
     return phone
 
 
 def approvers_book() -> LedgerBuilder:
-    """A record with all that approvers can do. Its proposal 4 is decided by anna and bob, under rules since replaced."""
-    book = LedgerBuilder(rules=Rules(approval=needing(2)), key=real_key)
+    """Build a ledger that contains every kind of approver activity.
+
+    Proposal 4 is decided by anna and bob under voting rules that have since been replaced.
+    """
+    book = LedgerBuilder(rules=ClusterRules(approval=needing(2)), key=real_key)
     anna, bob, carl = (enrolled(book, name, "https://one.example") for name in ("anna", "bob", "carl"))
     laptop = Phone(anna.cluster, "anna", label="laptop")
     proposal = book.proposal("terminate", requested_by="dora")
@@ -76,7 +82,7 @@ def approvers_book() -> LedgerBuilder:
     book.block(book.relay(anna.adds(laptop, book.store.state.approvers["anna"].sequence)))
     book.block(book.relay(anna.approval(proposal.digest, "reject")), book.relay(carl.approval(proposal.digest)))
     book.block(book.relay(laptop.removes(anna, book.store.state.approvers["anna"].sequence)))
-    book.change(UpdateRules(Rules(approval=needing(3))))
+    book.change(UpdateRules(ClusterRules(approval=needing(3))))
     book.decide("governance", "carl", evidence=RemoveApprover("carl"))
-    book.block(*(book.relay(one.approval(proposal.digest, reason="seen")) for one in (bob, laptop)))
+    book.block(*(book.relay(device.approval(proposal.digest, reason="seen")) for device in (bob, laptop)))
     return book

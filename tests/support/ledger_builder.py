@@ -1,11 +1,11 @@
-"""A record that grows block by block, as a correct cluster would write it, and what a forger makes of it.
+"""Builds a ledger block by block as a correct cluster would, and forges modified copies for verifier tests.
 
     book = LedgerBuilder()
     proposal = book.decide("quarantine", "agent-7")
     verify_export(book.export(), book.genesis)
 
-The real rules execute every block, and a quorum of keys signs it; only the ordering protocol is left out. Use it below
-`fast_signatures`, or give it real keys.
+The real ledger executes every block and a quorum of keys signs it. Only the ordering protocol is omitted. Use the
+`fast_signatures` fixture, or pass `key=real_key`.
 """
 
 from __future__ import annotations
@@ -32,8 +32,17 @@ from replication.ledger.execution import Execution
 from replication.ordering.application import Body
 from replication.ordering.replica import Committed
 from replication.ordering.safety_rules import SafetyState
-from replication.schema.epochs import Epoch, ExecutorIdentity, Voter, prove_possession
-from replication.schema.genesis import Founders, Genesis, build_genesis, parse_genesis
+from replication.schema.epochs import (
+    Add,
+    AddExecutor,
+    Epoch,
+    ExecutorIdentity,
+    Remove,
+    Replace,
+    Voter,
+    prove_possession,
+)
+from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.records import (
     Block,
     Close,
@@ -55,50 +64,54 @@ from replication.schema.records import (
     Vote,
     seconds,
 )
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store, Write
 from replication.storage.proofs import decision_certificate, export_lines
 from replication.verify.export import Export, ExportedBlock
 
 START_MS = 1_700_000_000_000
 NONCE = "ab" * 32
-OPEN_ENDED = Rules(default_window_ms=0, max_active_proposals=100)
+OPEN_ENDED = ClusterRules(default_window_ms=0, max_active_proposals=100)
 
 
 def real_key(name: str) -> SigningKey:
-    """The key of a name, the same in every run."""
+    """Return a deterministic Ed25519 signing key for a name."""
     return SigningKey(sha256(name.encode()).digest())
 
 
-def found(
+def create_genesis(
     keys: dict[str, Any],
     voters: int,
     *,
-    rules: Rules = OPEN_ENDED,
+    rules: ClusterRules = OPEN_ENDED,
     executors: Sequence[str] = (),
     weights: Sequence[int] = (),
 ) -> Genesis:
-    """A cluster of the first keys. The others stand by; `executors` are among them."""
-    everyone = tuple(
-        Voter(name, key.public_key, prove_possession(key, name, NONCE), weight=weights[place] if weights else 1)
-        for place, (name, key) in enumerate(list(keys.items())[:voters])
+    """Return a genesis file whose voters hold the first `voters` keys. `executors` names some of the remaining keys."""
+    voter_list = tuple(
+        Voter(name, key.public_key, prove_possession(key, name, NONCE), weight=weights[index] if weights else 1)
+        for index, (name, key) in enumerate(list(keys.items())[:voters])
     )
-    hired = tuple(
+    executor_list = tuple(
         ExecutorIdentity(name, keys[name].public_key, prove_possession(keys[name], name, NONCE)) for name in executors
     )
-    return parse_genesis(build_genesis(Founders("book", START_MS, NONCE, everyone, rules, "no authority", hired)))
+    return parse_genesis(
+        build_genesis(GenesisDocument("book", START_MS, NONCE, voter_list, rules, "no authority", executor_list))
+    )
 
 
 class LedgerBuilder:
-    """Voters are m1, m2 and so on; x1 to x3 stand by as newcomers or executors. Or it is of a cluster that exists:
-    `genesis`, `keys`.
+    """A ledger that a test extends one block at a time.
+
+    The voters are m1, m2 and so on. The spare keys x1 to x3 can become voters or executors. To build on an existing
+    cluster, pass its `genesis` and `keys`.
     """
 
     def __init__(
         self,
         voters: int = 4,
         *,
-        rules: Rules = OPEN_ENDED,
+        rules: ClusterRules = OPEN_ENDED,
         executors: Sequence[str] = (),
         weights: Sequence[int] = (),
         key: Callable[[str], Signer] = FastKey,
@@ -106,9 +119,9 @@ class LedgerBuilder:
         genesis: Genesis | None = None,
         keys: Mapping[str, Any] | None = None,
     ) -> None:
-        names = [f"m{place + 1}" for place in range(voters)] + ["x1", "x2", "x3"]
+        names = [f"m{index + 1}" for index in range(voters)] + ["x1", "x2", "x3"]
         self.keys: dict[str, Any] = dict(keys or {name: key(name) for name in names})
-        self.genesis = genesis or found(self.keys, voters, rules=rules, executors=executors, weights=weights)
+        self.genesis = genesis or create_genesis(self.keys, voters, rules=rules, executors=executors, weights=weights)
         if store is None:
             connection = sqlite3.connect(":memory:", isolation_level=None)
             Store.format(connection, self.genesis, SafetyState())
@@ -123,10 +136,10 @@ class LedgerBuilder:
 
     @property
     def epoch(self) -> Epoch:
-        """The current one."""
+        """The current epoch."""
         return self.application.epoch
 
-    # ------------------------------------------------------------------------------------------------- what is said
+    # Building commands.
 
     def proposal(
         self,
@@ -135,83 +148,83 @@ class LedgerBuilder:
         *,
         by: str = "m1",
         evidence: object = None,
-        **more: Any,
+        **overrides: Any,
     ) -> Proposal:
-        """A new proposal, which is nowhere yet. By default, a release has seen every committed proposal."""
-        facts = {
+        """Return a new, uncommitted proposal. By default, a release covers every committed proposal."""
+        fields = {
             "seen": self.application.state.proposals if action == "release" else 0,
             "request_id": f"r{next(self._requests)}",
             "window_ms": 0,
             "expiry_ms": 0,
             "created_ms": self.now_ms,
-            **more,
+            **overrides,
         }
-        salt = sha256(str(facts["request_id"]).encode()).hexdigest()[:32]
+        salt = sha256(str(fields["request_id"]).encode()).hexdigest()[:32]
         signed, disclosure = split_evidence(action, encode(evidence or {"seen": "it"}), salt)
         if disclosure is not None:
             self.disclosures[disclosure.salted] = disclosure
-        return Proposal(by, action=action, target=target, evidence=signed, **facts)
+        return Proposal(by, action=action, target=target, evidence=signed, **fields)
 
     def say(self, voter: str, kind: type[Record], **fields: Any) -> Signed[Any]:
-        """A signed record of this epoch."""
+        """Return a record for the current epoch, signed by the given voter."""
         return Signed.by(voter, self.keys[voter], kind(self.genesis.cluster, self.epoch.number, **fields))
 
     def batch(self, *proposals: Proposal) -> SignedBatch:
-        """Proposals of one voter."""
+        """Return a signed batch of proposals that have the same proposer."""
         by = proposals[0].proposer
         return SignedBatch.by(by, self.keys[by], self.genesis.cluster, self.epoch.number, proposals)
 
     def ballot(self, voter: str, *votes: Vote) -> SignedBallot:
-        """Votes of one voter."""
+        """Return a signed ballot with the votes of one voter."""
         return SignedBallot.by(voter, self.keys[voter], self.genesis.cluster, self.epoch.number, votes)
 
     def votes(
-        self, proposal: Proposal, approve: str = "", reject: str = "", abstain: str = "", **more: Any
+        self, proposal: Proposal, approve: str = "", reject: str = "", abstain: str = "", **vote_fields: Any
     ) -> list[SignedBallot]:
-        """A ballot for each of the voters that are named, with a blank between them."""
-        if more.get("height"):
-            more.setdefault("voted_ms", self.now_ms)  # early votes expire
-        said = (("approve", approve), ("reject", reject), ("abstain", abstain))
+        """Return one ballot per voter. `approve`, `reject` and `abstain` are space-separated voter IDs."""
+        if vote_fields.get("height"):
+            vote_fields.setdefault("voted_ms", self.now_ms)  # Early votes need a time, because they expire.
+        voters_by_value = (("approve", approve), ("reject", reject), ("abstain", abstain))
         return [
-            self.ballot(voter, Vote(proposal.digest, value, **more))
-            for value, voters in said
+            self.ballot(voter, Vote(proposal.digest, value, **vote_fields))
+            for value, voters in voters_by_value
             for voter in voters.split()
         ]
 
     def receipt(self, executor: str, proposal: Proposal, outcome: str = "succeeded", detail: str = "") -> Signed[Any]:
-        """A voter or executor says how it went."""
+        """Return a receipt signed by a voter or an executor."""
         return self.say(
             executor, Receipt, proposal=proposal.digest, outcome=outcome, detail=detail, executed_ms=self.now_ms
         )
 
     def relay(self, statement: Any, by: str = "m1") -> Signed[Any]:
-        """A voter brings what a device has signed."""
+        """Return a command in which a voter relays a device's statement."""
         return self.say(by, Relay, statement=statement)
 
     def close(self, proposal: Proposal, by: str = "") -> Signed[Any]:
-        """The proposer ends the vote."""
+        """Return a request to close a proposal, signed by the proposer unless `by` is given."""
         return self.say(by or proposal.proposer, Close, proposal=proposal.digest)
 
     def rejoin(self, voter: str, nonce: str = "cd" * 32) -> Signed[Any]:
-        """A voter that lost its disk, or a newcomer, asks to be let in."""
+        """Return a join request from a new voter or from a voter that lost its disk."""
         return self.say(voter, Rejoin, incarnation=nonce)
 
     def voter(self, name: str, **more: Any) -> Voter:
-        """Somebody as a voter, with a proof of possession."""
+        """Return the voter identity for a key, including a proof of possession."""
         return Voter(
             name, self.keys[name].public_key, prove_possession(self.keys[name], name, self.genesis.nonce), **more
         )
 
     def executor(self, name: str) -> ExecutorIdentity:
-        """Somebody as an executor."""
+        """Return the executor identity for a key, including a proof of possession."""
         return ExecutorIdentity(
             name, self.keys[name].public_key, prove_possession(self.keys[name], name, self.genesis.nonce)
         )
 
-    # --------------------------------------------------------------------------------------------------- what is done
+    # Committing blocks.
 
     def block(self, *commands: Body, after_ms: int = 10) -> Execution:
-        """Order commands as the next block, `after_ms` after the last one, and keep it."""
+        """Execute, commit and store the next block, `after_ms` milliseconds after the previous block."""
         self.now_ms += after_ms
         admitted = [self.application.admit(encode(command)) for command in commands]
         attachments = [self.disclosures[salted].line for command in admitted for salted in command.salted]
@@ -235,7 +248,7 @@ class LedgerBuilder:
         certificate = certify(header, self.epoch, self.keys)
         self.application.commit(execution)
         self.epochs[self.epoch.number] = self.epoch
-        attached = tuple(one for command in admitted for one in command.attached)
+        attached = tuple(attachment for command in admitted for attachment in command.attached)
         self.committed.append(Committed(Block(header, Raw(text), attached), certificate, execution))
         self.store.write(Write(self.committed[-1:]))
         return execution
@@ -243,55 +256,57 @@ class LedgerBuilder:
     def decide(
         self, action: str = "quarantine", target: str = "agent-7", *, reject: bool = False, **more: Any
     ) -> Proposal:
-        """Propose, and have everybody vote, in one block."""
+        """Commit a proposal and a unanimous vote on it in one block."""
         proposal = self.proposal(action, target, **more)
-        everybody = " ".join(self.epoch.ids)
-        self.block(self.batch(proposal), *self.votes(proposal, **{"reject" if reject else "approve": everybody}))
+        all_voters = " ".join(self.epoch.ids)
+        self.block(self.batch(proposal), *self.votes(proposal, **{"reject" if reject else "approve": all_voters}))
         return proposal
 
     def change(self, change: object) -> Proposal:
-        """Have a change of the epoch approved."""
+        """Commit a unanimously approved epoch change."""
         return self.decide("governance", "", evidence=change)
 
-    # -------------------------------------------------------------------------------------------------- what is shown
+    # Reading the ledger.
 
     @property
     def height(self) -> int:
-        """Of the last block."""
+        """The height of the last block."""
         return self.store.state.height
 
     def entries(self, event_type: str = "") -> list[Entry]:
-        """The whole audit chain, or what is of one type."""
-        every = (entry for height in range(self.height + 1) for entry in self.store.entries_of(height))
-        return [entry for entry in every if event_type in ("", entry.event_type)]
+        """Return all audit entries, or only the entries of the given event type."""
+        all_entries = (entry for height in range(self.height + 1) for entry in self.store.entries_of(height))
+        return [entry for entry in all_entries if event_type in ("", entry.event_type)]
 
     def export(self) -> list[bytes]:
-        """The record as lines."""
+        """Return the lines of an audit log export."""
         return list(export_lines(self.store, 0, self.height, self.height))
 
     def certificate(self, number: int) -> bytes:
-        """The certificate of a decision, by the number of its proposal."""
-        found_ = decision_certificate(self.store, number)
-        assert found_ is not None, f"proposal {number} is not decided"
-        return found_
+        """Return the decision certificate of the proposal with the given number."""
+        certificate = decision_certificate(self.store, number)
+        assert certificate is not None, f"proposal {number} is not decided"
+        return certificate
 
 
 def certify(
     header: Header, epoch: Epoch, keys: dict[str, Any], signers: Iterable[str] = ()
 ) -> QuorumCertificate[Commit]:
-    """The commit certificate of a block: by a quorum, or by whom the test wants."""
+    """Return a block's commit certificate, signed by `signers` or by a quorum if no signers are given."""
     chosen = list(signers) or epoch.ids[: epoch.quorum]
     record = Commit(header, 0)
     return QuorumCertificate(record, {name: Signed.by(name, keys[name], record).signature for name in chosen})
 
 
-# ------------------------------------------------------------------------------------------------------------- forging
+# Forgeries.
 
 
 @dataclass
 class Forgery:
-    """A record in the hands of somebody who holds *every* key of the voters, and so can sign any block: what stands
-    between the lie and a clean report is the verifier's rules alone. Change `blocks`, then `lines`.
+    """An editable copy of an audit log, held by an attacker who has every voter's key.
+
+    The attacker can sign any block, so only the verifier's rule checks can detect the forgery. Modify `blocks`, then
+    call `lines`.
     """
 
     book: LedgerBuilder
@@ -299,51 +314,53 @@ class Forgery:
 
     @classmethod
     def of(cls, book: LedgerBuilder) -> Forgery:
-        """A record to be changed."""
+        """Return an editable copy of a ledger's audit log."""
         return cls(
             book,
             [(book.store.block(height)[0].header, book.store.entries_of(height)) for height in range(book.height + 1)],
         )
 
     def place(self, sequence: int) -> tuple[int, int]:
-        """Block, and place in it, of an entry."""
+        """Return the height of the block that contains an audit entry, and the entry's index in that block."""
         return self.book.store.locate(sequence)
 
     def swap(self, sequence: int, **changes: Any) -> None:
-        """Change fields of an entry."""
-        height, place = self.place(sequence)
+        """Replace fields of the audit entry with the given sequence number."""
+        height, index = self.place(sequence)
         entries = self.blocks[height][1]
-        entries[place] = replace(entries[place], **changes)
+        entries[index] = replace(entries[index], **changes)
 
     def lines(self) -> list[bytes]:
-        """The record with all numbers, hashes and signatures made anew from the first change on."""
-        out: list[bytes] = []
+        """Return the export lines, with sequence numbers, hashes and signatures recomputed to match the changes."""
+        block_lines: list[bytes] = []
         size = 0
         head = ""
         parent = self.blocks[0][0].parent
         for height, (header, entries) in enumerate(self.blocks):
-            made = []
+            rechained = []
             for entry in entries:
-                twin = replace(entry, sequence=size, prev_hash=head, timestamp=seconds(header.time_ms))
-                entry = entry if twin == entry else twin
-                made.append(entry)
+                updated = replace(entry, sequence=size, prev_hash=head, timestamp=seconds(header.time_ms))
+                entry = entry if updated == entry else updated
+                rechained.append(entry)
                 size = size + 1
                 head = entry.hash
-            root = merkle_root([bytes.fromhex(entry.hash) for entry in made]).hex()
-            new = replace(header, parent=parent, height=height, entries=root, size=size, head=head)
-            parent = new.hash
-            commit = certify(new, self.book.epochs[header.epoch], self.book.keys) if height else None
-            signed = (entry.data.item.evidence for entry in made if isinstance(entry.data, InclusionProof))
+            root = merkle_root([bytes.fromhex(entry.hash) for entry in rechained]).hex()
+            new_header = replace(header, parent=parent, height=height, entries=root, size=size, head=head)
+            parent = new_header.hash
+            commit = certify(new_header, self.book.epochs[header.epoch], self.book.keys) if height else None
+            signed = (entry.data.item.evidence for entry in rechained if isinstance(entry.data, InclusionProof))
             known = self.book.disclosures
-            held = tuple(known[one] for one in signed if isinstance(one, SaltedDigest) and one in known)
-            out.append(encode(ExportedBlock(tuple(made), commit, None if height else new, held)) + b"\n")
+            held = tuple(known[digest] for digest in signed if isinstance(digest, SaltedDigest) and digest in known)
+            block_lines.append(
+                encode(ExportedBlock(tuple(rechained), commit, None if height else new_header, held)) + b"\n"
+            )
         first = Export(self.book.genesis.cluster, len(self.blocks) - 1, size, head)
-        return [encode(first) + b"\n", *out]
+        return [encode(first) + b"\n", *block_lines]
 
 
-# ----------------------------------------------------------------------------------------------- a record of everything
+# A sample ledger with every kind of event.
 
-EVERY_RULE = Rules(
+EVERY_RULE = ClusterRules(
     default_window_ms=0,
     allow_vote_change=True,
     max_active_proposals=100,
@@ -356,10 +373,11 @@ EVERY_RULE = Rules(
 
 
 def rich_book(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
-    """A record in which everything happens that can: each cause and decision, changed votes, early votes, blame,
-    receipts, a voter that comes, one that goes, one that is let in again, and an executor.
+    """Build a ledger that contains every kind of event.
+
+    The ledger covers each tally cause and decision, changed votes, early votes, an equivocation proof, receipts, an
+    executor, and voters that join, leave and rejoin.
     """
-    from replication.schema.epochs import Add, AddExecutor, Remove, Replace
 
     book = LedgerBuilder(5, rules=EVERY_RULE, key=key)
     first = book.decide("quarantine", "agent-7")
@@ -369,7 +387,7 @@ def rich_book(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
     closed = book.proposal("terminate", "agent-9", by="m4")
     expiring = book.proposal("escalate", "agent-9", by="m4", expiry_ms=700)
     lingering = book.proposal("pause-all", "*", by="m5", evidence={"score": 0.75, "names": ["a", "b"]})
-    book.block(*(book.batch(one) for one in (windowed, closed)), book.batch(lingering), book.batch(expiring))
+    book.block(*(book.batch(proposal) for proposal in (windowed, closed)), book.batch(lingering), book.batch(expiring))
     both = book.ballot("m1", Vote(windowed.digest, "approve"), Vote(closed.digest, "reject", "not sure"))
     book.block(both, *book.votes(windowed, reject="m2"), *book.votes(lingering, approve="m1 m2"))
     book.block(
@@ -380,7 +398,7 @@ def rich_book(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
     book.block(book.batch(book.proposal("release", "agent-8", window_ms=100, by="m2")))
     book.block(*book.votes(lingering, approve="m5", voted_ms=book.now_ms))
     again = book.ballot("m5", Vote(lingering.digest, "reject"))
-    book.block(again, after_ms=600)  # a second vote under one revision: blame
+    book.block(again, after_ms=600)  # A conflicting vote with the same revision produces an equivocation proof.
     book.block(after_ms=1000)
     book.change(Add(book.voter("x1", weight=2)))
     book.block(book.rejoin("x1"))
@@ -392,5 +410,5 @@ def rich_book(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
     book.block(book.rejoin("m1", "ef" * 32), after_ms=70_000)
     book.change(Replace("m3", book.voter("m3", weight=3, address="10.0.0.3:7001")))
     book.block(book.batch(book.proposal("terminate", "agent-10", by="m4")))
-    book.decide("release", "agent-10", by="m1")  # ends the quarantine, and the terminate that is still open
+    book.decide("release", "agent-10", by="m1")  # This ends the quarantine and the open terminate proposal.
     return book

@@ -1,12 +1,11 @@
-"""All that a disk may hold after a power cut: what SQLite does to its files is recorded, then legal states are
-enumerated.
+"""Simulates power cuts by recording SQLite's file operations and enumerating the disk states that could result.
 
-What was written and not synced is, sector by sector, as it was after any of the writes since the last sync, or as it
-was before them; the file's length likewise. Names change in order, and those that were not synced up to some point.
-What was synced is there. (A write leaves the bytes around it alone, as SQLite assumes too.)
+Synced data always survives. Each unsynced sector may hold its contents from before or after any write since the last
+sync, and the same applies to the file length. Directory changes persist in order, up to an arbitrary point after the
+last directory sync. As SQLite also assumes, a write does not damage neighboring bytes.
 
-SQLite calls the system through a table of functions (`sqlite3_vfs`), which is changed for the time of a recording: so
-it is the real program that writes and syncs, and nothing of it is imitated.
+SQLite performs I/O through a table of functions (`sqlite3_vfs`), which is patched during a recording. The real library
+therefore performs every write and sync.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from typing import Any
 SECTOR = 512
 
 Disk = dict[str, bytes]
-"""The files of the one directory by name."""
+"""The contents of the files in the recorded directory, by file name."""
 
 
 @dataclass(frozen=True)
 class Change:
-    """One operation. `number` names a file, whatever it is called."""
+    """One recorded file operation. `number` identifies the file independently of its name."""
 
     kind: str
     number: int = 0
@@ -39,18 +38,21 @@ class Change:
 
 @dataclass
 class Recorder:
-    """What happens to the files of one directory. `skipped` names syncs that are lies: nothing becomes durable by them."""
+    """A recorder for the file operations in one directory.
+
+    `skipped` names the kinds of sync to ignore ("sync", "directory"), which simulates a disk that does not honor them.
+    """
 
     directory: Path
     skipped: frozenset[str] = frozenset()
     changes: list[Change] = field(default_factory=list)
     names: dict[str, int] = field(default_factory=dict)
     unsynced: set[int] = field(default_factory=set)
-    """Logs whose names become durable with their first sync, as SQLite has it on Unix."""
+    """The journal files whose directory entry becomes durable with their first sync, as in SQLite on Unix."""
     _count: int = 0
 
     def opened(self, path: str) -> int | None:
-        """A file is opened, and made if there is none; its number. None for one that need not survive."""
+        """Record that a file was opened or created, and return its number, or None if the file is not tracked."""
         name = Path(path).name
         if Path(path).parent != self.directory or name.endswith("-shm"):
             return None
@@ -63,7 +65,7 @@ class Recorder:
         return self.names[name]
 
     def synced(self, number: int) -> None:
-        """A file is synced."""
+        """Record that a file was synced."""
         if "sync" not in self.skipped:
             self.changes.append(Change("sync", number))
         if number in self.unsynced:
@@ -71,17 +73,17 @@ class Recorder:
             self.directory_synced()
 
     def directory_synced(self) -> None:
-        """The names are synced."""
+        """Record that the directory was synced."""
         if "directory" not in self.skipped:
             self.changes.append(Change("sync_directory"))
 
     def removed(self, path: str) -> None:
-        """A file is removed."""
+        """Record that a file was removed."""
         if Path(path).parent == self.directory and self.names.pop(Path(path).name, None) is not None:
             self._named()
 
     def renamed(self, source: Path, target: Path) -> None:
-        """A file gets another name."""
+        """Record that a file was renamed."""
         self.names[target.name] = self.names.pop(source.name)
         self._named()
 
@@ -89,7 +91,7 @@ class Recorder:
         self.changes.append(Change("names", names=tuple(self.names.items())))
 
 
-# ---------------------------------------------------------------------------------------------- between SQLite and Unix
+# Intercepting SQLite's I/O.
 
 _OPEN = ctypes.CFUNCTYPE(ctypes.c_int, *[ctypes.c_void_p] * 3, ctypes.c_int, ctypes.c_void_p)
 _DELETE = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int)
@@ -99,13 +101,13 @@ _SYNC = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_int)
 
 
 class _Methods(ctypes.Structure):
-    """sqlite3_io_methods."""
+    """The C structure `sqlite3_io_methods`."""
 
     _fields_ = [("version", ctypes.c_int), ("calls", ctypes.c_void_p * 18)]
 
 
 class _System(ctypes.Structure):
-    """The beginning of sqlite3_vfs."""
+    """The leading fields of the C structure `sqlite3_vfs`."""
 
     _fields_ = [
         ("version", ctypes.c_int), ("file_size", ctypes.c_int), ("longest_path", ctypes.c_int),
@@ -115,27 +117,27 @@ class _System(ctypes.Structure):
 
 
 def library() -> Any:
-    """The SQLite that Python uses; None where it is a part of Python."""
+    """Return the SQLite shared library that Python uses, or None if SQLite is linked statically."""
     with Path("/proc/self/maps").open(encoding="utf-8") as maps:
-        found = {line.split()[-1] for line in maps if "libsqlite3" in line}
-    return ctypes.CDLL(found.pop()) if found else None
+        paths = {line.split()[-1] for line in maps if "libsqlite3" in line}
+    return ctypes.CDLL(paths.pop()) if paths else None
 
 
 @contextmanager
 def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
-    """Have all that SQLite, and whoever renames files, does in a directory recorded."""
+    """Record SQLite's file operations, `os.replace` and `os.fsync` while the context is active."""
     sqlite.sqlite3_vfs_find.restype = ctypes.POINTER(_System)
     system = sqlite.sqlite3_vfs_find(None).contents
     real_open = _OPEN(system.open)
     real_delete = _DELETE(system.delete)
     before = (system.open, system.delete)
-    kept = list[Any]()
+    references = list[Any]()
 
     def opening(vfs: int, path: int, file: int, flags: int, out: int) -> int:
         code = real_open(vfs, path, file, flags, out)
         number = recorder.opened(os.fsdecode(ctypes.string_at(path))) if path and not code else None
         if number is not None:
-            kept.append(_watch(file, number, recorder))
+            references.append(_watch(file, number, recorder))
         return int(code)
 
     def deleting(vfs: int, path: bytes, is_synced: int) -> int:
@@ -145,8 +147,8 @@ def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
             recorder.directory_synced()
         return int(code)
 
-    mine = (_OPEN(opening), _DELETE(deleting))
-    system.open, system.delete = (ctypes.cast(call, ctypes.c_void_p) for call in mine)
+    hooks = (_OPEN(opening), _DELETE(deleting))
+    system.open, system.delete = (ctypes.cast(call, ctypes.c_void_p) for call in hooks)
     replace = os.replace
     fsync = os.fsync
 
@@ -168,23 +170,23 @@ def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
 
 
 def _watch(file: int, number: int, recorder: Recorder) -> Any:
-    """Put functions in front of those by which SQLite writes to an open file. What is returned must be kept."""
-    place = ctypes.cast(file, ctypes.POINTER(ctypes.POINTER(_Methods)))
-    real = place[0].contents
+    """Intercept SQLite's writes, truncations and syncs of an open file. The caller must keep the result alive."""
+    methods_pointer = ctypes.cast(file, ctypes.POINTER(ctypes.POINTER(_Methods)))
+    real = methods_pointer[0].contents
     write = _WRITE(real.calls[2])
     truncate = _TRUNCATE(real.calls[3])
     sync = _SYNC(real.calls[4])
 
-    def writing(of: int, data: int, size: int, offset: int) -> int:
+    def writing(handle: int, data: int, size: int, offset: int) -> int:
         recorder.changes.append(Change("write", number, offset, ctypes.string_at(data, size)))
-        return int(write(of, data, size, offset))
+        return int(write(handle, data, size, offset))
 
-    def truncating(of: int, size: int) -> int:
+    def truncating(handle: int, size: int) -> int:
         recorder.changes.append(Change("truncate", number, size))
-        return int(truncate(of, size))
+        return int(truncate(handle, size))
 
-    def syncing(of: int, flags: int) -> int:
-        code = int(sync(of, flags))
+    def syncing(handle: int, flags: int) -> int:
+        code = int(sync(handle, flags))
         recorder.synced(number)
         return int(code)
 
@@ -192,24 +194,22 @@ def _watch(file: int, number: int, recorder: Recorder) -> Any:
     calls = (_WRITE(writing), _TRUNCATE(truncating), _SYNC(syncing))
     for index, call in enumerate(calls, 2):
         watched.calls[index] = ctypes.cast(call, ctypes.c_void_p).value
-    place[0] = ctypes.pointer(watched)
+    methods_pointer[0] = ctypes.pointer(watched)
     return calls, watched, real
 
 
-# ----------------------------------------------------------------------------------------------------- what may be left
+# Possible disk states after a power cut.
 
 
 class Platter:
-    """The disk while changes are played back: each file's contents since it was last synced, and the names since they
-    were.
-    """
+    """A simulated disk that tracks every version of each file and of the directory since their last sync."""
 
     def __init__(self) -> None:
         self._names: list[tuple[tuple[str, int], ...]] = [()]
         self._versions: dict[int, list[bytes]] = {}
 
     def play(self, change: Change) -> None:
-        """Take in the next change."""
+        """Apply the next recorded operation."""
         versions = self._versions.setdefault(change.number, [b""])
         if change.kind == "names":
             self._names.append(change.names)
@@ -224,8 +224,8 @@ class Platter:
             versions.append(content[: change.offset] + change.data + content[change.offset + len(change.data) :])
 
     def cuts(self, random: Random, most: int) -> Iterator[Disk]:
-        """Some disks that may be there when the power goes now: with all, with nothing, and with some of what was not
-        synced.
+        """Yield disk states for a power cut at this point: with all unsynced data, with none, and `most` random
+        mixtures.
         """
         picks: list[Callable[[Sequence[bytes]], bytes]] = [lambda versions: versions[-1], lambda versions: versions[0]]
         picks += [lambda versions: _mixed(versions, random)] * most
@@ -235,12 +235,12 @@ class Platter:
 
 
 def _mixed(versions: Sequence[bytes], random: Random) -> bytes:
-    """A content of a file that had these since it was last synced: each sector of any of them."""
+    """Return file contents in which each sector comes from a randomly chosen version."""
     size = random.choice([len(version) for version in versions])
     last = versions[-1]
     content = bytearray(last.ljust(size, b"\0"))
-    for at in range(0, size, SECTOR):
-        sectors = {version[at : at + SECTOR].ljust(SECTOR, b"\0") for version in versions}
+    for offset in range(0, size, SECTOR):
+        sectors = {version[offset : offset + SECTOR].ljust(SECTOR, b"\0") for version in versions}
         if len(sectors) > 1:
-            content[at : at + SECTOR] = random.choice(sorted(sectors))
+            content[offset : offset + SECTOR] = random.choice(sorted(sectors))
     return bytes(content[:size])

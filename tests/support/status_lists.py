@@ -1,4 +1,4 @@
-"""Published lists without a cluster: the files that the nodes of a `LedgerBuilder` would give, with FRESH of a quorum."""
+"""Builds published status lists from a `LedgerBuilder`, including the quorum's attestation, without running a cluster."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from replication.verify.status_list import HEAD_FILE, file_name, read_bucket, re
 def quorum_of(
     book: LedgerBuilder, record: HeadAttestation, signers: Iterable[str] = ()
 ) -> QuorumCertificate[HeadAttestation]:
-    """Signed by a quorum, or by whom the test wants."""
+    """Return an attestation signed by `signers`, or by a quorum if no signers are given."""
     names = list(signers) or book.epoch.ids[: book.epoch.quorum]
     return QuorumCertificate(record, {name: Signed.by(name, book.keys[name], record).signature for name in names})
 
 
 def fresh_of(book: LedgerBuilder, header: Header) -> QuorumCertificate[HeadAttestation]:
-    """FRESH for a block, by this host's clock."""
+    """Return a quorum's attestation that a block is the latest, dated by this host's clock."""
     epoch = book.epoch
     now_ms = int(cache.wall_ms())
     return quorum_of(
@@ -36,44 +36,44 @@ def fresh_of(book: LedgerBuilder, header: Header) -> QuorumCertificate[HeadAttes
     )
 
 
-def files_of(book: LedgerBuilder, listing: StatusList | None = None) -> dict[str, bytes]:
-    """All files by name. With `listing`, the quorum signs that in place of the list of its last block."""
+def files_of(book: LedgerBuilder, status_list: StatusList | None = None) -> dict[str, bytes]:
+    """Return all status list files by name. If `status_list` is given, the quorum signs it instead of the real list."""
     node = StatusListFiles()
     header = book.store.head()[0]
     head = read_head(node.read(book.store, None, HEAD_FILE) or b"")
-    if listing is None:
-        listing = book.store.state.listing
+    if status_list is None:
+        status_list = book.store.state.status_list
     else:
-        header = replace(header, state=listing.root)
+        header = replace(header, state=status_list.root)
         head = replace(head, commit=certify(header, book.epoch, book.keys))
-    files = {file_name("bucket", bucket.digest): bucket.text for bucket in listing.walk()}
+    files = {file_name("bucket", bucket.digest): bucket.text for bucket in status_list.walk()}
     names = [file_name("epochs", head.epochs)] + [
         file_name("restriction", item.restriction.digest)
-        for bucket in listing.walk()
+        for bucket in status_list.walk()
         if not isinstance(items := read_bucket(bucket.text), Split)
         for item in items
         if isinstance(item, Hold) and isinstance(item.restriction, SaltedDigest)
     ]
     files |= {name: node.read(book.store, None, name) or b"" for name in names}
-    files[file_name("digests", listing.root)] = encode(listing.digests)
-    return {**files, HEAD_FILE: encode(replace(head, fresh=fresh_of(book, header)))}
+    files[file_name("digests", status_list.root)] = encode(status_list.digests)
+    return {**files, HEAD_FILE: encode(replace(head, attestation=fresh_of(book, header)))}
 
 
 def names_beside(name: str, number: int) -> list[str]:
-    """Names that are chosen to fall into the bucket of this one."""
+    """Return `number` names that fall into the same status list bucket as `name`."""
     bucket = bucket_of(name)
-    tried = (f"x{tried}" for tried in count())
-    return list(islice((other for other in tried if bucket_of(other) == bucket), number))
+    candidates = (f"x{index}" for index in count())
+    return list(islice((other for other in candidates if bucket_of(other) == bucket), number))
 
 
 def pin_of(book: LedgerBuilder) -> str:
-    """What `acp status` would give to new hosts."""
+    """Return the pin of the latest epoch, as `acp status` prints it for new hosts."""
     (links,) = (raw for name, raw in files_of(book).items() if name.startswith("epochs"))
     return EpochChain.read(links, book.genesis).pins[-1]
 
 
 def write_list(files: dict[str, bytes], directory: Path) -> None:
-    """Put them into a directory, unverified."""
+    """Write status list files to a directory without verifying them."""
     directory.mkdir(exist_ok=True)
     others = {name: raw for name, raw in files.items() if name != HEAD_FILE}
     StatusListCache(directory).write(files[HEAD_FILE], others, StatusListClock())

@@ -1,12 +1,14 @@
-"""Ways to carry out an order: a command of this host, or a webhook. Each may be asked twice for one
-decision, with the same idempotency key.
+"""Action handlers that run a local command or call a webhook.
 
-A command gets the order as JSON on its standard input and in its environment (`ACP_IDEMPOTENCY_KEY`, `ACP_PROPOSAL_ID`,
-`ACP_ACTION`, `ACP_TARGET`); exit code 0 is succeeded, 75 (EX_TEMPFAIL of sysexits.h) partial, anything else failed.
-What it prints is the detail of the receipt.
+A handler may be called more than once for the same decision, always with the same idempotency key.
 
-A webhook gets the order as JSON by POST, with the header ``Idempotency-Key``; a status of 200, 201 or 204 is succeeded,
-another 2xx, such as 202 or 207, partial, anything else failed. Its body is the detail.
+A command receives the `ActionRequest` as JSON on standard input, and the variables `ACP_IDEMPOTENCY_KEY`,
+`ACP_PROPOSAL_ID`, `ACP_ACTION` and `ACP_TARGET` in its environment. Exit code 0 means succeeded, 75 (`EX_TEMPFAIL` in
+sysexits.h) means partial, and any other code means failed. The command's output becomes the detail of the receipt.
+
+A webhook receives the `ActionRequest` as JSON in a POST request with an `Idempotency-Key` header. Status 200, 201 or
+204 means succeeded, any other 2xx status means partial, and any other status means failed. The response body becomes
+the detail of the receipt.
 """
 
 from __future__ import annotations
@@ -16,123 +18,128 @@ import contextlib
 import os
 import shutil
 import signal
-import urllib.error
 import urllib.request
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final, cast
 from urllib.parse import urlsplit
 
 import msgspec
 
+from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication.api.messages import ExecutionOutcome
-from replication.client.errors import UsageError
-from replication.executor.executor import AT_ONCE, Act, Order, Result
+from replication.errors import UsageError
+from replication.executor.executor import ActionHandler, ActionRequest, ActionResult
 
 EX_TEMPFAIL: Final = 75
 MAX_OUTPUT_BYTES: Final = 64 * 1024
-"""Limit on the output kept from a command or webhook; a receipt holds only its beginning."""
+"""The maximum number of output bytes kept from a command or webhook. A receipt contains only the start of the output.
+"""
 
-LAST_WORDS_SECONDS: Final = 1.0
-"""How long to wait for output to close after the kill; a child that left the session may keep it open."""
+OUTPUT_DRAIN_SECONDS: Final = 1.0
+"""The time to wait for a killed command's output to close. A child process in another session can keep it open."""
 
 _SUCCEEDED: Final = frozenset({200, 201, 204})
 
 
-def run_command(command: Sequence[str], timeout_seconds: float) -> Act:
-    """Run `command` for each order. Its exit ends the action, and whatever it has left running; if it does not end in
-    time, it is killed. Raises UsageError if there is no such program.
+def run_command(command: Sequence[str], timeout_seconds: float) -> ActionHandler:
+    """Return an action handler that runs `command` for each request.
+
+    When the command exits or times out, its whole process group is killed.
+
+    Raises:
+        UsageError: The program does not exist or is not executable.
     """
     if not command or shutil.which(command[0]) is None:
-        raise UsageError(f"{' '.join(command)!r:.200} cannot be run: no such program is here, or nobody may run it.")
+        raise UsageError(f"Cannot run {' '.join(command)!r:.200}: the program does not exist or is not executable.")
 
-    async def act(order: Order) -> Result:
+    async def handle(request: ActionRequest) -> ActionResult:
         environment = {
             **os.environ,
-            "ACP_IDEMPOTENCY_KEY": order.key,
-            "ACP_PROPOSAL_ID": order.proposal_id,
-            "ACP_ACTION": order.action,
-            "ACP_TARGET": order.target,
+            "ACP_IDEMPOTENCY_KEY": request.key,
+            "ACP_PROPOSAL_ID": request.proposal_id,
+            "ACP_ACTION": request.action,
+            "ACP_TARGET": request.target,
         }
         try:
             transport, process = await asyncio.get_running_loop().subprocess_exec(
                 _Process, *command, stderr=asyncio.subprocess.STDOUT, env=environment, start_new_session=True
             )
         except (OSError, ValueError) as error:
-            return Result(ExecutionOutcome.FAILED, f"{command[0]} cannot be run: {error}")
+            return ActionResult(ExecutionOutcome.FAILED, f"{command[0]} cannot be run: {error}")
         try:
             async with asyncio.timeout(timeout_seconds):
-                await process.run(msgspec.json.encode(order))
+                await process.run(msgspec.json.encode(request))
         except TimeoutError:
-            return Result(ExecutionOutcome.FAILED, f"did not end within {timeout_seconds:g} s, and was killed")
+            return ActionResult(
+                ExecutionOutcome.FAILED, f"the command timed out after {timeout_seconds:g} s and was killed"
+            )
         finally:
             await process.end()
         code = transport.get_returncode()
         text = process.output.decode("utf-8", "replace").strip()
         if code == 0:
-            return Result(ExecutionOutcome.SUCCEEDED, text)
+            return ActionResult(ExecutionOutcome.SUCCEEDED, text)
         if code == EX_TEMPFAIL:
-            return Result(ExecutionOutcome.PARTIAL, text)
-        return Result(ExecutionOutcome.FAILED, f"exit code {code}: {text}")
+            return ActionResult(ExecutionOutcome.PARTIAL, text)
+        return ActionResult(ExecutionOutcome.FAILED, f"exit code {code}: {text}")
 
-    return act
+    return handle
 
 
-def send_webhook(url: str, timeout_seconds: float) -> Act:
-    """POST each order to `url`, which is http or https. Redirects are not followed: a decision goes to whom the
-    operator named. Raises UsageError.
+def send_webhook(url: str, timeout_seconds: float) -> ActionHandler:
+    """Return an action handler that sends each request to a webhook with HTTP POST.
+
+    Redirects are not followed, so a decision reaches only the address that the operator configured. The variables
+    `http_proxy`, `https_proxy` and `no_proxy` apply.
+
+    Args:
+        url: The http or https URL of the webhook.
+        timeout_seconds: The time limit for the whole request, including the response body.
+
+    Raises:
+        UsageError: The URL is not an http or https URL.
     """
+    # Imported here because it takes about 0.1 s, and only executors with a webhook need it.
+    import httpx2
+
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname:
-        raise UsageError(f"{url!r:.200} is not a webhook. Give an http:// or https:// address.")
-    opener = urllib.request.build_opener(_NoRedirect())
-    # The loop's own pool has fewer threads on a small machine, and other uses.
-    threads = ThreadPoolExecutor(AT_ONCE, "webhook")
+        raise UsageError(f"{url!r:.200} is not a webhook URL. Use a URL that starts with http:// or https://.")
+    tls = tls_context(uses_tls=parts.scheme == "https")
+    proxy = None if urllib.request.proxy_bypass(parts.netloc) else urllib.request.getproxies().get(parts.scheme)
+    if proxy is not None and "://" not in proxy:
+        proxy = f"http://{proxy}"
 
-    def post(order: Order) -> Result:
-        request = urllib.request.Request(  # noqa: S310  # the scheme was checked above
-            url,
-            data=msgspec.json.encode(order),
-            headers={"Content-Type": "application/json", "Idempotency-Key": order.key},
-            method="POST",
-        )
+    async def handle(action: ActionRequest) -> ActionResult:
+        headers = {**REQUEST_HEADERS, "Content-Type": "application/json", "Idempotency-Key": action.key}
         try:
-            with opener.open(request, timeout=timeout_seconds) as response:
-                status, body = response.status, response.read(MAX_OUTPUT_BYTES)
-        except urllib.error.HTTPError as error:
-            with error:
-                status, body = error.code, error.read(MAX_OUTPUT_BYTES)
-        except (OSError, ValueError) as error:
-            return Result(ExecutionOutcome.FAILED, f"{parts.hostname} did not answer: {error}")
+            request = httpx2.Request("POST", url, headers=headers, content=msgspec.json.encode(action))
+            async with httpx2.AsyncHTTPTransport(tls, proxy=proxy) as transport, asyncio.timeout(timeout_seconds):
+                response, body = await fetch(transport, request, MAX_OUTPUT_BYTES)
+        except (OSError, ValueError, httpx2.TransportError, httpx2.InvalidURL) as error:
+            problem = f"timed out after {timeout_seconds:g} s" if isinstance(error, TimeoutError) else error
+            return ActionResult(ExecutionOutcome.FAILED, f"the request to {parts.hostname} failed: {problem}")
         text = body.decode("utf-8", "replace").strip()
-        if status in _SUCCEEDED:
-            return Result(ExecutionOutcome.SUCCEEDED, text)
-        outcome = ExecutionOutcome.PARTIAL if 200 <= status < 300 else ExecutionOutcome.FAILED
-        return Result(outcome, f"HTTP {status}: {text}")
+        if response.status_code in _SUCCEEDED:
+            return ActionResult(ExecutionOutcome.SUCCEEDED, text)
+        outcome = ExecutionOutcome.PARTIAL if response.is_success else ExecutionOutcome.FAILED
+        return ActionResult(outcome, f"HTTP {response.status_code}: {text}")
 
-    async def act(order: Order) -> Result:
-        return await asyncio.get_running_loop().run_in_executor(threads, post, order)
-
-    return act
-
-
-class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    def redirect_request(self, *_arguments: object) -> None:
-        """Do not follow the redirect."""
+    return handle
 
 
 class _Process(asyncio.SubprocessProtocol):
-    """One run of a command. What it prints is read to its end, and the first part kept.
+    """One run of a command. All of its output is read, and the first `MAX_OUTPUT_BYTES` are kept.
 
-    A child that it leaves behind may hold its output open for ever. So the exit of the command counts, and not the end
-    of its output, as for `asyncio.subprocess.Process`.
+    A leftover child process can keep the output open indefinitely. Unlike `asyncio.subprocess.Process`, this class
+    therefore waits for the command to exit and not for its output to close.
     """
 
     output = b""
 
     def __init__(self) -> None:
         self._exited = asyncio.Event()
-        self._silent = asyncio.Event()
+        self._output_closed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.SubprocessTransport", transport)
@@ -141,17 +148,17 @@ class _Process(asyncio.SubprocessProtocol):
         self.output = (self.output + data)[:MAX_OUTPUT_BYTES]
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        """Note when all writers have closed the command's stdout."""
+        """Record that all writers have closed the command's standard output."""
         if fd == 1:
-            self._silent.set()
+            self._output_closed.set()
 
     def process_exited(self) -> None:
         self._exited.set()
 
-    async def run(self, order: bytes) -> None:
-        """Give it the order, which it need not read, and wait until it exits."""
+    async def run(self, request: bytes) -> None:
+        """Write the request to the command's standard input, which it may ignore, and wait for the command to exit."""
         pipe = cast("asyncio.WriteTransport", self._transport.get_pipe_transport(0))
-        pipe.write(order)
+        pipe.write(request)
         pipe.close()
         await self._exited.wait()
 
@@ -161,6 +168,6 @@ class _Process(asyncio.SubprocessProtocol):
             os.killpg(self._transport.get_pid(), signal.SIGKILL)
         await self._exited.wait()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LAST_WORDS_SECONDS):
-                await self._silent.wait()
+            async with asyncio.timeout(OUTPUT_DRAIN_SECONDS):
+                await self._output_closed.wait()
         self._transport.close()

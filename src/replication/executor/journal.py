@@ -1,32 +1,64 @@
-"""An executor's journal of attempts: append-only JSON lines, each synced before the next step.
+"""The executor's journal: an SQLite database of the attempts to execute each decision.
 
-A last line cut off by a crash is dropped; damage elsewhere is an error. Opening the journal compacts it by removing
-successes whose receipts are on record.
+Every change is synced to disk before the method that makes it returns. A crash rolls back at most the change in
+progress, and any other damage is reported as an error. A decision's attempts are deleted as soon as the cluster has
+accepted the receipt of its success, so the journal does not grow with history.
 """
 
 from __future__ import annotations
 
-import fcntl
-import os
-from contextlib import ExitStack
+import sqlite3
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Literal, Self
+from typing import Final, Self
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
-from replication._util.files import write_private
+from replication._util.files import sync_directory
 from replication.api.messages import ExecutionOutcome
 from replication.errors import OperatorError, StorageError
 
+_FILE_MODE: Final = 0o600
 
-class ActionLogError(OperatorError, reason="ACTION_LOG_REFUSED"):
-    """The log of an executor cannot be used: it is damaged, or another executor has it."""
+# A rollback journal is used instead of a write-ahead log, because SQLite treats a damaged write-ahead log as a shorter
+# one and would silently forget attempts. In exclusive locking mode, the connection keeps its lock until it is closed.
+_SETUP: Final = """
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA synchronous = EXTRA;
+PRAGMA auto_vacuum = FULL;
+BEGIN EXCLUSIVE;
+CREATE TABLE IF NOT EXISTS attempts (id INTEGER PRIMARY KEY, digest TEXT NOT NULL, outcome TEXT NOT NULL,
+    detail TEXT NOT NULL, ended_ms INTEGER NOT NULL, is_delivered INTEGER NOT NULL);
+CREATE INDEX IF NOT EXISTS attempts_by_digest ON attempts (digest);
+COMMIT;
+"""
+
+_SELECT: Final = "SELECT digest, outcome, detail, ended_ms, is_delivered FROM attempts"
+_IS_LATEST: Final = "id = (SELECT MAX(id) FROM attempts WHERE digest = ?)"
+
+_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+"""The SQLite result codes that indicate a damaged file. A damaged schema causes the generic `SQLITE_ERROR`."""
+
+
+class JournalError(OperatorError, reason="JOURNAL_UNUSABLE"):
+    """The executor's journal is damaged, or another executor is using it.
+
+    Give each executor its own directory. If the journal is damaged, check the disk and move the file away. The
+    executor may then repeat actions whose receipts were not delivered, with the same idempotency keys.
+    """
 
 
 class Attempt(Struct, frozen=True):
-    """One attempt on one decision. `ended_ms` is 0 while it is under way, or when a crash ended it."""
+    """One attempt to execute a decision.
+
+    Attributes:
+        outcome: The result of the action.
+        detail: The output or error message of the action.
+        ended_ms: The time at which the action ended, or 0 if it is still running or a crash interrupted it.
+        is_delivered: Whether the cluster has accepted or permanently rejected the attempt's receipt.
+    """
 
     outcome: ExecutionOutcome = ExecutionOutcome.FAILED
     detail: str = ""
@@ -35,106 +67,110 @@ class Attempt(Struct, frozen=True):
 
     @property
     def is_undelivered(self) -> bool:
-        """Whether its receipt has yet to reach the record."""
+        """Whether the attempt has ended and its receipt still needs to be delivered to the cluster."""
         return self.ended_ms > 0 and not self.is_delivered
 
 
-class _LogLine(Struct, frozen=True):
-    """One step of an attempt. `again` discards earlier attempts; the last three fields belong to `ended`."""
+class Journal:
+    """The durable history of an executor's attempts, keyed by the hex digest of each decision's proposal.
 
-    digest: str
-    state: Literal["begun", "ended", "delivered", "again"]
-    outcome: ExecutionOutcome = ExecutionOutcome.FAILED
-    detail: str = ""
-    ended_ms: int = 0
+    Use the journal as a context manager. The file is created if necessary, is readable only by its owner, and stays
+    locked until the journal is closed.
 
-
-class ActionLog:
-    """The attempts on each decision, by the hex digest of its proposal. Use as a context manager.
-
-    Raises ActionLogError when the file is damaged or in use, StorageError when the disk refuses.
+    Raises:
+        JournalError: The file is damaged, or another executor is using it.
+        StorageError: The file cannot be opened, read or written.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._attempts: dict[str, list[Attempt]] = {}
-        with ExitStack() as opened:
-            try:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                # A separate lock file, because compaction replaces the journal.
-                lock = os.open(path.with_name(f"{path.name}.lock"), os.O_RDWR | os.O_CREAT, 0o600)
-                opened.callback(os.close, lock)
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                write_private(path, self._replayed(path.read_bytes() if path.exists() else b""))
-                self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND)
-                opened.callback(os.close, self._descriptor)
-            except BlockingIOError as error:
-                raise ActionLogError(f"{path} is in use by another executor. Give each a file of its own.") from error
-            except OSError as error:
-                raise StorageError(f"{path} cannot be opened: {error.strerror}. Check the directory.") from error
-            self._opened = opened.pop_all()
+        with ExitStack() as cleanup, self._translate_errors("opened"):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            # Never open an existing file outside SQLite: closing any descriptor releases this process's POSIX locks.
+            with suppress(FileExistsError):
+                path.touch(_FILE_MODE, exist_ok=False)
+            self._connection = sqlite3.connect(path, timeout=0)
+            cleanup.callback(self._connection.close)
+            self._connection.text_factory = bytes.decode  # Reports invalid UTF-8 as UnicodeDecodeError.
+            path.chmod(_FILE_MODE)
+            self._connection.executescript(_SETUP)
+            sync_directory(path.parent)
+            if (report := self._connection.execute("PRAGMA integrity_check(1)").fetchone()[0]) != "ok":
+                raise self._damaged(report)
+            self._select("TRUE")  # Decode every row now, so that damage is found before any action runs.
+            cleanup.pop_all()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._opened.close()
+        self._connection.close()
 
     def attempts(self, digest: str) -> tuple[Attempt, ...]:
-        """The finished attempts on a decision, oldest first. Those interrupted by a crash do not count."""
-        return tuple(attempt for attempt in self._attempts.get(digest, ()) if attempt.ended_ms)
+        """Return the finished attempts for a decision, oldest first. Attempts interrupted by a crash are omitted."""
+        return tuple(attempt for _, attempt in self._select("digest = ? AND ended_ms > 0", digest))
 
     def undelivered(self) -> list[tuple[str, Attempt]]:
-        """The last attempts whose receipts have yet to reach the record, each with its decision."""
-        return [(digest, found[-1]) for digest, found in self._attempts.items() if found[-1].is_undelivered]
+        """Return the digest and latest attempt of each decision whose latest receipt still needs to be delivered."""
+        return self._select("ended_ms > 0 AND NOT is_delivered AND id IN (SELECT MAX(id) FROM attempts GROUP BY digest)")
 
-    def begin(self, digest: str) -> None:
-        self._note(_LogLine(digest, "begun"))
+    def start_attempt(self, digest: str) -> None:
+        """Record that a new attempt to execute a decision is starting."""
+        with self._translate_errors("written"), self._connection:
+            self._connection.execute(
+                "INSERT INTO attempts VALUES (NULL, ?, ?, '', 0, FALSE)", (digest, ExecutionOutcome.FAILED.value)
+            )
 
-    def end(self, digest: str, outcome: ExecutionOutcome, detail: str, ended_ms: int) -> None:
-        self._note(_LogLine(digest, "ended", outcome, detail, ended_ms))
+    def finish_attempt(self, digest: str, outcome: ExecutionOutcome, detail: str, ended_ms: int) -> None:
+        """Record the result of the latest attempt to execute a decision."""
+        with self._translate_errors("written"), self._connection:
+            self._connection.execute(
+                f"UPDATE attempts SET outcome = ?, detail = ?, ended_ms = ? WHERE {_IS_LATEST}",  # noqa: S608  # constant
+                (outcome.value, detail, ended_ms, digest),
+            )
 
-    def delivered(self, digest: str) -> None:
-        """Note that the receipt of the last attempt is on record."""
-        self._note(_LogLine(digest, "delivered"))
+    def mark_delivered(self, digest: str) -> None:
+        """Record that the latest attempt's receipt was delivered. If the attempt succeeded, forget the decision."""
+        with self._translate_errors("written"), self._connection:
+            self._connection.execute(f"UPDATE attempts SET is_delivered = TRUE WHERE {_IS_LATEST}", (digest,))  # noqa: S608  # constant
+            self._connection.execute(
+                "DELETE FROM attempts WHERE digest IN "
+                "(SELECT digest FROM attempts WHERE digest = ? AND outcome = ? AND is_delivered)",
+                (digest, ExecutionOutcome.SUCCEEDED.value),
+            )
 
-    def again(self, digest: str) -> None:
-        """Discard the attempts on a decision, so that it is tried again."""
-        self._note(_LogLine(digest, "again"))
+    def reset(self, digest: str) -> None:
+        """Delete all attempts for a decision, so that the executor tries the decision again."""
+        with self._translate_errors("written"), self._connection:
+            self._connection.execute("DELETE FROM attempts WHERE digest = ?", (digest,))
 
-    def _note(self, step: _LogLine) -> None:
-        line = msgspec.json.encode(step) + b"\n"
+    def _select(self, condition: str, *values: str) -> list[tuple[str, Attempt]]:
+        with self._translate_errors("read"):
+            rows = self._connection.execute(f"{_SELECT} WHERE {condition} ORDER BY id", values).fetchall()
+            decoded = msgspec.convert(rows, list[tuple[str, ExecutionOutcome, str, int, bool]], strict=False)
+        return [(row[0], Attempt(*row[1:])) for row in decoded]
+
+    @contextmanager
+    def _translate_errors(self, operation: str) -> Iterator[None]:
+        """Convert low-level errors to `JournalError` or `StorageError`. `operation` is a past participle."""
         try:
-            if os.write(self._descriptor, line) != len(line):
-                raise OSError(0, "short write")
-            os.fsync(self._descriptor)
-        except OSError as error:
-            raise StorageError(f"{self._path} cannot be written: {error.strerror}. Check the disk.") from error
-        self._apply(step)
-
-    def _apply(self, step: _LogLine) -> None:
-        attempts = self._attempts.setdefault(step.digest, [])
-        if step.state == "begun":
-            attempts.append(Attempt())
-        elif step.state == "ended":
-            attempts[-1] = Attempt(step.outcome, step.detail, step.ended_ms)
-        elif step.state == "delivered":
-            attempts[-1] = replace(attempts[-1], is_delivered=True)
-        is_over = step.state == "delivered" and attempts[-1].outcome is ExecutionOutcome.SUCCEEDED
-        if is_over or step.state == "again":
-            del self._attempts[step.digest]
-
-    def _replayed(self, data: bytes) -> bytes:
-        """Apply a journal's lines, and return those that are still needed."""
-        lines = []
-        for number, line in enumerate(data.rpartition(b"\n")[0].splitlines(), 1):  # the last one was cut off by a crash
-            try:
-                step = msgspec.json.decode(line, type=_LogLine)
-                self._apply(step)
-            except (msgspec.DecodeError, IndexError) as error:
-                raise ActionLogError(
-                    f"{self._path}, line {number}, is damaged. Check the disk; what was done may be done again if you "
-                    "move the file away."
+            yield
+        except (msgspec.ValidationError, UnicodeDecodeError) as error:
+            raise self._damaged(error) from error
+        except (sqlite3.Error, OSError) as error:
+            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+            if code == sqlite3.SQLITE_BUSY:
+                raise JournalError(
+                    f"{self._path} is in use by another executor. Give each executor its own directory."
                 ) from error
-            lines.append((step.digest, line))
-        return b"".join(line + b"\n" for digest, line in lines if digest in self._attempts)
+            if code in _CORRUPTION_CODES:
+                raise self._damaged(error) from error
+            raise StorageError(
+                f"{self._path} cannot be {operation}: {error}. Check the disk, its free space and the directory."
+            ) from error
+
+    def _damaged(self, cause: object) -> JournalError:
+        return JournalError(
+            f"{self._path} is damaged: {cause!s:.200}. Check the disk. If you move the file away, the executor may "
+            "repeat actions that it has already executed."
+        )

@@ -1,18 +1,18 @@
-"""The record: what blocks do to it, and the file that keeps it.
+"""The replicated state machine: the rules that turn ordered commands into audit entries and cluster state.
 
-    command --rulebook--> entries --evolve--> state          `execution` does this for a block, `store` writes it down
+    command --validate--> audit entries --apply--> state
 
-* `rulebook`: what each command may do, and what each entry changes. *Change a voting rule here, and in `verify.replay`
-  as well.* Its `Effects` say what a block has done.
-* `execution`: executes a block, and chooses what goes into one. `commands` reads what voters send. `application` is
-  all this as `ordering` sees it.
-* `store`: one SQLite file a node, with the record and what the voter has promised. `audit` checks it while the node
-  works.
-* `disclosures`: the text of evidence, which can be erased. `retention` says when, and fetches what is missing.
-* `approvers`: what devices may change, and how a voter follows its approvers.
-* `answers`: the log of what this voter has answered to requests for permits, in a file of its own.
-* `proofs`: certificates of decisions, and exports of the record.
-* `list_files`: the signed list as the files that are published.
+The package is deterministic, so the same blocks produce the same audit entries on every node. The only time is the
+block time, and the linter bans clocks, randomness and I/O. `replication.storage` writes the results to disk.
 
-The same blocks give the same entries on every node: time is that of the block, and nothing else from outside comes in.
+* `admission`: parses commands and checks their size, shape and signatures.
+* `validate`: checks whether a command takes effect in a given state.
+* `results`: the outcome of a command, and the reason codes for rejections.
+* `state`: the replicated state, and the declaration of how each field is copied and saved.
+* `apply`: applies one audit entry to the state.
+* `governance`, `devices`, `quotas`: the rules for governance changes, approver devices and audit log growth.
+* `execution`: executes a block, and selects the commands for the next block.
+* `application`: adapts the state machine to the interface that `replication.ordering` requires.
+
+`replication.verify.replay` implements the same rules independently. Change a rule in both places.
 """

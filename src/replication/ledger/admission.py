@@ -1,7 +1,7 @@
-"""Admission of commands: the checks that depend on the epoch only, and not on the rest of the state.
+"""Admission checks for commands: the checks that depend only on the epoch and not on the rest of the state.
 
-They go from cheap to expensive (PROTOCOL.md §13): size, shape, signer, signature, then the content of the items. A
-block with a command that fails them is invalid.
+The checks run from cheapest to most expensive (PROTOCOL.md §13): size, shape, signer, signature, and item content. A
+block is invalid if any of its commands fails admission.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from replication._util.codec import MalformedError, decode
 from replication._util.limits import MAX_EVIDENCE_BYTES
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, parse_canonical
-from replication.consensus.errors import CanonicalJSONError
 from replication.consensus.families import AGENT_FORM, is_agent, is_family
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, TARGET_FORM, VoteValue, is_action, is_target
-from replication.ledger.devices import flaw_of_statement
-from replication.ledger.validate import MAX_OPEN_CHANGES
+from replication.errors import CanonicalJSONError
+from replication.ledger.devices import statement_error
+from replication.ledger.governance import MAX_OPEN_CHANGES
 from replication.ordering.application import Body, Command, CommandError
-from replication.ordering.equivocation import contradict
+from replication.ordering.equivocation import statements_conflict
 from replication.ordering.limits import MAX_COMMAND_BYTES
 from replication.schema.epochs import Epoch
 from replication.schema.records import (
@@ -48,57 +48,66 @@ from replication.schema.records import (
 )
 
 _ENVELOPE_BYTES: Final = 1024
-"""Upper bound on the bytes of a batch or ballot without its items."""
+"""An upper bound on the size in bytes of a batch or ballot without its items."""
 
 OUTCOMES: Final = ("succeeded", "failed", "partial")
 
 _VALUES: Final = frozenset(value.value for value in VoteValue)
 
 
-class EpochOverError(CommandError, reason="EPOCH_OVER"):
-    """The command is for another epoch than the current one. Its author has to sign it again."""
+class EpochEndedError(CommandError, reason="EPOCH_ENDED"):
+    """The command was signed for a different epoch than the current epoch. Sign and submit the command again."""
 
 
 def read_command(raw: bytes) -> Command:
-    """Parse a command, without checking its signature or its items. Raises CommandError."""
+    """Parse a command without checking its signature or its items.
+
+    Raises:
+        CommandError: The command is too large or malformed.
+    """
     if len(raw) > MAX_COMMAND_BYTES:
-        raise CommandError(f"a command has at most {MAX_COMMAND_BYTES} bytes, not {len(raw)}")
+        raise CommandError(f"the command has {len(raw)} bytes, and the limit is {MAX_COMMAND_BYTES}")
     try:
-        return Command(raw, decode(raw, Body))  # type: ignore[arg-type]  # a union is no type
+        return Command(raw, decode(raw, Body))  # type: ignore[arg-type]  # mypy does not accept a union as a type.
     except MalformedError as error:
         raise CommandError(str(error)) from error
 
 
-def check_content(command: Command) -> None:
-    """Raise CommandError unless every item is well-formed. Call `check_author` first: this can cost much more."""
+def require_valid_content(command: Command) -> None:
+    """Raise `CommandError` unless every item of a command is well-formed.
+
+    Call `require_valid_author` first, because checking the content can be much more expensive.
+    """
     body = command.body
-    if isinstance(body, SignedBatch | SignedBallot) and not body.is_rooted:
-        raise CommandError("the items are not those that were signed")
+    if isinstance(body, SignedBatch | SignedBallot) and not body.matches_root:
+        raise CommandError("the items of the command do not match its signed Merkle root")
     if isinstance(body, SignedBatch):
         if body.statement.record.length != sum(proposal.length for proposal in body.proposals):
-            raise CommandError("a batch has another length than it says")
-        # Judging a change costs as much as several signatures, and is done again whenever the batch is looked at.
+            raise CommandError("the size of the batch does not match its signed length")
+        # Validating a change costs as much as several signatures, and is repeated each time the batch is checked.
         if sum(map(_is_change, body.proposals)) > MAX_OPEN_CHANGES:
-            raise CommandError(f"a batch holds at most {MAX_OPEN_CHANGES} changes of voters or rules")
+            raise CommandError(f"a batch can contain at most {MAX_OPEN_CHANGES} governance proposals")
         if command.size > MAX_COMMAND_BYTES:
-            raise CommandError(f"a batch has at most {MAX_COMMAND_BYTES} bytes with its evidence, not {command.size}")
+            raise CommandError(
+                f"the batch has {command.size} bytes including evidence, and the limit is {MAX_COMMAND_BYTES}"
+            )
         for proposal in body.proposals:
-            check_proposal(proposal, body.signer)
+            require_valid_proposal(proposal, body.signer)
     elif isinstance(body, SignedBallot):
-        check_votes(body.votes)
+        require_valid_votes(body.votes)
     elif isinstance(body, Signed) and isinstance(body.record, Relay):
-        if flaw := flaw_of_statement(body.record.statement, body.record.cluster):
-            raise CommandError(flaw)
+        if error := statement_error(body.record.statement, body.record.cluster):
+            raise CommandError(error)
     elif isinstance(body, Signed) and isinstance(body.record, Receipt) and body.record.outcome not in OUTCOMES:
         raise CommandError(f"outcome must be one of {', '.join(OUTCOMES)}, not {body.record.outcome!r:.80}")
 
 
-def fitting(leaves: Iterable[Leaf]) -> int:
-    """How many of these proposals or votes fit into one command, at least one."""
+def count_fitting(leaves: Iterable[Leaf]) -> int:
+    """Return the maximum number of leading proposals or votes that fit into one command. The result is at least 1."""
     size = _ENVELOPE_BYTES
     changes = 0
     for count, leaf in enumerate(leaves):
-        size += leaf.length + 2  # a comma for the item, and one for its attachment
+        size += leaf.length + 2  # One comma follows the item, and one follows its attachment.
         changes += _is_change(leaf)
         if count == MAX_ITEMS or changes > MAX_OPEN_CHANGES or (count and size > MAX_COMMAND_BYTES):
             return count
@@ -109,32 +118,34 @@ def _is_change(leaf: Leaf) -> bool:
     return isinstance(leaf, Proposal) and leaf.action == GOVERNANCE
 
 
-def check_proposal(proposal: Proposal, proposer: str) -> None:
-    """Raise CommandError unless a proposal is well-formed and its proposer is who signed it."""
+def require_valid_proposal(proposal: Proposal, proposer: str) -> None:
+    """Raise `CommandError` unless a proposal is well-formed and was signed by its proposer."""
     if proposal.proposer != proposer:
-        raise CommandError(f"{proposer} has signed a proposal of {proposal.proposer}")
+        raise CommandError(f"voter {proposer} signed a proposal whose proposer is {proposal.proposer}")
     if not is_action(proposal.action):
         raise CommandError(f"action must be {ACTION_FORM}, not {proposal.action!r:.80}")
     if proposal.action == PERMIT and not is_agent(proposal.target):
-        raise CommandError(f"a permit is for one agent, not for {proposal.target!r:.80}")
+        raise CommandError(f"the target of a permit must be a single agent, not {proposal.target!r:.80}")
     if proposal.action in STATUS_ACTIONS and not proposal.target:
-        raise CommandError(f"nobody is named to {proposal.action}")
+        raise CommandError(f"a {proposal.action} proposal requires a target")
     if proposal.target and not is_target(proposal.target):
         raise CommandError(f"target must be {TARGET_FORM}, not {proposal.target!r:.80}")
     if proposal.action in STATUS_ACTIONS and not is_family(proposal.target):
         raise CommandError(f"target must be * or {AGENT_FORM}, not {proposal.target!r:.80}")
     if proposal.seen and proposal.action != RELEASE:
-        raise CommandError(f"only a release can have seen, but the action is {proposal.action}")
-    if proposal.action == GOVERNANCE:  # §16: execution reads it, and never sees an attachment
+        raise CommandError(f"only a release proposal can set `seen`, but the action is {proposal.action}")
+    if proposal.action == GOVERNANCE:  # §16: block execution reads the change but has no access to attachments.
         if not isinstance(proposal.evidence, Inline):
-            raise CommandError("a change of voters or rules has to stand in its proposal")
+            raise CommandError("a governance proposal must contain its change inline")
         _check_text(bytes(proposal.evidence.text))
     elif isinstance(proposal.evidence, Inline) and proposal.evidence != NO_EVIDENCE:
-        raise CommandError("evidence has to be signed by a salted digest, so that it can be erased")
+        raise CommandError(
+            "a proposal must refer to its evidence by a salted digest, so that the evidence can be erased"
+        )
 
 
 def split_evidence(action: str, text: bytes, salt: str) -> tuple[SaltedDigest | Inline, Disclosure | None]:
-    """What a proposal of this action signs of its evidence (canonical JSON), and what is attached to it."""
+    """Split canonical JSON evidence into the value that the proposal signs and the erasable attachment, if any."""
     if action == GOVERNANCE or text == b"{}":
         return Inline(Raw(text)), None
     disclosure = Disclosure(Raw(text), salt)
@@ -142,24 +153,28 @@ def split_evidence(action: str, text: bytes, salt: str) -> tuple[SaltedDigest | 
 
 
 def attach(commands: Sequence[Command], attachments: Sequence[bytes]) -> None:
-    """See `ordering.application.Application.attach`."""
+    """Verify a block's evidence attachments and assign them to its commands.
+
+    Raises:
+        CommandError: The attachments do not match the signed digests, or contain malformed evidence.
+    """
     needed = sum(len(command.salted) for command in commands)
     if len(attachments) != needed:
-        raise CommandError(f"{needed} proposals have evidence, and {len(attachments)} disclosures are attached")
+        raise CommandError(f"expected {needed} evidence attachments, but received {len(attachments)}")
     start = 0
     for command in commands:
         own = tuple(attachments[start : start + len(command.salted)])
         start += len(own)
-        if own != command.attachments:  # usually they were checked when the command was offered
+        if own != command.attachments:  # Usually the attachments were already verified when the command arrived.
             pairs = zip(command.salted, own, strict=True)
             command.disclosures = {salted: _read_disclosure(salted, line) for salted, line in pairs}
             command.attachments = own
 
 
 def _read_disclosure(salted: SaltedDigest, line: bytes) -> Disclosure:
-    # The digest comes first: only text that the proposer has signed for is parsed. Shares go by the signed length.
+    # Verify the digest first, so that only signed text is parsed. The length must match because quotas use it.
     if len(line) != salted.length or sha256(line).hexdigest() != salted.digest:
-        raise CommandError("the attached evidence is not what its proposer has signed")
+        raise CommandError("the attached evidence does not match the digest that the proposer signed")
     try:
         disclosure = decode(line, Disclosure)
     except MalformedError as error:
@@ -179,63 +194,83 @@ def _check_text(evidence: bytes) -> None:
         raise CommandError("evidence must be a JSON object")
 
 
-def check_votes(votes: Iterable[Vote]) -> None:
-    """Raise CommandError unless each vote has a known value, and no two are on the same proposal."""
+def require_valid_votes(votes: Iterable[Vote]) -> None:
+    """Raise `CommandError` unless every vote has a valid value and refers to a different proposal."""
     seen = set()
     for vote in votes:
         if vote.value not in _VALUES or vote.proposal in seen:
-            raise CommandError(f"a ballot says approve, reject or abstain, once on each proposal, not {vote!r:.200}")
+            raise CommandError(
+                f"invalid vote {vote!r:.200}. A ballot can contain one vote per proposal: approve, reject or abstain"
+            )
         seen.add(vote.proposal)
 
 
-def check_author(command: Command, epoch: Epoch, cluster: str, keys_since: Mapping[str, int]) -> None:
-    """Check that a command is for this epoch, and signed by who may say this in it. `keys_since` names the epoch from
-    which on a voter has its key, if that is not the first.
+def require_valid_author(command: Command, epoch: Epoch, cluster: str, keys_since: Mapping[str, int]) -> None:
+    """Check that a command is for the current epoch and is signed by an authorized key.
 
-    Raises EpochOverError for another epoch, CommandError for anything else.
+    Args:
+        command: The parsed command.
+        epoch: The current epoch.
+        cluster: The cluster ID.
+        keys_since: The epoch in which each voter's key became valid, for keys that are not in the genesis file.
+
+    Raises:
+        EpochEndedError: The command is for a different epoch.
+        CommandError: The signer is not authorized, or the signature is invalid.
     """
     body = command.body
     if isinstance(body, Equivocation):
-        check_evidence(body, epoch, cluster, keys_since)
+        require_valid_equivocation(body, epoch, cluster, keys_since)
         return
     if command.epoch != epoch.number:
-        raise EpochOverError(f"the command is for epoch {command.epoch}, and this is {epoch.number}; sign it again")
+        raise EpochEndedError(
+            f"the command is for epoch {command.epoch}, but the current epoch is {epoch.number}. Sign it again"
+        )
     signed = body if isinstance(body, Signed) else body.statement
     record = signed.record
     signer = signed.signer
-    key = epoch.reporter_key(signer) if isinstance(record, Receipt) else epoch.key(signer)
-    newcomer = epoch.newcomer(signer) if isinstance(record, Rejoin) else None
+    key = epoch.receipt_key(signer) if isinstance(record, Receipt) else epoch.key(signer)
+    newcomer = epoch.pending_voter(signer) if isinstance(record, Rejoin) else None
     if newcomer is not None:
         key = newcomer.public_key
     if key is None:
-        raise CommandError(f"{signer} may not say this in epoch {epoch.number}")
+        raise CommandError(f"{signer} is not authorized to sign this command in epoch {epoch.number}")
     if isinstance(record, NewView) and epoch.ids[record.view % epoch.n] != signer:
         raise CommandError(f"{signer} is not the coordinator of view {record.view}")
     if record.cluster != cluster or not signed.verifies(key):
-        raise CommandError(f"the signature of {signer} over its command does not verify for this cluster")
+        raise CommandError(f"the command signature of {signer} is not valid for this cluster")
 
 
-def check_evidence(evidence: Equivocation, epoch: Epoch, cluster: str, keys_since: Mapping[str, int]) -> None:
-    """Raise CommandError unless two statements of one voter contradict each other (§12). They may be of any epoch
-    since it has its present key, so that a rejoin does not escape blame.
+def require_valid_equivocation(proof: Equivocation, epoch: Epoch, cluster: str, keys_since: Mapping[str, int]) -> None:
+    """Raise `CommandError` unless a proof contains two conflicting statements signed by one voter (§12).
+
+    The statements may come from any epoch in which the voter had its current key, so that rejoining does not invalidate
+    a proof.
     """
-    accused = evidence.accused
-    key = epoch.key(evidence.accused)
-    halves = (evidence.first, evidence.second)
-    if key is None or not contradict(*halves):
-        raise CommandError(f"what is shown against {accused!r:.80} does not prove that it has contradicted itself")
-    for half in halves:
-        signed = half.signed if isinstance(half, InclusionProof) else half
-        if isinstance(half, InclusionProof) and not half.is_proven:
-            raise CommandError(f"the evidence against {accused} shows a vote that is not in its ballot")
-        is_of_key = keys_since.get(accused, 0) <= signed.record.epoch <= epoch.number
-        is_theirs = (signed.record.cluster, signed.signer) == (cluster, accused) and is_of_key
-        if not is_theirs or not signed.verifies(key):
-            raise CommandError(f"the evidence against {accused} holds a statement that it did not sign here")
+    accused = proof.accused
+    key = epoch.key(proof.accused)
+    statements = (proof.first, proof.second)
+    if key is None or not statements_conflict(*statements):
+        raise CommandError(
+            f"the equivocation proof against {accused!r:.80} does not contain conflicting statements of a current voter"
+        )
+    for statement in statements:
+        signed = statement.signed if isinstance(statement, InclusionProof) else statement
+        if isinstance(statement, InclusionProof) and not statement.leads_to_root:
+            raise CommandError(
+                f"the equivocation proof against {accused} contains a vote that is not in the signed ballot"
+            )
+        is_current_key = keys_since.get(accused, 0) <= signed.record.epoch <= epoch.number
+        is_from_accused = (signed.record.cluster, signed.signer) == (cluster, accused) and is_current_key
+        if not is_from_accused or not signed.verifies(key):
+            raise CommandError(
+                f"the equivocation proof against {accused} contains a statement that the voter did not sign for "
+                "this cluster"
+            )
 
 
 class Admission:
-    """A bounded cache of admitted commands, so that each is parsed and verified once, however often it arrives."""
+    """A bounded cache of admitted commands, which avoids parsing and verifying the same command twice."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
@@ -243,32 +278,36 @@ class Admission:
         self._size = 0
 
     def admit(self, raw: bytes, epoch: Epoch, keys_since: Mapping[str, int]) -> Command:
-        """Parse and check a command for this epoch, or find it in the cache. Raises CommandError."""
+        """Parse and verify a command for the given epoch, or return it from the cache.
+
+        Raises:
+            CommandError: The command fails an admission check.
+        """
         command = self._known.get(raw)
         if command is not None and command.verified == epoch.number:
             return command
         is_new = command is None
         command = command or read_command(raw)
-        check_author(command, epoch, self._cluster, keys_since)
-        if is_new:  # what nobody has signed is not kept
-            check_content(command)
+        require_valid_author(command, epoch, self._cluster, keys_since)
+        if is_new:  # Only commands with a valid signature enter the cache.
+            require_valid_content(command)
             self._known[raw] = command
             self._size += command.size
-            while self._size > _MOST_BYTES:
+            while self._size > _CACHE_BYTES:
                 self.forget([next(iter(self._known))])
         command.verified = epoch.number
         return command
 
     def authors(self, commands: Iterable[bytes]) -> list[str]:
-        """The authors of those of these commands that are in the cache."""
+        """Return the authors of the given commands, skipping commands that are not in the cache."""
         return [self._known[raw].author for raw in commands if raw in self._known]
 
     def forget(self, commands: Iterable[bytes]) -> None:
-        """Drop commands from the cache."""
+        """Remove the given commands from the cache."""
         for raw in commands:
             if (command := self._known.pop(raw, None)) is not None:
                 self._size -= command.size
 
 
-_MOST_BYTES: Final = 32 * 1024 * 1024
-"""Size of the cache: several times what correct voters have under way."""
+_CACHE_BYTES: Final = 32 * 1024 * 1024
+"""The capacity of the admission cache in bytes. It is several times the amount that correct voters have in flight."""

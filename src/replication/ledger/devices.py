@@ -1,80 +1,104 @@
-"""Approvers and their devices: which statements are well-formed, what they change, and how a voter follows them.
+"""Rules for approver devices: validating their signed statements, and adding and removing devices.
 
-A *place* is whoever can use a key beside its owner. For a key in a browser that is the host which serves the console,
-since every script of that origin can sign with it. A key in a file has no such host, and is a place of its own.
+A trust domain is a party other than the approver that can use a device key. For a browser key, the trust domain is the
+origin that serves the console, because every script from that origin can sign with the key. A key in a file has no
+origin and counts as its own trust domain.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from replication.crypto.keys import KeyRefusedError, admit_public_key
+from replication.crypto.keys import KeyRefusedError, validate_public_key
 from replication.schema.records import AddDevice, Device, DeviceSigned, RemoveDevice
-from replication.schema.status_list import Approver, ListedDevice
+from replication.schema.status_list import Approver, EnrolledDevice
 
 MAX_DEVICES: Final = 8
-MAX_PLACES: Final = 4
-"""Devices of an approver, and places of a device. They bound the approver's item on the list, which every gate fetches."""
+"""The maximum number of devices per approver. It bounds the status list, which every gate downloads."""
+MAX_TRUST_DOMAINS: Final = 4
+"""The maximum number of trust domains per device. It bounds the status list, which every gate downloads."""
 
 MAX_ADDITIONS: Final = 32
-"""Devices that an approver may add between two enrollments. With that, all that one can change alone is finite."""
+"""The maximum number of devices that an approver can add per enrollment. It bounds the changes made without a vote."""
 
 
-def flaw_of_statement(statement: DeviceSigned, cluster: str) -> str:
-    """Why a statement is not signed for this cluster by the key that it names; "" if it is. Whether that key is on the
-    list depends on the block, and is left to the rule book.
+def statement_error(statement: DeviceSigned, cluster: str) -> str | None:
+    """Return the reason why a device statement is not validly signed for this cluster, or None.
+
+    The signature is checked against the key in the statement. Whether that key is enrolled depends on the state, so
+    `validate.check_device_statement` checks enrollment.
     """
     record = statement.record
     if record.cluster != cluster or not statement.verifies():
-        return f"the signature of {record.approver}'s device does not verify for this cluster"
+        return f"the device signature of approver {record.approver} is not valid for this cluster"
     if isinstance(record, AddDevice):
         if record.device.record.approver != record.approver:
-            return f"{record.approver} cannot add a device of {record.device.record.approver}"
-        return flaw_of_statement(record.device, cluster)
+            return f"approver {record.approver} cannot add a device that belongs to {record.device.record.approver}"
+        return statement_error(record.device, cluster)
     if isinstance(record, Device):
         try:
-            admit_public_key(statement.key)
+            validate_public_key(statement.key)
         except KeyRefusedError as error:
             return str(error)
-    return ""
+    return None
 
 
-def listed(claim: DeviceSigned[Device], sponsor: ListedDevice | None = None) -> ListedDevice:
-    """A new device as the list has it. `sponsor` is the device that adds it, if no proposal does."""
-    # Whoever can use the sponsor's key may have made this one, and lied about its place. Without inheritance one
-    # console that is taken over could give each of its visitors a key file, and so become any number of places.
-    inherited = () if sponsor is None else sponsor.places
-    return ListedDevice(claim.key, claim.record.label, tuple(sorted({claim.record.place, *inherited} - {""})))
+def listed_device(claim: DeviceSigned[Device], sponsor: EnrolledDevice | None = None) -> EnrolledDevice:
+    """Return the status list item for a new device.
+
+    Args:
+        claim: The self-signed description of the new device.
+        sponsor: The enrolled device that adds the new device, or None if a proposal adds it.
+    """
+    # An attacker who can use the sponsor's key may have generated the new key and falsified its origin. Without
+    # inheritance, one compromised console could give each visitor a key file and so pose as many trust domains.
+    inherited = () if sponsor is None else sponsor.trust_domains
+    return EnrolledDevice(claim.key, claim.record.label, tuple(sorted({claim.record.origin, *inherited} - {""})))
 
 
-def is_made(approver: Approver, change: AddDevice | RemoveDevice) -> bool:
-    """Whether an approver's devices are as the change asks."""
+def is_applied(approver: Approver, change: AddDevice | RemoveDevice) -> bool:
+    """Return whether an approver's devices already reflect the requested addition or removal."""
     if isinstance(change, AddDevice):
         return approver.device(change.device.key) is not None
     return approver.device(change.key) is None
 
 
 def with_change(approver: Approver, signer: bytes, change: AddDevice | RemoveDevice, sequence: int) -> Approver:
-    """An approver after a change that their device `signer` has signed, in the entry with this sequence number."""
+    """Return an approver with a device added or removed.
+
+    Args:
+        approver: The approver before the change.
+        signer: The public key of the device that signed the change.
+        change: The addition or removal.
+        sequence: The sequence number of the audit entry that contains the change.
+    """
     if isinstance(change, AddDevice):
-        devices = (*approver.devices, listed(change.device, approver.device(signer)))
+        devices = (*approver.devices, listed_device(change.device, approver.device(signer)))
         return Approver(approver.name, devices, sequence, approver.added + 1)
     return Approver(
-        approver.name, tuple(one for one in approver.devices if one.key != change.key), sequence, approver.added
+        approver.name,
+        tuple(device for device in approver.devices if device.key != change.key),
+        sequence,
+        approver.added,
     )
 
 
-def flaw_of_devices(approver: Approver) -> str:
-    """Why the list cannot have an approver like this; "" if it can."""
+def device_list_error(approver: Approver) -> str | None:
+    """Return the reason why an approver's set of devices is not allowed, or None."""
     if not approver.devices:
-        return "the last device is replaced or removed by a proposal: acp approvers enroll, or acp approvers dismiss"
-    if len(approver.devices) > MAX_DEVICES:
-        return f"an approver has at most {MAX_DEVICES} devices; remove one first"
-    if len({one.label for one in approver.devices}) < len(approver.devices):
-        return f"{approver.name} has a device with this label; choose another"
-    if approver.added > MAX_ADDITIONS or any(len(one.places) > MAX_PLACES for one in approver.devices):
         return (
-            f"an approver adds at most {MAX_ADDITIONS} devices, through at most {MAX_PLACES} consoles in a row; have the "
-            "new one enrolled by a proposal: acp approvers enroll"
+            "an approver's last device can be replaced or removed only by a proposal. Use `acp admin approvers "
+            "enroll` or `acp admin approvers remove`"
         )
-    return ""
+    if len(approver.devices) > MAX_DEVICES:
+        return f"an approver can have at most {MAX_DEVICES} devices. Remove a device first"
+    if len({device.label for device in approver.devices}) < len(approver.devices):
+        return f"approver {approver.name} already has a device with this label. Choose another label"
+    if approver.added > MAX_ADDITIONS or any(
+        len(device.trust_domains) > MAX_TRUST_DOMAINS for device in approver.devices
+    ):
+        return (
+            f"an approver can add at most {MAX_ADDITIONS} devices, through a chain of at most "
+            f"{MAX_TRUST_DOMAINS} consoles. Enroll the new device with `acp admin approvers enroll`"
+        )
+    return None

@@ -1,4 +1,4 @@
-"""TODO: describe this module (split from ledger/validate.py)."""
+"""Rules for governance proposals, which change voters, executors, approvers or voting rules (PROTOCOL.md §17.7)."""
 
 from __future__ import annotations
 
@@ -25,54 +25,61 @@ from replication.schema.records import (
     RemoveApprover,
 )
 
+MAX_OPEN_CHANGES: Final = 4
+"""The maximum number of open governance proposals per voter. Other proposals have a separate limit (§17.3)."""
 
-def _change_in(proposal: Proposal) -> bytes:
-    """The evidence of a membership proposal, which is admitted only inline (§16)."""
+REMOVAL_SUBJECT: Final = "a removal"
+"""The subject that all removals share. The space keeps it distinct from every voter ID."""
+
+
+_RULES_SUBJECT: Final = ""
+
+
+def change_bytes(proposal: Proposal) -> bytes:
+    """Return the change in a governance proposal as canonical JSON. Admission ensures that it is inline (§16)."""
     return bytes(cast("Inline", proposal.evidence).text)
 
 
 def _read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveApprover:
-    return decode(_change_in(proposal), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type,no-any-return]  # a union is no type
+    # mypy rejects unions here.
+    return decode(change_bytes(proposal), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type,no-any-return]
 
 
-_REMOVAL: Final = "a removal"
+def subjects_of(proposal: Proposal) -> set[str]:
+    """Return the subjects that a governance proposal changes, or an empty set for any other proposal.
 
-
-def _subjects(proposal: Proposal) -> set[str]:
-    """Voters and executors by name, approvers by "@name", the rules as "".
-
-    Of the proposal alone: a node that starts computes them again, perhaps in another epoch.
+    Voters and executors appear by ID, approvers as "@name", and the voting rules as an empty string. The result depends
+    only on the proposal, because a restarting node recomputes it, possibly in a later epoch.
     """
     if proposal.action != GOVERNANCE:
         return set()
     match change := _read_change(proposal):
         case EnrollApprover() | RemoveApprover():
             return {APPROVER + change.approver}
-        case Add(one) | AddExecutor(one):
-            return {one.id}
+        case Add(added) | AddExecutor(added):
+            return {added.id}
         case Replace(old, new):
             return {old, new.id}
-        case Remove(gone):
-            return {gone, _REMOVAL}  # each of two may leave enough voters, and both too few
+        case Remove(removed_id):
+            return {removed_id, REMOVAL_SUBJECT}  # Two removals may each leave enough voters, but too few together.
         case UpdateRules():
-            return {""}
+            return {_RULES_SUBJECT}
 
 
-def flaw_of_change(state: State, proposal: Proposal) -> str:
-    """Why the change in a membership proposal cannot be made now; empty if it can. Never raises."""
+def change_error(state: State, proposal: Proposal) -> str | None:
+    """Return the reason why the change in a governance proposal cannot be applied now, or None. Never raises."""
     try:
         change = _read_change(proposal)
-        if (
-            isinstance(change, EnrollApprover | RemoveApprover) and proposal.target != change.approver
-        ):  # lists show only the target
-            return f"this change is about {change.approver}, who has to be its target"
+        # Proposal lists show only the target, so the target must name the affected approver.
+        if isinstance(change, EnrollApprover | RemoveApprover) and proposal.target != change.approver:
+            return f"the change affects approver {change.approver}, so the proposal's target must be {change.approver}"
         if isinstance(change, EnrollApprover):
-            return devices.flaw_of_statement(change.device, state.genesis.cluster)
+            return devices.statement_error(change.device, state.genesis.cluster)
         if isinstance(change, RemoveApprover):
-            return "" if change.approver in state.approvers else f"nobody called {change.approver} is enrolled"
+            return None if change.approver in state.approvers else f"approver {change.approver} is not enrolled"
         apply_change(state.epoch, change, state.genesis.nonce)
     except (MalformedError, ChangeError) as error:
         return str(error)
     except Exception as error:
-        return f"this change cannot be judged ({type(error).__name__}), so it cannot be made"
-    return ""
+        return f"the change was rejected because validating it raised {type(error).__name__}"
+    return None

@@ -1,4 +1,8 @@
-"""TODO: describe this module (split from ledger/validate.py)."""
+"""Quotas that limit how fast each voter, executor and approver can grow the audit log (PROTOCOL.md §17.3).
+
+The quotas use the generic cell rate algorithm (ITU-T I.371). Bytes are converted to the time needed to earn them, and
+the state keeps the block time up to which each author's quota is spent.
+"""
 
 from __future__ import annotations
 
@@ -11,29 +15,29 @@ from replication.schema.records import (
 
 DAY_MS: Final = 24 * 3600 * 1000
 
-BYTES_A_VOTE: Final = 2048
-"""Estimated bytes that a vote with a short reason adds to the record, in its block and in its entry."""
+BYTES_PER_VOTE: Final = 2048
+"""The estimated number of bytes that a vote with a short reason occupies in its block and its audit entry."""
 
 
 def quota_used_until_ms(state: State, proposal: Proposal) -> int:
-    """The block time up to which the proposer would have used its allowance, with this proposal and its votes (§17.3).
+    """Return the block time up to which the proposer's quota would be spent after a proposal and its votes."""
+    return _used_until_ms(state, proposal.proposer, 2 * proposal.length + state.epoch.n * BYTES_PER_VOTE)
 
-    Bytes are converted into the time in which the voter earns them (the generic cell rate algorithm, ITU-T I.371).
+
+def _used_until_ms(state: State, author: str, size: int) -> int:
+    cost_ms = size * state.epoch.n * DAY_MS // (state.epoch.rules.audit_log_mib_per_day * 2**20)
+    return max(state.time_ms, state.quota_used_until_ms.get(author, 0)) + cost_ms
+
+
+def is_overdrawn(state: State, author: str) -> bool:
+    """Return whether an author has exceeded its quota by more than proposals alone can cause.
+
+    Only padded ballots or long receipts take an author this far.
     """
-    return _grown_ms(state, proposal.proposer, 2 * proposal.length + state.epoch.n * BYTES_A_VOTE)
-
-
-def _grown_ms(state: State, voter: str, size: int) -> int:
-    takes_ms = size * state.epoch.n * DAY_MS // (state.epoch.rules.audit_log_mib_per_day * 2**20)
-    return max(state.time_ms, state.quota_used_until_ms.get(voter, 0)) + takes_ms
-
-
-def _is_overdrawn(state: State, author: str) -> bool:
-    """Whether somebody is further beyond its share than proposals can take it: by padded ballots or long receipts."""
     return state.quota_used_until_ms.get(author, 0) > state.time_ms + 3 * DAY_MS
 
 
-def _charge(state: State, voter: str, size: int) -> None:
-    """Charge `size` bytes of the record to a voter's allowance (§17.3)."""
+def charge(state: State, author: str, size: int) -> None:
+    """Charge `size` bytes to an author's audit log quota. A size of zero or less is ignored."""
     if size > 0:
-        state.quota_used_until_ms[voter] = _grown_ms(state, voter, size)
+        state.quota_used_until_ms[author] = _used_until_ms(state, author, size)

@@ -1,4 +1,4 @@
-"""TODO: describe this module (split from ledger/validate.py)."""
+"""The outcomes of commands, and the reason codes that explain why a command had no effect."""
 
 from __future__ import annotations
 
@@ -7,48 +7,138 @@ from typing import Final
 
 from msgspec import Struct
 
-from replication.ledger.state import Recorded
+from replication.ledger.state import RecordedVote
 
 
 class Reason(StrEnum):
-    """Why a command, or one item of it, had no effect. Only DUPLICATE counts as success: the first one took effect."""
+    """The reason why a command, or one item of a command, had no effect. Only `DUPLICATE` counts as success."""
 
     DUPLICATE = "DUPLICATE"
-    EPOCH_OVER = "EPOCH_OVER"
+    """The same item is already committed. No action is needed, because the first submission took effect."""
+    EPOCH_ENDED = "EPOCH_ENDED"
+    """The command was signed for an epoch that has ended or is ending. Submit the command again."""
     UNKNOWN_ACTION = "UNKNOWN_ACTION"
+    """The voting rules do not define the proposed action. Check the spelling, or add the action with `acp admin rules
+    propose`.
+    """
     PROPOSAL_TOO_OLD = "PROPOSAL_TOO_OLD"
+    """The proposal is more than 10 minutes old, or was already rejected when its batch was committed.
+
+    Create a new proposal. If the proposal was new, correct the clock of the proposing node.
+    """
     PROPOSAL_TOO_NEW = "PROPOSAL_TOO_NEW"
+    """The proposal's creation time is more than 1 minute in the future. Correct the clock of the proposing node."""
     TOO_MANY_PROPOSALS = "TOO_MANY_PROPOSALS"
-    RECORD_GROWS_TOO_FAST = "RECORD_GROWS_TOO_FAST"
+    """A limit on open proposals has been reached for the voter, the agent or the enforcement point.
+
+    Try again after an open proposal is decided.
+    """
+    AUDIT_LOG_QUOTA_EXCEEDED = "AUDIT_LOG_QUOTA_EXCEEDED"
+    """The voter, executor or approver has used its daily quota of audit log space.
+
+    Wait for the quota to refill, or raise `audit_log_mib_per_day` in the voting rules.
+    """
     REQUEST_ID_REUSED = "REQUEST_ID_REUSED"
+    """The proposer already used the request ID for a proposal with different content. Use a new request ID."""
     TARGET_LOCKED = "TARGET_LOCKED"
+    """The proposer already has an open proposal on the target, and the voting rules lock targets.
+
+    Wait until the open proposal is decided, or close it with `acp proposal close`.
+    """
     TOO_MANY_RESTRICTIONS = "TOO_MANY_RESTRICTIONS"
+    """The target has reached the limit on restrictions, either in total or from this proposer.
+
+    Release older restrictions, or propose the restriction through another node.
+    """
     SEEN_TOO_HIGH = "SEEN_TOO_HIGH"
+    """The `seen` value of a release refers to a proposal that the node has not committed.
+
+    Correct the value, or try again after the node has caught up.
+    """
     EARLY_VOTE_MISSED = "EARLY_VOTE_MISSED"
+    """An early vote was not committed in the block for which it was cast, or has expired.
+
+    No action is needed. The voter votes again after the proposal is committed.
+    """
     REASON_REQUIRED = "REASON_REQUIRED"
+    """The voting rules require a reason for votes on this action. Vote again and include a reason."""
     UNKNOWN_PROPOSAL = "UNKNOWN_PROPOSAL"
+    """The proposal is not in the node's audit log. Check the proposal ID, or try again after the proposal is committed.
+    """
     PROPOSAL_NOT_OPEN = "PROPOSAL_NOT_OPEN"
+    """The proposal has already been decided, released or superseded. Create a new proposal if the action is still
+    needed.
+    """
     PROPOSAL_EXPIRED = "PROPOSAL_EXPIRED"
+    """The proposal expired without a decision. Create a new proposal if the action is still needed."""
     ALREADY_VOTED = "ALREADY_VOTED"
+    """The voter or approver already cast a different vote on the proposal. The earlier vote stands.
+
+    An approver's vote is always final. A voter can change its vote on an open proposal only if the voting rules set
+    `allow_vote_change`.
+    """
     REVISION_OUT_OF_ORDER = "REVISION_OUT_OF_ORDER"
+    """A changed vote skips a revision number. Wait until the previous revision is committed, then vote again."""
     NOT_PROPOSER = "NOT_PROPOSER"
+    """A voter tried to close another voter's proposal. Close the proposal through the node that proposed it."""
     NOT_APPROVED = "NOT_APPROVED"
+    """A receipt refers to a proposal that was not approved at the reported execution time.
+
+    Execute actions only after they are approved. If the proposal was approved in time, correct the executor's clock.
+    """
     ALREADY_EXECUTED = "ALREADY_EXECUTED"
+    """The executor already reported success, or the proposal is a governance change, which the cluster applies itself.
+
+    No further receipt is needed.
+    """
     TOO_MANY_RECEIPTS = "TOO_MANY_RECEIPTS"
-    VIEW_RECORDED = "VIEW_RECORDED"
+    """The executor already submitted 8 receipts for the decision, so only a success can still be reported.
+
+    Fix the cause of the failures, then run the action again.
+    """
+    VIEW_ALREADY_RECORDED = "VIEW_ALREADY_RECORDED"
+    """The audit log already records the coordinator of this view or a later view. No action is needed."""
     GOVERNANCE_REFUSED = "GOVERNANCE_REFUSED"
+    """A change to the voters, executors, approvers or voting rules is invalid or is not accepted in the current state.
+
+    Correct the problem that the message names, then propose the change again.
+    """
     REJOIN_REFUSED = "REJOIN_REFUSED"
+    """A voter that lost its database cannot rejoin, because it is proven faulty or rejoined less than 60 seconds ago.
+
+    A node that rejoined recently retries automatically. Give a faulty voter a new key with `acp admin voters replace`.
+    """
     UNKNOWN_DEVICE = "UNKNOWN_DEVICE"
+    """The signing key does not belong to an enrolled device of the approver.
+
+    Check the enrolled devices with `acp admin approvers list`, and enroll the device if it is missing.
+    """
     DEVICE_REFUSED = "DEVICE_REFUSED"
+    """A request to add or remove a device has expired, is out of date, changes nothing, or exceeds a device limit.
+
+    Correct the problem that the message names, then sign a new request.
+    """
     VERDICTS_OUT_OF_ORDER = "VERDICTS_OUT_OF_ORDER"
-    UNFORESEEN = "UNFORESEEN"
+    """A segment of a voter's verdict log overlaps verdict numbers that are already committed, or exceeds the largest
+    number.
+
+    The node skips the segment. Check that the node's clock is correct and that no second node uses the same voter key.
+    """
+    INTERNAL_RULE_ERROR = "INTERNAL_RULE_ERROR"
+    """The ledger raised an unexpected exception while processing the command. Report this as a bug, and include the
+    message.
+    """
 
 
 class Outcome(Struct, frozen=True):
-    """What became of a command, or of one item of it.
+    """The result of a command, or of one item of a command.
 
-    `reason` is empty for what took effect, else a `Reason`; `message` says the same for an approver. `proposal_id` is
-    empty, and `entry` -1, where there is none.
+    Attributes:
+        accepted: Whether the item took effect, either now or in an earlier submission.
+        reason: A `Reason` code, or an empty string if the item took effect now.
+        message: A human-readable explanation of `reason`.
+        proposal_id: The ID of the related proposal, or an empty string.
+        entry: The sequence number of the related audit entry, or -1.
     """
 
     accepted: bool
@@ -59,24 +149,26 @@ class Outcome(Struct, frozen=True):
 
 
 class CheckResult(Struct, frozen=True):
-    """What the rules say about one item in a given state.
+    """The result of checking one item of a command against a state.
 
-    `outcome` is None if it would take effect. `final` means that it need not be judged again, and may be dropped.
-    `contradicts` is the recorded vote with which this one proves its voter faulty, unless that is proven already.
+    Attributes:
+        outcome: The rejection or duplicate outcome, or None if the item would take effect.
+        final: Whether the outcome is permanent, so that the item can be dropped.
+        contradicts: The committed vote that the item contradicts, if the pair is a new equivocation proof.
     """
 
     outcome: Outcome | None = None
     final: bool = False
-    contradicts: Recorded | None = None
+    contradicts: RecordedVote | None = None
 
     @property
     def has_effect(self) -> bool:
-        """Whether ordering it now would leave an entry."""
+        """Whether committing the item now would add an audit entry."""
         return self.outcome is None or self.contradicts is not None
 
     @property
     def is_void(self) -> bool:
-        """Whether ordering it can never do anything."""
+        """Whether the item can never add an audit entry."""
         return self.final and self.contradicts is None
 
 
@@ -84,36 +176,18 @@ TAKES_EFFECT: Final = CheckResult()
 
 
 def refused(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> Outcome:
-    """The outcome of an item that has no effect. `message` tells an approver what happened, why, and what to do."""
+    """Return the outcome of a rejected item. `message` tells the user what failed and how to fix it."""
     return Outcome(False, reason.value, message, proposal_id, entry)
 
 
-def _final(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> CheckResult:
-    """A refusal that waiting does not change."""
-    return CheckResult(refused(reason, message, proposal_id, entry), final=True)
-
-
-def _repeated(what: str, proposal_id: str, entry: int) -> CheckResult:
-    message = f"{what} is on record already"
-    return CheckResult(Outcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
-
-
-def _later(reason: Reason, message: str, proposal_id: str = "") -> CheckResult:
-    """A refusal that a later block may lift."""
-    return CheckResult(refused(reason, message, proposal_id))
-
-
-def _unknown(digest: str) -> CheckResult:
-    # §8: not final, since a vote can overtake its proposal.
-    return _later(Reason.UNKNOWN_PROPOSAL, f"no proposal {digest} is on record; it may still come")
-
-
 DETERMINISTIC_ERRORS: Final = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
-"""Exceptions that a bug in the rules would raise on every node alike, and that become refusals (§17.1). Those that
-depend on the machine, such as MemoryError, must not: nodes would disagree about the block.
+"""The exceptions that a bug in the ledger would raise identically on every node. They become rejections (§17.1).
+
+Host-dependent exceptions such as `MemoryError` must propagate, or nodes would disagree about the block.
 """
 
 
-def unforeseen(error: Exception) -> str:
-    """The message for a command over which the rules have raised an exception."""
-    return f"the rules have no answer to this, which is a fault of theirs, please report it: {error!r:.200}"
+def internal_error(error: Exception) -> Outcome:
+    """Return the outcome of a command whose processing raised an unexpected exception."""
+    message = f"the ledger raised an unexpected error while processing the command. Report this bug: {error!r:.200}"
+    return refused(Reason.INTERNAL_RULE_ERROR, message)

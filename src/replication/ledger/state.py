@@ -1,16 +1,20 @@
-"""TODO: describe this module (split from ledger/validate.py)."""
+"""The replicated state, the proposals that it tracks, and the working data of a block.
+
+Section numbers (§) refer to `ordering/PROTOCOL.md`.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping, MutableSequence, MutableSet
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from enum import Enum, auto
+from typing import Annotated, Any, Final, Protocol, get_args, get_origin, get_type_hints
 
 from msgspec import Struct
 
-from replication._util.limits import number_of
+from replication._util.limits import parse_proposal_id
 from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.families import lineage
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, SELF_EXECUTING
@@ -21,27 +25,25 @@ from replication.schema.epochs import (
 )
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
-    Cast,
+    CommittedBallot,
     CountedApproval,
     Entry,
     Proposal,
     SignedBallot,
     Tally,
+    TallyCause,
     Vote,
-    change_of_approvers,
+    approver_change,
 )
 from replication.schema.status_list import EMPTY, Approver, Hold, StatusList
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 
-CLUSTER: Final = "cluster"
-"""The actor of entries that no voter has signed, such as tallies."""
-
-
-# ---------------------------------------------------------------------------------------------------------- the state
+CLUSTER_ACTOR: Final = "cluster"
+"""The actor ID of audit entries that no voter signed, such as tallies."""
 
 
-class Recorded(Struct, frozen=True):
-    """A vote on record: vote `index` of a ballot, in the entry with this sequence."""
+class RecordedVote(Struct, frozen=True):
+    """A committed vote: its ballot, its index in the ballot, and the sequence number of its audit entry."""
 
     ballot: SignedBallot
     index: int
@@ -53,49 +55,64 @@ class Recorded(Struct, frozen=True):
 
 
 @dataclass(slots=True)
-class Open:
-    """An undecided proposal. `entry` and `proposed_ms` are the sequence number and block time of its entry, `votes` has
-    the newest vote of each voter, and `poll` the running count.
-    """
+class OpenProposal:
+    """A committed proposal that is not decided yet."""
 
     proposal: Proposal
     id: str
     number: int
     entry: int
+    """The sequence number of the audit entry that contains the proposal."""
     proposed_ms: int
+    """The time of the block that committed the proposal."""
     poll: Poll
+    """The running count of the votes."""
     epoch: int
-    """In which it was proposed."""
+    """The number of the epoch in which the proposal was made."""
     batch: str
-    """Root of the batch that brought it."""
+    """The Merkle root of the batch that contained the proposal."""
     subjects: frozenset[str]
-    """What a membership proposal would change. Another change of the same subject supersedes it (§17.7)."""
+    """The subjects that a governance proposal changes. Another approved change to any of them supersedes it (§17.7)."""
     deadline: tuple[int, str]
-    """The block time after which it is tallied in any case, and the cause of that tally: see `deadline_of`."""
-    votes: dict[str, Recorded] = field(default_factory=dict)
+    """The block time at which voting ends, and the cause of the resulting tally. See `deadline_of`."""
+    votes: dict[str, RecordedVote] = field(default_factory=dict)
+    """The latest vote of each voter, by voter ID."""
     approvals: Mapping[str, CountedApproval] = field(default_factory=dict)
-    """What approvers have said, by name. Copies share it; `count_approvals` replaces it."""
+    """The votes of approvers, by name. Copies share the mapping, so `count_approvals` replaces it."""
 
-    def copy(self) -> Open:
-        """An independent copy with the same votes; O(votes)."""
-        twin = copy(self)
-        twin.poll, twin.votes = self.poll.copy(), self.votes.copy()
-        return twin
+    def copy(self) -> OpenProposal:
+        """Return an independent copy of the open proposal, in time proportional to the number of votes."""
+        duplicate = copy(self)
+        duplicate.poll, duplicate.votes = self.poll.copy(), self.votes.copy()
+        return duplicate
 
-    def count(self, recorded: Recorded, *, is_faulty: bool) -> None:
-        """Count a vote in place of the voter's earlier one; as an abstention if the voter is proven faulty (§17.4)."""
+    def count(self, recorded: RecordedVote, *, is_faulty: bool) -> None:
+        """Count a vote, replacing the voter's earlier vote. A faulty voter's vote counts as an abstention (§17.4)."""
         voter = recorded.ballot.signer
         self.votes[voter] = recorded
         self.poll.cast(voter, VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value])
 
     def count_approvals(self, approvals: Mapping[str, CountedApproval]) -> None:
-        """Count these words of approvers, in place of all earlier ones."""
+        """Replace all counted votes of approvers with `approvals`."""
         self.approvals = approvals
-        self.poll.approvers = {APPROVER + name: VOTE_VALUES[one.value] for name, one in approvals.items()}
+        self.poll.approvers = {APPROVER + name: VOTE_VALUES[approval.value] for name, approval in approvals.items()}
+
+
+def deadline_of(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple[int, str]:
+    """Return the block time at which voting on a proposal ends, and the cause: "window" or "expired" (§17.5).
+
+    When a window closes, the votes that are present decide. A proposer could use a short window to exclude the slower
+    voters, so a window that is shorter than the one in `rules` acts as an expiry. A window of 0 is unlimited.
+    """
+    life_ms = min(proposal.expiry_ms or MAX_LIFETIME_MS, MAX_LIFETIME_MS)
+    if not 0 < proposal.window_ms < life_ms:
+        return proposed_ms + life_ms, TallyCause.EXPIRED
+    is_full_window = 0 < rules.window_ms(proposal.action) <= proposal.window_ms
+    return proposed_ms + proposal.window_ms, TallyCause.WINDOW if is_full_window else TallyCause.EXPIRED
 
 
 class HoldSummary(Struct, frozen=True):
-    """A hold that is in force, or a proposed hold that is still being voted on (`pending`)."""
+    """A hold that is in force, or a proposed hold that is still open for voting (`pending`)."""
 
     proposal_id: str
     action: str
@@ -104,12 +121,12 @@ class HoldSummary(Struct, frozen=True):
     pending: bool
 
     def is_ended_by(self, release: Proposal) -> bool:
-        """Return whether the approval of this release would end the hold."""
-        return self.target == release.target and number_of(self.proposal_id) <= release.seen
+        """Return whether approving the given release proposal would end this hold."""
+        return self.target == release.target and parse_proposal_id(self.proposal_id) <= release.seen
 
 
-class Reported(Struct, frozen=True):
-    """A receipt on record: its signer, outcome and digest, and the sequence number of its entry."""
+class RecordedReceipt(Struct, frozen=True):
+    """A summary of a committed receipt: its executor, outcome, digest and audit sequence number."""
 
     executor: str
     outcome: str
@@ -117,11 +134,15 @@ class Reported(Struct, frozen=True):
     entry: int
 
 
-class Finished(Struct, frozen=True):
-    """A proposal that was decided or has expired: what later commands about it are judged by.
+class FinishedProposal(Struct, frozen=True):
+    """A decided or expired proposal, reduced to the facts needed to check later commands that refer to it.
 
-    `status` is decided, executed or expired; `entry` that of the proposal, `tally` that of its tally; `votes` are
-    values by voter; `batch` is as in `Open`.
+    Attributes:
+        batch: The Merkle root of the batch that contained the proposal.
+        status: "decided", "executed" or "expired".
+        entry: The sequence number of the audit entry that contains the proposal.
+        tally: The sequence number of the audit entry that contains the tally.
+        votes: The vote values by voter ID.
     """
 
     id: str
@@ -135,23 +156,31 @@ class Finished(Struct, frozen=True):
     seen: int
     decision: Decision
     status: str
-    cause: str
+    cause: TallyCause
     decided_ms: int
     entry: int
     tally: int
     votes: Mapping[str, str]
     approvals: Mapping[str, CountedApproval]
-    receipts: tuple[Reported, ...] = ()
+    receipts: tuple[RecordedReceipt, ...] = ()
 
     @property
     def number(self) -> int:
-        """Its position among all proposals, from 1."""
-        return number_of(self.id)
+        """The position of the proposal among all proposals, starting at 1."""
+        return parse_proposal_id(self.id)
 
     @classmethod
-    def by(cls, proposal: Proposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> Finished:
-        """A proposal right after its tally, which is in `entry`. `proposed` is the sequence number of its own entry."""
-        is_self_executing = proposal.action in SELF_EXECUTING or change_of_approvers(proposal) is not None
+    def by(cls, proposal: Proposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> FinishedProposal:
+        """Build a finished proposal from a proposal and its tally.
+
+        Args:
+            proposal: The proposal that was tallied.
+            batch: The Merkle root of the batch that contained the proposal.
+            proposed: The sequence number of the audit entry that contains the proposal.
+            entry: The audit entry that contains the tally.
+            tally: The tally in that audit entry.
+        """
+        is_self_executing = proposal.action in SELF_EXECUTING or approver_change(proposal) is not None
         is_executed = tally.decision == Decision.APPROVED and is_self_executing
         return cls(
             id=entry.proposal_id,
@@ -164,7 +193,7 @@ class Finished(Struct, frozen=True):
             target=proposal.target,
             seen=proposal.seen,
             decision=Decision(tally.decision),
-            status="expired" if tally.cause == "expired" else "executed" if is_executed else "decided",
+            status="expired" if tally.cause == TallyCause.EXPIRED else "executed" if is_executed else "decided",
             cause=tally.cause,
             decided_ms=entry.time_ms,
             entry=proposed,
@@ -175,234 +204,325 @@ class Finished(Struct, frozen=True):
 
 
 class History(Protocol):
-    """Look-ups of finished proposals, which the state does not keep in memory. Each is at most O(log n)."""
+    """A source of finished proposals, which the state does not keep in memory. Each lookup takes at most O(log n)."""
 
-    def finished(self, digest: str) -> Finished | None:
-        """The decided or expired proposal with this digest."""
+    def finished(self, digest: str) -> FinishedProposal | None:
+        """Return the decided or expired proposal with the given digest, or None."""
         ...
 
     def requested(self, request_id: str) -> list[str]:
-        """Digests of the finished proposals that voters made under a request id."""
+        """Return the digests of the finished proposals that have the given request ID."""
         ...
 
 
 class EmptyHistory:
-    """A `History` without any proposals, for following a record without judging commands."""
+    """A `History` without proposals, for replaying an audit log without checking commands."""
 
-    def finished(self, _digest: str) -> Finished | None:
-        """See `History`."""
+    def finished(self, _digest: str) -> FinishedProposal | None:
+        """Return None, because an empty history has no proposals."""
         return None
 
     def requested(self, _request_id: str) -> list[str]:
-        """See `History`."""
+        """Return an empty list, because an empty history has no proposals."""
         return []
 
 
 @dataclass(slots=True)
 class Effects:
-    """What a block has done, in the order of its entries. `apply_entry` fills it in; the store, the voter and the metrics
-    read it, and do not interpret entries themselves.
+    """A summary of the changes that one block made, in the order of its audit entries.
+
+    `apply_entry` fills in the summary. The store, the local voter and the metrics read it instead of interpreting audit
+    entries themselves.
     """
 
-    opened: list[Open] = field(default_factory=list)
-    """New proposals, including those that the same block has decided."""
-    ballots: dict[int, Cast] = field(default_factory=dict)
-    """Ballots with at least one vote that counted, by the sequence number of their entry."""
+    opened: list[OpenProposal] = field(default_factory=list)
+    """The new proposals, including any that the same block decided."""
+    ballots: dict[int, CommittedBallot] = field(default_factory=dict)
+    """The ballots that contain at least one counted vote, by the sequence number of their audit entry."""
     decided: list[Tally] = field(default_factory=list)
-    """Tallies, including those of proposals that expired."""
+    """The tallies that the block recorded, including the tallies of expired proposals."""
     executed: list[str] = field(default_factory=list)
-    """Digests of the proposals whose status has become executed."""
+    """The digests of the proposals whose status changed to "executed"."""
     accused: list[str] = field(default_factory=list)
-    """Voters that were proven faulty."""
+    """The IDs of the voters that the block proved faulty."""
     views: list[int] = field(default_factory=list)
-    """Views whose coordinator was put on record."""
+    """The numbers of the views whose coordinator the block recorded in the audit log."""
 
 
-_OF_VOTERS: Final = ("faulty", "incarnations", "rejoined_ms", "keys_since", "quota_used_until_ms", "answered")
-"""The fields of `State` that are keyed by voter. Their values end when the voter leaves or changes its key
-(§17.7).
-"""
+@dataclass(slots=True)
+class BlockContext:
+    """The working data of one block. Every block starts with a new context, and checkpoints never include it."""
 
-_OF_OPEN_PROPOSALS: Final = ("open", "due", "shares", "waiting", "waiting_for", "locks", "proposed_holds", "requests")
-"""The fields of `State` that contain or index the open proposals."""
+    last_batch_root: str = ""
+    """The Merkle root of the batch that contained the block's most recent proposal."""
+    results: dict[str, FinishedProposal] = field(default_factory=dict)
+    """The finished proposals that the block decided or changed, by digest. They override `State.history`."""
+    touched: dict[str, None] = field(default_factory=dict)
+    """The digests of the proposals that the block may have settled, as an ordered set."""
+    epoch_change: tuple[str, FinishedProposal] | None = None
+    """The epoch change that the block approved, as canonical JSON, and the proposal that contained the change."""
+    changed_subjects: frozenset[str] = frozenset()
+    """The `OpenProposal.subjects` of the governance proposals that the block approved."""
+    released: dict[str, int] = field(default_factory=dict)
+    """The highest `seen` value among the releases that the block approved, by target."""
+    owned: set[str] = field(default_factory=set)
+    """The digests of the open proposals that the block created or copied, and may therefore modify in place."""
+    effects: Effects = field(default_factory=Effects)
+    """The summary of the block's changes."""
+
+
+class FieldKind(Enum):
+    """The way that a `State` field is carried to the next block, into the next epoch and across a restart."""
+
+    EXTERNAL = auto()
+    """A value that drafts share and that checkpoints omit, because the store supplies it at startup."""
+    VALUE = auto()
+    """An immutable value that drafts share and that checkpoints save."""
+    PER_VOTER = auto()
+    """A dictionary by voter ID that drafts copy and that checkpoints save.
+
+    A new epoch drops the items of voters that left or changed their key (§17.7).
+    """
+    OPEN_PROPOSALS = auto()
+    """A container of open proposals that drafts copy and that the store rebuilds from audit entries at startup."""
+    PER_BLOCK = auto()
+    """The block context, which every draft replaces."""
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether each draft gets its own shallow copy of the field."""
+        return self in (FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS)
+
+    @property
+    def is_checkpointed(self) -> bool:
+        """Whether checkpoints save the field."""
+        return self in (FieldKind.VALUE, FieldKind.PER_VOTER)
 
 
 @dataclass(slots=True)
 class State:
-    """The state of the application after the block at `height`.
+    """The replicated state of the cluster after the block at `height`.
 
-    `size` and `head` are the length and last hash of the audit chain; `proposals` counts all proposals so far. A block
-    is executed on a `draft`, which shares whatever it does not change. Committing keeps the draft, so nothing is ever
-    merged or undone.
+    A block runs on a `draft`, which shares everything that the block does not change. Committing the block keeps the
+    draft, so changes are never merged or rolled back.
+
+    Every field declares its `FieldKind`. The copy that `draft` makes, the pruning at an epoch change and the contents
+    of a checkpoint all derive from that declaration. A field without a kind fails at import.
     """
 
-    genesis: Genesis
-    history: History
-    epoch: Epoch
-    height: int = 0
-    time_ms: int = 0
-    size: int = 0
-    head: str = ""
-    proposals: int = 0
-    base_height: int = 0
-    """Height of the block that began the epoch."""
-    recorded_view: int = 0
-    """Highest view of this epoch whose coordinator is on record."""
-    faulty: dict[str, int] = field(default_factory=dict)
-    """Voters that are proven faulty, each with the entry that proves it."""
-    incarnations: dict[str, str] = field(default_factory=dict)
-    """Nonces of the disks of voters that have rejoined."""
-    rejoined_ms: dict[str, int] = field(default_factory=dict)
-    """Block time of each voter's last rejoin."""
-    keys_since: dict[str, int] = field(default_factory=dict)
-    """The epoch from which on each voter has its key, where that is not the first."""
-    quota_used_until_ms: dict[str, int] = field(default_factory=dict)
-    """Block time up to which each voter has used up what it may add to the record."""
-    answered: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """For each voter, the number after its last answer on record, and the entry with that root."""
-    waiting: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """Open proposals to permit a call, by proposer and agent; "" stands for any."""
-    waiting_for: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """The same, by proposer and enforcer."""
-    batch: str = ""
-    """Root of the batch from which the last proposal of this block came."""
-    listing: StatusList = EMPTY
-    """The status list: holds, approvers, and the decisions that await an executor."""
-    former_rules: tuple[tuple[int, Rules], ...] = ()
-    """Replaced rules that open proposals may still have, oldest first, each with its last epoch."""
-    approvers: dict[str, Approver] = field(default_factory=dict)
-    """The approvers of the list by name: a start replays blocks before it has the list. Replaced, never changed."""
-    open: dict[str, Open] = field(default_factory=dict)
-    """Undecided proposals by digest."""
-    due: list[tuple[int, int, str]] = field(default_factory=list)
-    """Deadline, number and digest of each open proposal, sorted."""
-    shares: Counter[tuple[str, bool]] = field(default_factory=Counter)
-    """How many proposals each voter has open, of changes (True) and of all else."""
-    locks: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
-    """Ids of open proposals by proposer and target, while the rules lock targets. Several are older than that rule."""
-    proposed_holds: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """Digests of the open quarantines, terminates and restricts, by target."""
-    requests: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """Digests of open proposals by request id; ids of different proposers do not clash."""
-    results: dict[str, Finished] = field(default_factory=dict)
-    """Finished proposals that this block has decided or changed, by digest. They take precedence over `history`."""
-    touched: dict[str, None] = field(default_factory=dict)
-    """Proposals that may be settled by what the block did."""
-    approved: tuple[str, Finished] | None = None
-    """The change of the epoch that this block has approved."""
-    changed_subjects: frozenset[str] = frozenset()
-    """The `Open.subjects` of the membership proposals that this block has approved."""
-    released: dict[str, int] = field(default_factory=dict)
-    """For each target that this block has released, the highest `seen`."""
-    own: set[str] = field(default_factory=set)
-    """Digests of the open proposals that this draft has created or copied, and so may change."""
-    effects: Effects = field(default_factory=Effects)
+    genesis: Annotated[Genesis, FieldKind.EXTERNAL]
+    """The genesis file of the cluster."""
+    history: Annotated[History, FieldKind.EXTERNAL]
+    """The source of finished proposals, which the state does not keep in memory."""
+    epoch: Annotated[Epoch, FieldKind.VALUE]
+    """The current voters, executors and voting rules."""
+    height: Annotated[int, FieldKind.VALUE] = 0
+    """The height of the last applied block."""
+    time_ms: Annotated[int, FieldKind.VALUE] = 0
+    """The time of the last applied block, in milliseconds since the Unix epoch."""
+    size: Annotated[int, FieldKind.VALUE] = 0
+    """The number of entries in the audit log."""
+    head: Annotated[str, FieldKind.VALUE] = ""
+    """The hash of the last audit entry."""
+    proposals: Annotated[int, FieldKind.VALUE] = 0
+    """The number of proposals committed since genesis."""
+    base_height: Annotated[int, FieldKind.VALUE] = 0
+    """The height of the block that started the current epoch."""
+    recorded_view: Annotated[int, FieldKind.VALUE] = 0
+    """The highest view of the current epoch whose coordinator is recorded in the audit log."""
+    former_rules: Annotated[tuple[tuple[int, ClusterRules], ...], FieldKind.VALUE] = ()
+    """The replaced voting rules that may still govern open proposals, oldest first, each with its last epoch."""
+    approvers: Annotated[Mapping[str, Approver], FieldKind.VALUE] = field(default_factory=dict)
+    """The enrolled approvers by name.
+
+    The status list also contains them, but a node that starts replays blocks before it loads the status list.
+    """
+    status_list: Annotated[StatusList, FieldKind.EXTERNAL] = EMPTY
+    """The holds, the approvers, and the approved decisions that await an executor."""
+
+    faulty: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
+    """The sequence number of the equivocation proof against each voter that is proven faulty."""
+    incarnations: Annotated[dict[str, str], FieldKind.PER_VOTER] = field(default_factory=dict)
+    """The nonce that identifies the current database of each voter that has rejoined."""
+    rejoined_ms: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
+    """The block time of each voter's last rejoin."""
+    keys_since: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
+    """The epoch in which each voter's current key became valid. Keys from the genesis file are omitted."""
+    quota_used_until_ms: Annotated[dict[str, int], FieldKind.PER_VOTER] = field(default_factory=dict)
+    """The block time up to which each voter, executor and approver has spent its audit log quota."""
+    verdict_log_ends: Annotated[dict[str, tuple[int, int]], FieldKind.PER_VOTER] = field(default_factory=dict)
+    """The number after each voter's last committed verdict, and the sequence number of the entry that commits it."""
+
+    open: Annotated[dict[str, OpenProposal], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
+    """The undecided proposals by digest."""
+    deadlines: Annotated[list[tuple[int, int, str]], FieldKind.OPEN_PROPOSALS] = field(default_factory=list)
+    """The deadline, number and digest of each open proposal, in ascending order."""
+    open_counts: Annotated[Counter[tuple[str, bool]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
+    """The number of open proposals other than permits, by proposer and by whether they are governance proposals."""
+    open_permits: Annotated[Counter[tuple[str, str]], FieldKind.OPEN_PROPOSALS] = field(default_factory=Counter)
+    """The number of open permit proposals by proposer and agent. An empty string in a key means any."""
+    open_permits_by_enforcer: Annotated[Counter[tuple[str, str]], FieldKind.OPEN_PROPOSALS] = field(
+        default_factory=Counter
+    )
+    """The number of open permit proposals by proposer and enforcement point."""
+    locks: Annotated[dict[tuple[str, str], tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
+    """The IDs of the open proposals by proposer and target, if the voting rules lock targets.
+
+    A key has several IDs only if those proposals were made before locking was enabled.
+    """
+    proposed_holds: Annotated[dict[str, tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
+    """The digests of the open quarantine, terminate and restrict proposals, by target."""
+    requests: Annotated[dict[str, tuple[str, ...]], FieldKind.OPEN_PROPOSALS] = field(default_factory=dict)
+    """The digests of the open proposals by request ID. Different proposers may use the same request ID."""
+
+    block: Annotated[BlockContext, FieldKind.PER_BLOCK] = field(default_factory=BlockContext)
+    """The working data of the block at `height`."""
 
     def at(self, time_ms: int) -> State:
-        """A read-only view for judging commands as the next block would at `time_ms`. Cheaper than `draft`."""
-        found = copy(self)
-        found.height = self.height + 1
-        found.time_ms = time_ms
-        found.approved = None
-        found.changed_subjects = frozenset()
-        found.released = {}
-        return found
+        """Return a read-only view for checking commands as the next block would at `time_ms`.
+
+        The view is cheaper than a `draft` because it copies no containers.
+        """
+        view = copy(self)
+        view.height = self.height + 1
+        view.time_ms = time_ms
+        view.block = BlockContext(results=self.block.results)  # The store may not have these results yet.
+        return view
 
     def draft(self, time_ms: int) -> State:
-        """A state for the next block, to be changed by `apply_entry`."""
+        """Return a copy of the state that the next block can modify with `apply_entry`."""
         draft = copy(self)
         draft.height = self.height + 1
         draft.time_ms = time_ms
-        for name in (*_OF_VOTERS, *_OF_OPEN_PROPOSALS):
+        for name in _COPIED_FIELDS:
             setattr(draft, name, copy(getattr(self, name)))
-        for finished in self.results.values():  # the store knows them by now
-            left = tuple(digest for digest in draft.requests.pop(finished.request_id, ()) if digest in self.open)
-            if left:
-                draft.requests[finished.request_id] = left
-        draft.results, draft.approved, draft.own = {}, None, set()
-        draft.batch, draft.effects = "", Effects()
-        draft.changed_subjects = frozenset()
-        draft.released = {}
-        # §17.7: with other voters or weights, the votes that are there may settle any open proposal.
-        draft.touched = dict.fromkeys(self.open) if self.begins_epoch else {}
+        # The store now has the proposals that the previous block finished, so their request IDs can leave memory.
+        for finished in self.block.results.values():
+            still_open = tuple(digest for digest in draft.requests.pop(finished.request_id, ()) if digest in self.open)
+            if still_open:
+                draft.requests[finished.request_id] = still_open
+        # §17.7: with new voters or weights, the existing votes may settle any open proposal.
+        draft.block = BlockContext(touched=dict.fromkeys(self.open) if self.begins_epoch else {})
         return draft
 
     @property
     def begins_epoch(self) -> bool:
-        """Whether the next block is the first of an epoch other than the first."""
+        """Whether the next block is the first block after an epoch change."""
         return 0 < self.height == self.base_height
 
     @property
     def next_deadline_ms(self) -> int | None:
-        """Block time after which a block is due even without commands: at a deadline, or at once if a new electorate
-        has settled something.
+        """The block time after which a block is required even without commands, or None.
+
+        The value is the earliest proposal deadline, or 0 if an epoch change has settled an open proposal.
         """
         if self.begins_epoch and any(item.poll.settled() for item in self.open.values()):
             return 0
-        return self.due[0][0] if self.due else None
+        return self.deadlines[0][0] if self.deadlines else None
 
-    def finished(self, digest: str) -> Finished | None:
-        """The finished proposal with this digest."""
-        return self.results.get(digest) or self.history.finished(digest)
+    def finished(self, digest: str) -> FinishedProposal | None:
+        """Return the decided or expired proposal with the given digest, or None."""
+        return self.block.results.get(digest) or self.history.finished(digest)
 
-    def known(self, digest: str) -> Open | Finished | None:
-        """The proposal with this digest."""
+    def known(self, digest: str) -> OpenProposal | FinishedProposal | None:
+        """Return the open or finished proposal with the given digest, or None."""
         return self.open.get(digest) or self.finished(digest)
 
-    def requested(self, request_id: str) -> list[Open | Finished]:
-        """The proposals that voters made under a request id."""
+    def requested(self, request_id: str) -> list[OpenProposal | FinishedProposal]:
+        """Return the open and finished proposals that have the given request ID."""
         digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))
         return [known for digest in digests if (known := self.known(digest)) is not None]
 
     def blocking_hold(self, agent: str) -> Hold | None:
-        """Return the strictest hold that keeps an agent from running; of equally strict ones, the nearest."""
+        """Return the strictest hold that keeps an agent from running, or None.
+
+        Among equally strict holds, the hold on the agent or its nearest ancestor wins.
+        """
         names = lineage(agent)
-        holds = (self.listing.get(Hold, name, action) for action in BLOCKING_ACTIONS for name in names)
+        holds = (self.status_list.get(Hold, name, action) for action in BLOCKING_ACTIONS for name in names)
         return next(filter(None, holds), None)
 
     def holds_on(self, target: str) -> list[HoldSummary]:
         """Return the holds in force and the proposed holds on exactly this target, by ascending proposal number."""
         holds = [
             HoldSummary(hold.proposal_id, hold.action, target, hold.proposer, pending=False)
-            for hold in self.listing.holds(target)
+            for hold in self.status_list.holds(target)
         ]
         for digest in self.proposed_holds.get(target, ()):
             item = self.open[digest]
             holds.append(HoldSummary(item.id, item.proposal.action, target, item.proposal.proposer, pending=True))
-        return sorted(holds, key=lambda hold: number_of(hold.proposal_id))
+        return sorted(holds, key=lambda hold: parse_proposal_id(hold.proposal_id))
 
-    def rules_of(self, epoch: int) -> Rules:
-        """The rules of an open proposal that was made in this epoch. It keeps them: milder ones would otherwise
-        approve it, though nobody has said anything since.
+    def rules_of(self, epoch: int) -> ClusterRules:
+        """Return the voting rules that govern an open proposal made in the given epoch.
+
+        A proposal keeps its original rules. Otherwise, relaxing the rules could approve it without any new vote.
         """
         return next((rules for last, rules in self.former_rules if epoch <= last), self.epoch.rules)
 
-    def writable(self, digest: str) -> Open:
-        """This draft's own copy of an open proposal."""
-        if digest not in self.own:
-            self.own.add(digest)
+    def writable(self, digest: str) -> OpenProposal:
+        """Return an open proposal that this draft may modify, copying the proposal on first use."""
+        if digest not in self.block.owned:
+            self.block.owned.add(digest)
             self.open[digest] = self.open[digest].copy()
         return self.open[digest]
 
-    def must_wait(self, item: Open) -> bool:
-        """Whether the votes of this block may not decide a proposal: the block has voided it, or it is a membership
-        proposal and the block has approved a change of the epoch, whose voters then decide it (§17.7).
-        """
-        return (self.approved is not None and item.proposal.action == GOVERNANCE) or self.voided(item) is not None
+    def must_wait(self, item: OpenProposal) -> bool:
+        """Return whether the current block is barred from deciding a proposal by its votes.
 
-    def voided(self, item: Open) -> str | None:
+        The block is barred if it has voided the proposal. It is also barred if the proposal is a governance proposal
+        and the block has already approved an epoch change, because the voters of the new epoch then decide (§17.7).
+        """
+        return (self.block.epoch_change is not None and item.proposal.action == GOVERNANCE) or self.voided(
+            item
+        ) is not None
+
+    def voided(self, item: OpenProposal) -> str | None:
         """Return the cause for which this block ends an open proposal without a decision, or None if it does not.
 
         If the proposal stayed open, a faulty voter could withhold the last vote and later undo the newer decision.
         """
-        if item.proposal.action in HOLD_ACTIONS and item.number <= self.released.get(item.proposal.target, 0):
-            return "released"  # §17.6
-        return None if self.changed_subjects.isdisjoint(item.subjects) else "superseded"  # §17.7
+        if item.proposal.action in HOLD_ACTIONS and item.number <= self.block.released.get(item.proposal.target, 0):
+            return TallyCause.RELEASED  # §17.6
+        return None if self.block.changed_subjects.isdisjoint(item.subjects) else TallyCause.SUPERSEDED  # §17.7
 
 
-# -------------------------------------------------------------------------------------------- what a command may do
+def declared_fields(state_class: type) -> dict[str, tuple[Any, FieldKind]]:
+    """Return the type and the `FieldKind` of every field of a state class, by field name.
+
+    Raises:
+        TypeError: A field declares no kind, or is a mutable container that drafts would share. Either mistake could
+            make nodes diverge.
+    """
+    declared = {}
+    for name, hint in get_type_hints(state_class, include_extras=True).items():
+        field_type, kind = get_args(hint)[:2] if get_origin(hint) is Annotated else (hint, None)
+        if not isinstance(kind, FieldKind):
+            raise TypeError(f"State field {name!r} declares no kind. Write its type as Annotated[type, FieldKind...].")
+        container = get_origin(field_type) or field_type
+        is_mutable = isinstance(container, type) and issubclass(
+            container, MutableMapping | MutableSequence | MutableSet
+        )
+        if is_mutable and not kind.is_copied:
+            raise TypeError(f"State field {name!r} is mutable, but drafts would share it. Use an immutable type.")
+        declared[name] = (field_type, kind)
+    return declared
 
 
-def is_withdrawn(known: Open | Finished | None) -> bool:
-    """Whether its proposer closed the vote before it was settled."""
-    return isinstance(known, Finished) and known.cause == "closed" and known.decision is Decision.NO_QUORUM
+_FIELDS: Final = declared_fields(State)
+_COPIED_FIELDS: Final = tuple(name for name, (_, kind) in _FIELDS.items() if kind.is_copied)
+
+PER_VOTER_FIELDS: Final = tuple(name for name, (_, kind) in _FIELDS.items() if kind is FieldKind.PER_VOTER)
+"""The names of the `State` fields from which a new epoch removes former voters."""
+
+CHECKPOINT_FIELDS: Final = {name: field_type for name, (field_type, kind) in _FIELDS.items() if kind.is_checkpointed}
+"""The types of the `State` fields that a checkpoint saves, by field name."""
+
+
+def is_withdrawn(known: OpenProposal | FinishedProposal | None) -> bool:
+    """Return whether the proposer closed the proposal before the votes settled it."""
+    return (
+        isinstance(known, FinishedProposal)
+        and known.cause == TallyCause.CLOSED
+        and known.decision is Decision.NO_QUORUM
+    )

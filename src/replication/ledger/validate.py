@@ -1,12 +1,10 @@
-"""The rule book: what a command does to the record, and what an entry of the record does to the state.
+"""Checks that decide whether each item of a command takes effect in a given state, and if not, why.
 
-    rulings(state, command)   for each item of a command: would it take effect now, and if not, why
-    apply_entry(state, entry)      what an entry changes, and nothing else does
+Block execution, command selection and replies to clients all use these checks. The checks do not modify the state, and
+their only clock is the block time. `replication.verify` implements the same rules independently, so change a rule in
+both places.
 
-Execution, start-up, selection and answers to clients all use these two. Both are deterministic: the only time is that
-of the block. `replication.verify` implements the same rules independently, so change them in both places.
-
-Section numbers (§) refer to `ordering/PROTOCOL.md`; §17 states the rules, and the order of a block's entries.
+Section numbers (§) refer to `ordering/PROTOCOL.md`. §17 specifies the rules and the order of a block's audit entries.
 """
 
 from __future__ import annotations
@@ -14,31 +12,29 @@ from __future__ import annotations
 from typing import Final
 
 from replication._util.codec import digest_of
-from replication._util.limits import MAX_INTEGER, id_of
+from replication._util.limits import MAX_INTEGER, format_proposal_id
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision
 from replication.ledger import devices
-from replication.ledger.governance import flaw_of_change
-from replication.ledger.quotas import DAY_MS, _is_overdrawn, quota_used_until_ms
+from replication.ledger.governance import MAX_OPEN_CHANGES, change_error
+from replication.ledger.quotas import DAY_MS, is_overdrawn, quota_used_until_ms
 from replication.ledger.results import (
     DETERMINISTIC_ERRORS,
     TAKES_EFFECT,
     CheckResult,
+    Outcome,
     Reason,
-    _final,
-    _later,
-    _repeated,
-    _unknown,
+    internal_error,
     refused,
-    unforeseen,
 )
-from replication.ledger.state import Finished, Open, Recorded, State, is_withdrawn
+from replication.ledger.state import FinishedProposal, OpenProposal, RecordedVote, State, is_withdrawn
 from replication.ordering.application import Command
 from replication.schema.records import (
     AddDevice,
     Approval,
     Close,
+    DeviceStatement,
     Equivocation,
     NewView,
     Proposal,
@@ -49,130 +45,131 @@ from replication.schema.records import (
     Signed,
     SignedBallot,
     SignedBatch,
-    Statement,
+    TallyCause,
     VerdictRoot,
     Vote,
 )
 from replication.schema.status_list import MAX_RESTRICTIONS, Approver
-from replication.schema.voting_rules import LONGEST_LIFE_MS, Rules
 
 MAX_PROPOSAL_AGE_MS: Final = 600_000
-"""A proposal created longer ago than this, by block time, is refused for good (§17.2). Ten minutes, so that what waited
-through a short outage is still taken.
+"""The maximum age of a new proposal, measured in block time (§17.2). Ten minutes lets proposals survive a short outage.
 """
 
 MAX_PROPOSAL_AHEAD_MS: Final = 60_000
-"""By how much the proposer's clock may be ahead of the block's time."""
-
-MAX_OPEN_CHANGES: Final = 4
-"""Open membership proposals that each voter may have, in addition to its share of other proposals (§17.3)."""
+"""The maximum time by which a proposal's creation time may be ahead of the block time."""
 
 MAX_OPEN_PERMITS: Final = 64
-"""Open proposals to permit a call that each voter may have, beside its share of the table."""
+"""The maximum number of open permit proposals per voter. Other proposals have a separate limit."""
 
-MAX_PERMITS_OF_ENFORCER: Final = 16
-"""Of those, for one enforcer (`requested_by`). A rule and not a check of the API, which cannot count what is under way."""
+MAX_PERMITS_PER_ENFORCER: Final = 16
+"""The maximum number of open permit proposals per voter and enforcement point (`requested_by`).
+
+The ledger enforces this limit because the API cannot count proposals that are still in flight.
+"""
 
 MAX_WAITING_CALLS: Final = 3
-"""Calls of one agent that wait for approvers at a time."""
+"""The maximum number of tool calls per agent that can await human approval at the same time."""
 
 MAX_DEVICE_REQUEST_LIFE_MS: Final = 3_600_000
-"""How far in the future a device request may expire. It keeps a wrong clock from creating a long-lived request."""
+"""The maximum remaining lifetime of a device request. It keeps a wrong clock from creating a long-lived request."""
 
 EARLY_VOTE_LIFE_MS: Final = 5_000
-"""How long an early vote counts, in addition to twice the clock bound. A block normally follows within milliseconds."""
+"""The lifetime of an early vote, to which twice the maximum clock skew is added.
+
+The block for an early vote normally follows within milliseconds.
+"""
 
 MAX_RECEIPTS: Final = 8
-"""Receipts of one executor on one decision. Beyond this, only its first success is taken (§17.6)."""
+"""The maximum number of receipts per executor and decision. The first success is accepted even beyond it (§17.6)."""
 
 REJOIN_INTERVAL_MS: Final = 60_000
-"""Block time between two rejoins of a voter. Each ends an epoch and voids what was signed in it, so that a faulty
-voter that asks again and again would stop the cluster.
+"""The minimum block time between two rejoins of the same voter.
+
+Each rejoin ends the epoch and invalidates pending commands, so a faulty voter could halt the cluster by rejoining
+continuously.
 """
 
 
-def deadline_of(proposal: Proposal, proposed_ms: int, rules: Rules) -> tuple[int, str]:
-    """Return the block time at which voting on a proposal ends, and the cause: "window" or "expired" (§17.5).
+def check_replayed_batch(state: State, batch: SignedBatch) -> list[CheckResult]:
+    """Return the results for a batch that was already committed, or an empty list for a new batch.
 
-    When a window closes, the votes that are present decide. A proposer could use a short window to exclude the slower
-    voters, so a window that is shorter than the one in `rules` acts as an expiry. A window of 0 is unlimited.
+    A proposal that was rejected the first time stays rejected (§17.2). Its client already has the rejection, and an
+    attacker could otherwise replay the batch once per rejected proposal at the expense of the proposer's quota.
     """
-    life_ms = min(proposal.expiry_ms or LONGEST_LIFE_MS, LONGEST_LIFE_MS)
-    if not 0 < proposal.window_ms < life_ms:
-        return proposed_ms + life_ms, "expired"
-    is_full_window = 0 < rules.window_ms(proposal.action) <= proposal.window_ms
-    return proposed_ms + proposal.window_ms, "window" if is_full_window else "expired"
-
-
-def rule_spent(state: State, batch: SignedBatch) -> list[CheckResult]:
-    """The rulings on a batch that has taken effect before; empty for any other. What was refused then stays so (§17.2):
-    its client was told, and anybody could have the batch ordered again for each of these, at its proposer's expense.
-    """
-    known = (state.known(proposal.digest) for proposal in batch.proposals)
-    if not any(one is not None and one.batch == batch.record.root for one in known):
+    committed = (state.known(proposal.digest) for proposal in batch.proposals)
+    if not any(known is not None and known.batch == batch.record.root for known in committed):
         return []
-    spent = _final(Reason.PROPOSAL_TOO_OLD, "the proposal was refused when its batch was ordered; make it again")
-    found = (rule_proposal(state, proposal) for proposal in batch.proposals)
-    return [one if one.final else spent for one in found]
+    message = "the proposal was rejected when its batch was committed. Create a new proposal"
+    replayed = _reject(Reason.PROPOSAL_TOO_OLD, message)
+    results = (check_proposal(state, proposal) for proposal in batch.proposals)
+    return [result if result.final else replayed for result in results]
 
 
-def rule_proposal(state: State, proposal: Proposal) -> CheckResult:
-    """Whether a new proposal would be taken now."""
+def check_proposal(state: State, proposal: Proposal) -> CheckResult:
+    """Check whether a new proposal would be accepted in the given state."""
     for other in state.requested(proposal.request_id):
-        said = other.proposal if isinstance(other, Open) else other
-        is_own = said.proposer == proposal.proposer
-        # §17.2: another voter's withdrawn proposal does not count, or copying a request and closing the copy would
-        # veto it.
-        if said.content == proposal.content and (is_own or not is_withdrawn(other)):
-            # A client whose node went away asks another one, while the first may still have its proposal under way.
-            return _repeated("a proposal with this request id and content", other.id, other.entry)
-        # §17.2: ids clash only within one proposer, so that no voter can use up the ids of another.
+        earlier = other.proposal if isinstance(other, OpenProposal) else other
+        is_own = earlier.proposer == proposal.proposer
+        # §17.2: ignore another voter's withdrawn proposal. Otherwise, a voter could veto a request by copying it and
+        # closing the copy.
+        if earlier.content == proposal.content and (is_own or not is_withdrawn(other)):
+            # A client that loses its node retries at another node while the first proposal may still be in flight.
+            return _duplicate("a proposal with this request ID and content", other.id, other.entry)
+        # §17.2: request IDs are scoped to the proposer, so that no voter can use up another voter's IDs.
         if is_own:
-            message = f"{said.proposer} has used this request id for {other.id}, which has other content"
-            return _final(Reason.REQUEST_ID_REUSED, message, other.id)
-    # §17.2: otherwise a misspelt "terminate" would be judged by the mildest rules.
+            message = (
+                f"voter {earlier.proposer} already used this request ID for {other.id}, which has different "
+                "content. Use a new request ID"
+            )
+            return _reject(Reason.REQUEST_ID_REUSED, message, other.id)
+    # §17.2: a misspelled "terminate" would otherwise be decided under the least strict rules.
     if proposal.action not in state.epoch.rules.actions:
         actions = ", ".join(sorted(state.epoch.rules.actions))
-        return _final(
-            Reason.UNKNOWN_ACTION, f"this cluster takes no proposals to {proposal.action}; it takes {actions}"
-        )
-    refusal = _rule_age(state, proposal) or _rule_seen(state, proposal) or _rule_restrictions(state, proposal)
-    return refusal or (_rule_permit if proposal.action == PERMIT else _rule_place)(state, proposal)
+        return _reject(Reason.UNKNOWN_ACTION, f"unknown action {proposal.action!r}. The voting rules allow: {actions}")
+    rejection = _check_age(state, proposal) or _check_seen(state, proposal) or _check_restrictions(state, proposal)
+    return rejection or (_check_permit if proposal.action == PERMIT else _check_capacity)(state, proposal)
 
 
-def _rule_age(state: State, proposal: Proposal) -> CheckResult | None:
+def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
     age_ms = state.time_ms - proposal.created_ms
-    # §17.2: voters remember an early vote as long as its proposal can come. This bound lets them forget it.
+    # §17.2: voters must remember an early vote for as long as its proposal can be committed. This limit bounds that
+    # time.
     if age_ms > MAX_PROPOSAL_AGE_MS:
-        return _final(
+        return _reject(
             Reason.PROPOSAL_TOO_OLD,
-            f"the proposal was made {age_ms // 1000} s ago, and after {MAX_PROPOSAL_AGE_MS // 1000} s none is taken. "
-            f"Make it again; if it is new, the clock of {proposal.proposer} is wrong",
+            (
+                f"the proposal was created {age_ms // 1000} s ago, and the limit is {MAX_PROPOSAL_AGE_MS // 1000} "
+                f"s. Create a new proposal. If the proposal is new, correct the clock of {proposal.proposer}"
+            ),
         )
-    # §17.2: a date in the future would evade that bound.
+    # §17.2: a creation time in the future would bypass the age limit.
     if age_ms < -MAX_PROPOSAL_AHEAD_MS:
-        message = f"the proposal comes from {-age_ms // 1000} s in the future: check the clock of {proposal.proposer}"
+        message = f"the proposal is dated {-age_ms // 1000} s in the future. Check the clock of {proposal.proposer}"
         return CheckResult(refused(Reason.PROPOSAL_TOO_NEW, message))
     return None
 
 
-def _rule_seen(state: State, proposal: Proposal) -> CheckResult | None:
-    """§17.6: a release must not end a hold that is proposed after its voters have looked."""
+def _check_seen(state: State, proposal: Proposal) -> CheckResult | None:
+    """Reject a release that could end holds that are proposed after the voters have reviewed it (§17.6)."""
     if proposal.seen <= state.proposals:
         return None
     message = (
-        f"the release would end the holds up to {id_of(proposal.seen)}, but this node's audit log has only "
-        f"{state.proposals} proposals. Correct the number, or try again when the node has caught up"
+        f"the release would end the holds up to {format_proposal_id(proposal.seen)}, but this node's audit "
+        f"log has only {state.proposals} proposals. Correct the number, or try again after the node has "
+        "caught up"
     )
-    return _later(Reason.SEEN_TOO_HIGH, message)
+    return _defer(Reason.SEEN_TOO_HIGH, message)
 
 
-def _rule_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
-    """§17.6: restrictions accumulate, so their number is limited. Open ones count, so that an approval always fits."""
+def _check_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
+    """Reject a restrict proposal if the target has too many restrictions (§17.6).
+
+    Open restrict proposals count toward the limit, so that an approved restriction always fits.
+    """
     if proposal.action != "restrict":
         return None
     proposers = [hold.proposer for hold in state.holds_on(proposal.target) if hold.action == "restrict"]
-    # Each voter has its own share. Half of the room is left for the restrictions of former voters.
+    # Each voter has its own share. Half of the limit is reserved for the restrictions of former voters.
     share = MAX_RESTRICTIONS // 2 // state.epoch.n
     own = proposers.count(proposal.proposer)
     if own < share and len(proposers) < MAX_RESTRICTIONS:
@@ -181,346 +178,455 @@ def _rule_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
         f"the target has {len(proposers)} restrictions, {own} of them proposed by {proposal.proposer}; the limits are "
         f"{MAX_RESTRICTIONS} and {share}. Propose it at another node, or release the older restrictions"
     )
-    return _later(Reason.TOO_MANY_RESTRICTIONS, message)
+    return _defer(Reason.TOO_MANY_RESTRICTIONS, message)
 
 
-def _rule_place(state: State, proposal: Proposal) -> CheckResult:
-    """Whether the proposer has room for this proposal (§17.3)."""
+def _check_capacity(state: State, proposal: Proposal) -> CheckResult:
+    """Check a proposal against the proposer's open-proposal limit, audit log quota and target locks (§17.3)."""
     proposer = proposal.proposer
     rules = state.epoch.rules
     is_change = proposal.action == GOVERNANCE
-    # §17.7: voters are not asked to vote on a change that cannot be made.
-    if is_change and (flaw := flaw_of_change(state, proposal)):
-        return CheckResult(refused(Reason.GOVERNANCE_REFUSED, flaw))
-    # §17.3: a share for each voter, so that none can crowd out another. Changes are counted apart, so that a voter
-    # with a full share can still propose to raise it, or to remove somebody.
+    # §17.7: reject an invalid change before anyone votes on it.
+    if is_change and (error := change_error(state, proposal)):
+        return CheckResult(refused(Reason.GOVERNANCE_REFUSED, error))
+    # §17.3: the limit is per voter, so that no voter can crowd out another. Governance proposals are counted
+    # separately, so that a voter at its limit can still propose to raise the limit or to remove a voter.
     limit = MAX_OPEN_CHANGES if is_change else rules.share(state.epoch.n)
-    if state.shares[proposer, is_change] >= limit:
-        message = f"{proposer} has {limit} proposals open, its whole share; try again when one is decided"
+    if state.open_counts[proposer, is_change] >= limit:
+        message = f"voter {proposer} has reached its limit of {limit} open proposals. Try again after a decision"
         return CheckResult(refused(Reason.TOO_MANY_PROPOSALS, message))
-    # §17.3: no voter can fill the disks of all. It may use a day's allowance at once.
-    days = 2 if is_change else 1  # a change may be what raises the allowance
+    # §17.3: the quota keeps one voter from filling every node's disk. A voter may spend a day's quota at once.
+    days = 2 if is_change else 1  # A governance proposal may be needed to raise the quota.
     ahead_ms = quota_used_until_ms(state, proposal) - state.time_ms - days * DAY_MS
     if ahead_ms > 0:
         message = (
-            f"{proposer} has put as much on record as it may within a day. There is room for this in "
-            f"{ahead_ms // 60_000 + 1} minutes; the rule audit_log_mib_per_day says how much all voters may"
+            f"voter {proposer} has used its daily audit log quota. Try again in {ahead_ms // 60_000 + 1} "
+            "minutes, or raise audit_log_mib_per_day in the voting rules"
         )
-        return CheckResult(refused(Reason.RECORD_GROWS_TOO_FAST, message))
-    # §17.3: the lock is per proposer, or one voter could shield an agent by keeping a proposal about it open.
-    if held := state.locks.get((proposer, proposal.target)):
-        message = f"{held[0]} of {proposer} on the same target is open, and the rules allow a voter one at a time"
-        return CheckResult(refused(Reason.TARGET_LOCKED, message, held[0]))
+        return CheckResult(refused(Reason.AUDIT_LOG_QUOTA_EXCEEDED, message))
+    # §17.3: locks are per proposer. Otherwise, one voter could shield an agent by keeping a proposal about it open.
+    if lock_holders := state.locks.get((proposer, proposal.target)):
+        message = (
+            f"voter {proposer} already has the open proposal {lock_holders[0]} on this target. Close it, or wait "
+            "until it is decided"
+        )
+        return CheckResult(refused(Reason.TARGET_LOCKED, message, lock_holders[0]))
     return TAKES_EFFECT
 
 
-def _rule_permit(state: State, proposal: Proposal) -> CheckResult:
-    """Calls that wait for approvers have places of their own, lock no target, and leave their proposer half of its growth:
-    otherwise an agent could keep the monitors from proposing its quarantine.
+def _check_permit(state: State, proposal: Proposal) -> CheckResult:
+    """Check a permit proposal against the limits on tool calls that await human approval.
+
+    Permit proposals have separate limits, lock no target, and may use only half of the proposer's quota. Otherwise, an
+    agent could flood the voters with tool calls to keep them from proposing its quarantine.
     """
     proposer = proposal.proposer
     agent = proposal.target
-    of_one = MAX_WAITING_CALLS - (state.epoch.n > 1)  # no single voter can take all places of an agent
-    if state.waiting["", agent] >= MAX_WAITING_CALLS or state.waiting[proposer, agent] >= of_one:
-        return _later(Reason.TOO_MANY_PROPOSALS, "too many calls of this agent wait for approvers already")
-    if state.waiting[proposer, ""] >= MAX_OPEN_PERMITS:
-        return _later(
-            Reason.TOO_MANY_PROPOSALS, f"{MAX_OPEN_PERMITS} calls wait for approvers through {proposer} already"
+    per_voter_limit = MAX_WAITING_CALLS - (state.epoch.n > 1)  # No single voter can use all of an agent's slots.
+    if state.open_permits["", agent] >= MAX_WAITING_CALLS or state.open_permits[proposer, agent] >= per_voter_limit:
+        return _defer(Reason.TOO_MANY_PROPOSALS, "too many tool calls of this agent are already awaiting approval")
+    if state.open_permits[proposer, ""] >= MAX_OPEN_PERMITS:
+        return _defer(
+            Reason.TOO_MANY_PROPOSALS, f"voter {proposer} already has {MAX_OPEN_PERMITS} tool calls awaiting approval"
         )
-    if proposal.requested_by and state.waiting_for[proposer, proposal.requested_by] >= MAX_PERMITS_OF_ENFORCER:
-        return _later(Reason.TOO_MANY_PROPOSALS, f"too many calls of {proposal.requested_by} wait for approvers")
+    if (
+        proposal.requested_by
+        and state.open_permits_by_enforcer[proposer, proposal.requested_by] >= MAX_PERMITS_PER_ENFORCER
+    ):
+        return _defer(
+            Reason.TOO_MANY_PROPOSALS,
+            f"too many tool calls from enforcement point {proposal.requested_by} are awaiting approval",
+        )
     if quota_used_until_ms(state, proposal) > state.time_ms + DAY_MS // 2:
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{proposer} keeps the rest of audit_log_mib_per_day for decisions")
+        return _defer(
+            Reason.AUDIT_LOG_QUOTA_EXCEEDED,
+            (
+                f"voter {proposer} has used the half of its audit log quota that is available for permits. Try "
+                "again later, or raise audit_log_mib_per_day in the voting rules"
+            ),
+        )
     return TAKES_EFFECT
 
 
 def gets_early_votes(proposal: Proposal) -> bool:
     """Return whether voters may vote on a proposal before it is committed (§8).
 
-    The effect of a release or a membership change depends on its position in the audit log, which voters must know.
+    The effect of a release or a governance change depends on its position in the audit log, which voters must know.
     """
     return proposal.action not in (GOVERNANCE, RELEASE)
 
 
-def rule_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
-    """Return for each vote of a ballot whether it would count now."""
-    return [rule_vote(state, ballot, index) for index in range(len(ballot.votes))]
+def check_ballot(state: State, ballot: SignedBallot) -> list[CheckResult]:
+    """Check whether each vote of a ballot would count in the given state."""
+    return [check_vote(state, ballot, index) for index in range(len(ballot.votes))]
 
 
-def rule_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
-    """Whether vote `index` of a ballot would count now."""
+def check_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
+    """Check whether the vote at `index` in a ballot would count in the given state."""
     vote = ballot.votes[index]
     voter = ballot.signer
-    if (refusal := rule_early_vote(state, vote)) is not None:
-        return refusal
-    # §17.3: proposals stop at two days, so proposing alone does not cost a voter its vote.
-    if _is_overdrawn(state, voter):
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{voter} fills the record with votes that do not count")
+    if (rejection := check_early_vote(state, vote)) is not None:
+        return rejection
+    # §17.3: proposals are rejected at two days of quota, so proposing alone never costs a voter its vote.
+    if is_overdrawn(state, voter):
+        return _defer(
+            Reason.AUDIT_LOG_QUOTA_EXCEEDED, f"voter {voter} has exceeded its audit log quota with uncounted votes"
+        )
     item = state.open.get(vote.proposal)
     if item is None:
-        return _rule_late_vote(state, voter, vote)
+        return _check_late_vote(state, voter, vote)
     rules = state.rules_of(item.epoch)
-    # §17.4: checked here and not only by the API, so that it binds faulty voters too.
+    # §17.4: the ledger repeats the API's check so that the rule also binds faulty voters.
     if vote.value != "abstain" and not vote.reason and rules.approval.needs_reason(item.proposal.action):
-        message = f"a vote on {item.id} needs a reason: the rules of this cluster ask for one"
-        return _final(Reason.REASON_REQUIRED, message, item.id)
+        message = f"the voting rules require a reason for a vote on {item.id}. Vote again with a reason"
+        return _reject(Reason.REASON_REQUIRED, message, item.id)
     last = item.votes.get(voter)
-    # §17.1: voters send a vote again until they see it on record.
+    # §17.1: voters resend a vote until it is committed.
     if last is not None and last.vote == vote:
-        return _repeated("this vote", item.id, last.entry)
-    # §17.4: revisions count in sequence, so that nobody can bring back an earlier vote by replaying it.
+        return _duplicate("this vote", item.id, last.entry)
+    # §17.4: revisions must be consecutive, so that replaying an earlier vote cannot restore it.
     expected = 0 if last is None else last.vote.revision + 1
     if vote.revision == expected and (last is None or rules.allow_vote_change):
         return TAKES_EFFECT
     if last is not None and vote.revision <= last.vote.revision:
-        return _rule_other_vote(state, item, last, vote)
-    message = f"revision {vote.revision} of a vote on {item.id}, where {expected} comes next"
+        return _check_conflicting_vote(state, item, last, vote)
+    message = f"the vote on {item.id} has revision {vote.revision}, but the next revision is {expected}"
     if rules.allow_vote_change:
-        return _later(Reason.REVISION_OUT_OF_ORDER, message, item.id)
-    return _final(Reason.ALREADY_VOTED, f"{voter} has voted on {item.id}, and a vote is final in this cluster", item.id)
+        return _defer(Reason.REVISION_OUT_OF_ORDER, message, item.id)
+    return _reject(
+        Reason.ALREADY_VOTED,
+        f"voter {voter} already voted on {item.id}, and the voting rules do not allow vote changes",
+        item.id,
+    )
 
 
-def rule_early_vote(state: State, vote: Vote) -> CheckResult | None:
-    """Return the refusal of an early vote that cannot count in this block, or None (§17.4).
+def check_early_vote(state: State, vote: Vote) -> CheckResult | None:
+    """Return the rejection of an early vote that cannot count in the current block, or None (§17.4).
 
-    A faulty voter must not collect early votes and use them later, for example to undo a release. The height alone
-    does not prevent that, because an idle cluster may not reach the next height for minutes.
+    A faulty voter must not collect early votes and use them later, for example to undo a release. The height alone does
+    not prevent that, because an idle cluster may not reach the next height for minutes.
     """
     if not vote.height:
         return None
-    life_ms = EARLY_VOTE_LIFE_MS + 2 * state.epoch.rules.clock_bound_ms
+    life_ms = EARLY_VOTE_LIFE_MS + 2 * state.epoch.rules.max_clock_skew_ms
     is_too_old = state.time_ms > vote.voted_ms + life_ms
     if vote.height == state.height and not is_too_old:
         return None
-    message = f"this early vote counts only in block {vote.height}, and for {life_ms // 1000} s"
+    message = f"the early vote is valid only in block {vote.height} and for {life_ms // 1000} s after it was cast"
     return CheckResult(refused(Reason.EARLY_VOTE_MISSED, message), final=is_too_old or vote.height < state.height)
 
 
-def _rule_other_vote(state: State, item: Open, last: Recorded, vote: Vote) -> CheckResult:
-    """Judge a vote that differs from the voter's recorded one, and has no higher revision."""
+def _check_conflicting_vote(state: State, item: OpenProposal, last: RecordedVote, vote: Vote) -> CheckResult:
+    """Reject a vote that differs from the voter's committed vote without having a higher revision."""
     voter = last.ballot.signer
-    message = f"{voter} has voted {last.vote.value} on {item.id} already"
-    # §12: only within one epoch. A correct voter that lost its disk may vote differently after its rejoin.
-    both = vote.slot == last.vote.slot and last.ballot.record.epoch == state.epoch.number
-    is_news = both and voter not in state.faulty
+    message = f"voter {voter} already voted {last.vote.value} on {item.id}"
+    # §12: only votes from the same epoch prove equivocation. A correct voter that lost its disk may vote differently
+    # after it rejoins.
+    is_equivocation = vote.slot == last.vote.slot and last.ballot.record.epoch == state.epoch.number
+    is_new_proof = is_equivocation and voter not in state.faulty
     outcome = refused(Reason.ALREADY_VOTED, message, item.id, last.entry)
-    return CheckResult(outcome, final=True, contradicts=last if is_news else None)
+    return CheckResult(outcome, final=True, contradicts=last if is_new_proof else None)
 
 
-def _rule_late_vote(state: State, voter: str, vote: Vote) -> CheckResult:
-    """Judge a vote on a proposal that is not open."""
+def _check_late_vote(state: State, voter: str, vote: Vote) -> CheckResult:
+    """Check a vote on a proposal that is unknown or already finished."""
     finished = state.finished(vote.proposal)
     if finished is None:
-        return _unknown(vote.proposal)
-    said = finished.votes.get(voter)
-    # §17.5: a tally is final. What remains is to tell the voter whether its vote was counted.
-    if said == vote.value:
-        return _repeated(f"this vote of {voter}", finished.id, finished.tally)
-    if said is not None:
-        return _final(Reason.ALREADY_VOTED, f"{voter} has voted {said} on {finished.id}", finished.id, finished.tally)
+        return _unknown_proposal(vote.proposal)
+    counted = finished.votes.get(voter)
+    # §17.5: the tally is final, so only report whether the vote was counted.
+    if counted == vote.value:
+        return _duplicate(f"this vote of {voter}", finished.id, finished.tally)
+    if counted is not None:
+        return _reject(
+            Reason.ALREADY_VOTED, f"voter {voter} already voted {counted} on {finished.id}", finished.id, finished.tally
+        )
     return _not_open(finished)
 
 
-def _not_open(finished: Finished) -> CheckResult:
+def _not_open(finished: FinishedProposal) -> CheckResult:
     if finished.status == "expired":
-        message = f"{finished.id} has expired undecided; make a new proposal"
-        return _final(Reason.PROPOSAL_EXPIRED, message, finished.id, finished.tally)
-    message = f"{finished.id} is decided: {finished.decision.value}"
-    if finished.cause == "released":
-        message = f"{finished.id} was ended by a release; propose it again if it is still needed"
-    elif finished.cause == "superseded":
-        message = f"{finished.id} has ended, since a newer decision is about the same; propose it anew if needed"
-    return _final(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
+        message = f"{finished.id} expired without a decision. Create a new proposal"
+        return _reject(Reason.PROPOSAL_EXPIRED, message, finished.id, finished.tally)
+    message = f"{finished.id} is already decided: {finished.decision.value}"
+    if finished.cause == TallyCause.RELEASED:
+        message = f"{finished.id} was ended by a release. Propose the action again if it is still needed"
+    elif finished.cause == TallyCause.SUPERSEDED:
+        message = f"{finished.id} was superseded by a newer decision. Propose the change again if it is still needed"
+    return _reject(Reason.PROPOSAL_NOT_OPEN, message, finished.id, finished.tally)
 
 
-def rule_record(state: State, signed: Signed) -> CheckResult:
-    """Whether a command of one record would take effect now."""
+def check_record(state: State, signed: Signed) -> CheckResult:
+    """Check whether a command that consists of one signed record would take effect in the given state."""
     record = signed.record
     match record:
         case Close():
-            return _rule_close(state, signed.signer, record)
+            return _check_close(state, signed.signer, record)
         case Receipt():
-            return _rule_receipt(state, signed.signer, record)
+            return _check_receipt(state, signed.signer, record)
         case Relay():
-            return rule_statement(state, record.statement)
+            return check_device_statement(state, record.statement)
         case Rejoin():
-            return _rule_rejoin(state, signed.signer, record)
+            return _check_rejoin(state, signed.signer, record)
         case VerdictRoot():
-            return _rule_verdicts(state, signed.signer, record)
+            return _check_verdicts(state, signed.signer, record)
         case NewView():
             # §6: each view is recorded once, and an old NEWVIEW cannot be replayed.
             if record.view <= state.recorded_view:
-                return _final(Reason.VIEW_RECORDED, f"view {state.recorded_view} of this epoch is on record already")
+                return _reject(
+                    Reason.VIEW_ALREADY_RECORDED,
+                    f"view {state.recorded_view} of this epoch is already in the audit log",
+                )
             return TAKES_EFFECT
-    raise TypeError(f"a {type(record).__name__} is not ordered by itself")
+    raise TypeError(f"a {type(record).__name__} record cannot be committed as a standalone command")
 
 
-def rule_statement(state: State, statement: Statement) -> CheckResult:
-    """Whether what a device has signed would take effect now. Its signature is checked at admission (§17.8)."""
-    said = statement.record
+def check_device_statement(state: State, statement: DeviceStatement) -> CheckResult:
+    """Check whether a statement from an approver's device would take effect.
+
+    Admission has already verified the statement's signature (§17.8).
+    """
+    record = statement.record
     approver = state.approvers.get(statement.record.approver)
-    # Before the signer is looked up, since a device may have removed itself.
+    # Detect a duplicate before looking up the signer, because a device may have removed itself.
     if (
         approver
-        and not isinstance(said, Approval)
-        and said.sequence < approver.sequence
-        and devices.is_made(approver, said)
+        and not isinstance(record, Approval)
+        and record.sequence < approver.sequence
+        and devices.is_applied(approver, record)
     ):
-        return _repeated("this change of devices", "", approver.sequence)
+        return _duplicate("this device change", "", approver.sequence)
     if approver is None or approver.device(statement.key) is None:
-        return _later(
-            Reason.UNKNOWN_DEVICE, f"this key is no enrolled device of {said.approver}; see acp approvers list"
+        return _defer(
+            Reason.UNKNOWN_DEVICE,
+            (
+                f"the signing key is not an enrolled device of approver {record.approver}. See `acp admin "
+                "approvers list`"
+            ),
         )
-    if isinstance(said, Approval):
-        return _rule_approval(state, said)
-    return _rule_devices(state, approver, statement.key, said)
+    if isinstance(record, Approval):
+        return _check_approval(state, record)
+    return _check_devices(state, approver, statement.key, record)
 
 
-def _rule_approval(state: State, approval: Approval) -> CheckResult:
+def _check_approval(state: State, approval: Approval) -> CheckResult:
     known = state.known(approval.proposal)
     name = approval.approver
     if known is None:
-        return _unknown(approval.proposal)
+        return _unknown_proposal(approval.proposal)
     first = known.approvals.get(name)
     if first is not None and first.value == approval.value:
-        return _repeated(f"this word of {name}", known.id, first.entry)
+        return _duplicate(f"this vote of approver {name}", known.id, first.entry)
     if first is not None:
-        message = f"{name} has said {first.value} on {known.id}, and an approver's first word is final"
-        return _final(Reason.ALREADY_VOTED, message, known.id, first.entry)
-    if isinstance(known, Finished):
+        message = f"approver {name} already voted {first.value} on {known.id}, and an approver's vote is final"
+        return _reject(Reason.ALREADY_VOTED, message, known.id, first.entry)
+    if isinstance(known, FinishedProposal):
         return _not_open(known)
     if not approval.reason and known.poll.terms.needs_reason:
-        return _final(Reason.REASON_REQUIRED, f"the rules of this cluster ask for a reason on {known.id}", known.id)
+        return _reject(
+            Reason.REASON_REQUIRED,
+            f"the voting rules require a reason for a vote on {known.id}. Vote again with a reason",
+            known.id,
+        )
     if state.quota_used_until_ms.get(APPROVER + name, 0) > state.time_ms + DAY_MS:
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{name} has put as much on record as one may in a day", known.id)
+        return _defer(
+            Reason.AUDIT_LOG_QUOTA_EXCEEDED,
+            f"approver {name} has used the daily audit log quota. Try again later",
+            known.id,
+        )
     return TAKES_EFFECT
 
 
-def _rule_devices(state: State, approver: Approver, signer: bytes, change: AddDevice | RemoveDevice) -> CheckResult:
-    left_ms = change.expires_ms - state.time_ms
-    if left_ms < 0:
-        message = f"the request expired {-left_ms // 1000} s ago. Make a new one; in the console, reload the page"
-        return _final(Reason.DEVICE_REFUSED, message)
-    if left_ms > MAX_DEVICE_REQUEST_LIFE_MS:
+def _check_devices(state: State, approver: Approver, signer: bytes, change: AddDevice | RemoveDevice) -> CheckResult:
+    remaining_ms = change.expires_ms - state.time_ms
+    if remaining_ms < 0:
         message = (
-            f"the request expires in {left_ms // 1000} s, and the limit is {MAX_DEVICE_REQUEST_LIFE_MS // 1000} s. "
-            "Check the clock of the host that made it"
+            f"the device request expired {-remaining_ms // 1000} s ago. Create a new request. In the console, "
+            "reload the page"
         )
-        return _later(Reason.DEVICE_REFUSED, message)
-    if change.sequence != approver.sequence:  # else anybody could bring a stolen device back, by replaying its addition
-        return _later(
-            Reason.DEVICE_REFUSED, f"the devices of {approver.name} have changed; look at them and sign again"
+        return _reject(Reason.DEVICE_REFUSED, message)
+    if remaining_ms > MAX_DEVICE_REQUEST_LIFE_MS:
+        message = (
+            f"the device request expires in {remaining_ms // 1000} s, and the limit is "
+            f"{MAX_DEVICE_REQUEST_LIFE_MS // 1000} s. Check the clock of the host that created the request"
         )
-    if devices.is_made(approver, change):
-        return _final(Reason.DEVICE_REFUSED, "this would change nothing: it is so already")
-    flaw = devices.flaw_of_devices(devices.with_change(approver, signer, change, approver.sequence))
-    return _final(Reason.DEVICE_REFUSED, flaw) if flaw else TAKES_EFFECT
+        return _defer(Reason.DEVICE_REFUSED, message)
+    # Otherwise, an attacker could restore a stolen device by replaying its addition.
+    if change.sequence != approver.sequence:
+        return _defer(
+            Reason.DEVICE_REFUSED,
+            (
+                f"the devices of approver {approver.name} changed after the request was signed. Review the "
+                "devices and sign a new request"
+            ),
+        )
+    if devices.is_applied(approver, change):
+        return _reject(
+            Reason.DEVICE_REFUSED, "the request changes nothing, because the device is already added or already removed"
+        )
+    error = devices.device_list_error(devices.with_change(approver, signer, change, approver.sequence))
+    return _reject(Reason.DEVICE_REFUSED, error) if error else TAKES_EFFECT
 
 
-def rule_evidence(state: State, evidence: Equivocation) -> CheckResult:
-    """Whether a proof of equivocation would be recorded: once for each voter and key (§12)."""
-    known = state.faulty.get(evidence.accused)
-    return TAKES_EFFECT if known is None else _repeated(f"evidence against {evidence.accused}", "", known)
+def check_equivocation(state: State, proof: Equivocation) -> CheckResult:
+    """Check whether an equivocation proof would be recorded. The audit log keeps one proof per voter and key (§12)."""
+    recorded_entry = state.faulty.get(proof.accused)
+    return (
+        TAKES_EFFECT
+        if recorded_entry is None
+        else _duplicate(f"an equivocation proof against {proof.accused}", "", recorded_entry)
+    )
 
 
-def _rule_close(state: State, closer: str, record: Close) -> CheckResult:
+def _check_close(state: State, closer: str, record: Close) -> CheckResult:
     known = state.known(record.proposal)
     if known is None:
-        return _unknown(record.proposal)
-    proposer = known.proposal.proposer if isinstance(known, Open) else known.proposer
-    # §17.5: closing can void a proposal, so it would give every other voter a veto.
+        return _unknown_proposal(record.proposal)
+    proposer = known.proposal.proposer if isinstance(known, OpenProposal) else known.proposer
+    # §17.5: closing can void a proposal, so letting other voters close it would give each of them a veto.
     if proposer != closer:
-        return _final(Reason.NOT_PROPOSER, f"only {proposer}, who proposed {known.id}, may close it", known.id)
-    if isinstance(known, Finished):
-        return _repeated("this close", known.id, known.tally) if known.cause == "closed" else _not_open(known)
-    # §17.7: its tally could approve a second change in this block.
+        return _reject(Reason.NOT_PROPOSER, f"only the proposer, {proposer}, can close {known.id}", known.id)
+    if isinstance(known, FinishedProposal):
+        return (
+            _duplicate("this close request", known.id, known.tally)
+            if known.cause == TallyCause.CLOSED
+            else _not_open(known)
+        )
+    # §17.7: the tally could approve a second governance change in the same block.
     if state.must_wait(known):
-        return _later(Reason.EPOCH_OVER, "this block makes another change; ask again after it", known.id)
+        return _defer(
+            Reason.EPOCH_ENDED, "the current block applies another change. Try again after it is committed", known.id
+        )
     return TAKES_EFFECT
 
 
-def _rule_receipt(state: State, executor: str, record: Receipt) -> CheckResult:
+def _check_receipt(state: State, executor: str, record: Receipt) -> CheckResult:
     known = state.known(record.proposal)
     if known is None:
-        return _unknown(record.proposal)
-    if isinstance(known, Open):
-        outcome = refused(Reason.NOT_APPROVED, f"{known.id} is not decided, so it authorizes nothing yet", known.id)
-        # Whatever comes of it is decided later than this block, and so later than the receipt says.
+        return _unknown_proposal(record.proposal)
+    if isinstance(known, OpenProposal):
+        outcome = refused(
+            Reason.NOT_APPROVED, f"cannot accept a receipt for {known.id}, which is not decided yet", known.id
+        )
+        # Any decision comes after this block, so a receipt dated before the block can never become valid.
         is_early = record.executed_ms <= state.time_ms
         return CheckResult(outcome, final=is_early)
-    # §17.6: the record never shows as executed what was not authorized.
+    # §17.6: the audit log must never show an unauthorized action as executed.
     if known.decision is not Decision.APPROVED:
-        return _final(Reason.NOT_APPROVED, f"{known.id} is {known.decision.value}, so it authorizes nothing", known.id)
-    # §17.7: a receipt could claim a change that was approved and could not be made.
+        return _reject(
+            Reason.NOT_APPROVED,
+            f"cannot accept a receipt for {known.id}, whose decision is {known.decision.value}",
+            known.id,
+        )
+    # §17.7: a receipt could otherwise claim that an approved but inapplicable change was made.
     if known.action == GOVERNANCE:
-        return _final(Reason.ALREADY_EXECUTED, f"{known.id} needs no receipt: the record makes the change", known.id)
-    # §17.6: an approval does not cover what was done before it.
+        return _reject(
+            Reason.ALREADY_EXECUTED,
+            f"{known.id} needs no receipt, because the cluster applies governance changes itself",
+            known.id,
+        )
+    # §17.6: an approval does not authorize an action that was executed earlier.
     if record.executed_ms < known.decided_ms:
         message = (
-            f"{known.id} was approved at {known.decided_ms} ms, so it did not authorize what was done at "
-            f"{record.executed_ms} ms; if that is not when it was done, set the clock of {executor}"
+            f"the receipt reports execution at {record.executed_ms} ms, before {known.id} was approved at "
+            f"{known.decided_ms} ms. If the execution time is wrong, correct the clock of {executor}"
         )
-        return _final(Reason.NOT_APPROVED, message, known.id)
-    # §17.6: limits are per executor, so that one cannot keep another's receipt off the record.
+        return _reject(Reason.NOT_APPROVED, message, known.id)
+    # §17.6: limits are per executor, so that one executor cannot block the receipts of another.
     own = [receipt for receipt in known.receipts if receipt.executor == executor]
     for receipt in own:
         if receipt.digest == digest_of(record):
-            return _repeated("this receipt", known.id, receipt.entry)
+            return _duplicate("this receipt", known.id, receipt.entry)
     if record.outcome == "succeeded" and any(receipt.outcome == "succeeded" for receipt in own):
-        return _final(Reason.ALREADY_EXECUTED, f"{executor} has said before that {known.id} was carried out", known.id)
-    # §17.6: failures are bounded, and never keep out the success that follows them.
+        return _reject(
+            Reason.ALREADY_EXECUTED, f"executor {executor} already reported that {known.id} was executed", known.id
+        )
+    # §17.6: failure receipts are limited, but they never block a later success.
     if record.outcome != "succeeded" and len(own) >= MAX_RECEIPTS:
-        message = f"{known.id} has {len(own)} receipts of {executor}, as many as it can have"
-        return _final(Reason.TOO_MANY_RECEIPTS, message, known.id)
-    if _is_overdrawn(state, executor):
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{executor} fills the record with long receipts", known.id)
+        message = f"executor {executor} has reached the limit of {MAX_RECEIPTS} receipts for {known.id}"
+        return _reject(Reason.TOO_MANY_RECEIPTS, message, known.id)
+    if is_overdrawn(state, executor):
+        return _defer(
+            Reason.AUDIT_LOG_QUOTA_EXCEEDED,
+            f"executor {executor} has exceeded its audit log quota with long receipts",
+            known.id,
+        )
     return TAKES_EFFECT
 
 
-def _rule_verdicts(state: State, voter: str, record: VerdictRoot) -> CheckResult:
-    """Numbers only rise, so that each names at most one answer of a voter."""
-    end, entry = state.answered.get(voter, (0, -1))
+def _check_verdicts(state: State, voter: str, record: VerdictRoot) -> CheckResult:
+    """Check that a voter's verdict numbers only increase, so that each number identifies at most one verdict."""
+    end, entry = state.verdict_log_ends.get(voter, (0, -1))
     if record.first + record.size == end:
-        return _repeated("this root", "", entry)
+        return _duplicate("this verdict root", "", entry)
     if record.first < end or record.first + record.size > MAX_INTEGER:
-        return _final(Reason.VERDICTS_OUT_OF_ORDER, f"the answers of {voter} on record reach up to number {end}")
+        return _reject(
+            Reason.VERDICTS_OUT_OF_ORDER,
+            f"the verdict numbers of voter {voter} are out of range. The next segment must start at {end} or later",
+        )
     if state.quota_used_until_ms.get(voter, 0) > state.time_ms + 2 * DAY_MS:
-        return _later(Reason.RECORD_GROWS_TOO_FAST, f"{voter} has put as much on record as it may")
+        return _defer(Reason.AUDIT_LOG_QUOTA_EXCEEDED, f"voter {voter} has used its audit log quota")
     return TAKES_EFFECT
 
 
-def _rule_rejoin(state: State, voter: str, record: Rejoin) -> CheckResult:
-    # §9: the voter asks until it hears that it is in, which must not end another epoch.
+def _check_rejoin(state: State, voter: str, record: Rejoin) -> CheckResult:
+    # §9: the voter resends its request until the rejoin is confirmed. A resent request must not end another epoch.
     if state.incarnations.get(voter) == record.incarnation:
-        return _repeated(f"the rejoin of {voter}", "", -1)
+        return _duplicate(f"the rejoin of {voter}", "", -1)
     # §17.7: a block ends at most one epoch.
-    if state.approved is not None or state.base_height == state.height:
-        return _later(Reason.EPOCH_OVER, "this block changes the epoch already; ask again in the new one")
-    # §17.7: a voter that is proven faulty may not go on ending epochs.
+    if state.block.epoch_change is not None or state.base_height == state.height:
+        return _defer(Reason.EPOCH_ENDED, "the current block already ends the epoch. Try again in the next epoch")
+    # §17.7: a voter that is proven faulty must not keep ending epochs.
     if voter in state.faulty:
-        message = f"{voter} is proven faulty; it comes back only when the voters approve of a new key"
-        return _final(Reason.REJOIN_REFUSED, message, "", state.faulty[voter])
-    # §9: each rejoin voids all that is under way, so without a pause one voter could stop the cluster.
+        message = f"voter {voter} is proven faulty and cannot rejoin. Give it a new key with `acp admin voters replace`"
+        return _reject(Reason.REJOIN_REFUSED, message, "", state.faulty[voter])
+    # §9: each rejoin invalidates all pending commands, so one voter could halt the cluster without a rate limit.
     last_ms = state.rejoined_ms.get(voter)
     if last_ms is not None and state.time_ms < last_ms + REJOIN_INTERVAL_MS:
-        return _later(Reason.REJOIN_REFUSED, f"{voter} rejoins at most every {REJOIN_INTERVAL_MS // 1000} s")
+        return _defer(
+            Reason.REJOIN_REFUSED, f"voter {voter} can rejoin at most once every {REJOIN_INTERVAL_MS // 1000} s"
+        )
     return TAKES_EFFECT
 
 
-def rulings(state: State, command: Command) -> list[CheckResult]:
-    """The ruling on each item of an admitted command. Changes nothing, and raises only for failures of this host."""
+def check_command(state: State, command: Command) -> list[CheckResult]:
+    """Check each item of an admitted command against the state, without modifying the state.
+
+    Only failures of the local host raise an exception. A deterministic error becomes a rejection of every item.
+    """
     try:
-        return _rulings(state, command)
+        return _check_items(state, command)
     except DETERMINISTIC_ERRORS as error:
-        return [_final(Reason.UNFORESEEN, unforeseen(error))] * command.count
+        return [CheckResult(internal_error(error), final=True)] * command.count
 
 
-def _rulings(state: State, command: Command) -> list[CheckResult]:
+def _check_items(state: State, command: Command) -> list[CheckResult]:
     body = command.body
     if isinstance(body, Equivocation):
-        return [rule_evidence(state, body)]
+        return [check_equivocation(state, body)]
     if isinstance(body, SignedBatch):
-        return rule_spent(state, body) or [rule_proposal(state, proposal) for proposal in body.proposals]
+        return check_replayed_batch(state, body) or [check_proposal(state, proposal) for proposal in body.proposals]
     if isinstance(body, SignedBallot):
-        return rule_ballot(state, body)
-    return [rule_record(state, body)]
+        return check_ballot(state, body)
+    return [check_record(state, body)]
+
+
+def _reject(reason: Reason, message: str, proposal_id: str = "", entry: int = -1) -> CheckResult:
+    """Return a permanent rejection, which no later block can reverse."""
+    return CheckResult(refused(reason, message, proposal_id, entry), final=True)
+
+
+def _duplicate(description: str, proposal_id: str, entry: int) -> CheckResult:
+    """Return the successful result for an item that is already committed."""
+    message = f"{description} is already in the audit log"
+    return CheckResult(Outcome(True, Reason.DUPLICATE.value, message, proposal_id, entry), final=True)
+
+
+def _defer(reason: Reason, message: str, proposal_id: str = "") -> CheckResult:
+    """Return a temporary rejection for an item that a later block may accept."""
+    return CheckResult(refused(reason, message, proposal_id))
+
+
+def _unknown_proposal(digest: str) -> CheckResult:
+    # §8: the rejection is temporary because a vote can arrive before its proposal.
+    return _defer(Reason.UNKNOWN_PROPOSAL, f"proposal {digest} is not in the audit log. It may not be committed yet")

@@ -1,11 +1,13 @@
-"""The part of a node's database that can be erased: the text and salt of evidence (PROTOCOL.md §16).
+"""The erasable part of a node's database: the text and salt of each proposal's evidence (PROTOCOL.md §16).
 
-``evidence`` has a row for each proposal whose disclosure this node holds or still has to fetch; the row is deleted when
-the disclosure is erased. ``disclosures`` has the bytes.
+A disclosure is the evidence text together with its salt. The `evidence` table has one row for each proposal whose
+disclosure the node has or still needs to fetch, and erasing the disclosure deletes that row. The `disclosures` table
+holds the bytes.
 
-They are two tables because of how SQLite deletes. With ``secure_delete`` it overwrites the space that a row frees, but
-when it rebalances a B-tree it leaves stale copies of the *moved* rows in the unused part of pages. So the rows of
-``disclosures`` never move: they are only appended, and erased by setting them to the empty string. Neither rebalances.
+The tables are separate because of how SQLite deletes data. With `secure_delete`, SQLite overwrites the space of a
+deleted row, but rebalancing a B-tree leaves stale copies of moved rows in unused parts of pages. Rows in `disclosures`
+therefore never move: they are only appended, and are erased by setting them to an empty value. Neither operation causes
+rebalancing.
 """
 
 from __future__ import annotations
@@ -29,15 +31,20 @@ CREATE TABLE disclosures (slot INTEGER PRIMARY KEY, line BLOB NOT NULL);
 """
 
 SCAN_ROWS: Final = 1024
+"""The maximum number of rows that one erasure step examines. Ordering is blocked during a step."""
 SCAN_BYTES: Final = 2 * 1024 * 1024
-"""Most rows that one step of erasing examines, and most bytes that it overwrites: ordering waits meanwhile."""
+"""The number of bytes to overwrite after which an erasure step ends. Ordering is blocked during a step."""
 
 
 class Disclosures:
-    """The disclosures of one store, by the number of their proposal.
+    """The evidence stored in a node's database, by proposal number.
 
-    `needed` is an SQL condition on ``proposals``: their evidence is kept whatever its age. Reads go through `guarded`,
-    and raise what `Store.guarded` does. The methods that write run inside the store's transaction.
+    Methods that write must run inside the store's transaction.
+
+    Args:
+        connection: The store's database connection.
+        guarded: `Store.guarded`, which wraps every read and translates its errors.
+        needed: An SQL condition on the `proposals` table that matches evidence to keep regardless of age.
     """
 
     def __init__(
@@ -48,45 +55,51 @@ class Disclosures:
         self._needed = f"EXISTS (SELECT 1 FROM proposals WHERE proposals.number = evidence.number AND ({needed}))"  # noqa: S608  # a constant
 
     def get(self, number: int) -> Disclosure | None:
-        """The disclosure of a proposal; None if it has none, or if it is erased or not fetched yet."""
+        """Return a proposal's evidence and salt, or None if the evidence is absent, erased or not fetched yet."""
         return next((decode(line, Disclosure) for line in self._lines("number", number)), None)
 
     def of_block(self, height: int) -> tuple[Raw, ...]:
-        """The disclosures held for the proposals that a block opened, in order, as canonical JSON."""
+        """Return the stored evidence of the proposals in a block as canonical JSON, in proposal order."""
         return tuple(map(Raw, self._lines("height", height)))
 
     def first_missing(self, above: int, cutoff_ms: int) -> tuple[int, bool] | None:
-        """The lowest height above `above` at which a disclosure is missing, and whether that one has expired (see
-        `expired`); None if none is missing.
+        """Find the lowest block above the height `above` that has missing evidence.
+
+        Returns:
+            The block's height and whether the missing evidence has expired (see `expired`), or None if no evidence is
+            missing.
         """
         query = (
             f"SELECT height, time_ms < ? AND NOT {self._needed} FROM evidence INDEXED BY missing "  # noqa: S608  # constants
             "WHERE slot IS NULL AND height > ? ORDER BY height LIMIT 1"
         )
-        return next(((height, bool(is_over)) for height, is_over in self._ask(query, cutoff_ms, above)), None)
+        return next(((height, bool(is_expired)) for height, is_expired in self._query(query, cutoff_ms, above)), None)
 
-    def found_in(self, block: Block) -> dict[int, bytes]:
-        """The missing disclosures among a block's attachments. They are recognised by their digests, so the block may
-        come from anybody.
+    def missing_in(self, block: Block) -> dict[int, bytes]:
+        """Return the attachments of a block that this node is missing, by proposal number.
+
+        Attachments are matched by digest, so the block may come from an untrusted source.
         """
-        missing = self._ask("SELECT number, digest FROM evidence WHERE slot IS NULL AND height = ?", block.height)
+        missing = self._query("SELECT number, digest FROM evidence WHERE slot IS NULL AND height = ?", block.height)
         lines = _by_digest(block) if missing else {}
         return {number: lines[digest] for number, digest in missing if digest in lines}
 
     def expired(self, after: int, cutoff_ms: int) -> tuple[list[int], int]:
-        """One step of the search for evidence that was proposed before `cutoff_ms` and is no longer needed.
+        """Run one step of the search for evidence that was proposed before `cutoff_ms` and is no longer needed.
 
-        Returns the proposal numbers found above `after`, and the `after` of the next step: 0 if this was the last.
+        Returns:
+            The matching proposal numbers above `after`, and the `after` value for the next step, which is 0 after the
+            last step.
         """
         query = (
             f"SELECT number, time_ms, {self._needed}, IFNULL(LENGTH(line), 0) "  # noqa: S608  # constants
             "FROM evidence LEFT JOIN disclosures USING (slot) WHERE number > ? ORDER BY number LIMIT ?"
         )
-        rows = self._ask(query, after, SCAN_ROWS)
+        rows = self._query(query, after, SCAN_ROWS)
         numbers = list[int]()
         size = 0
         for number, time_ms, is_needed, length in rows:
-            if time_ms >= cutoff_ms:  # block time only rises, so all later ones are younger
+            if time_ms >= cutoff_ms:  # Block time never decreases, so all later rows are newer.
                 return numbers, 0
             if not is_needed:
                 numbers.append(number)
@@ -96,31 +109,29 @@ class Disclosures:
         return numbers, rows[-1][0] if len(rows) == SCAN_ROWS else 0
 
     def add(self, block: Block, digests: Mapping[int, str]) -> None:
-        """Register the salted digests of a committed block, by proposal number. Attachments that match one are stored,
-        and all others dropped.
-        """
+        """Register the evidence digests of a committed block, and store the attachments that match a digest."""
         lines = _by_digest(block)
-        place = (block.height, block.header.time_ms)
+        position = (block.height, block.header.time_ms)
         slots = self._append({number: lines[digest] for number, digest in digests.items() if digest in lines})
-        rows = [(number, *place, digest, slots.get(number)) for number, digest in digests.items()]
+        rows = [(number, *position, digest, slots.get(number)) for number, digest in digests.items()]
         self._connection.executemany("INSERT INTO evidence VALUES (?, ?, ?, ?, ?)", rows)
 
     def fill(self, number: int, line: bytes) -> None:
-        """Store a disclosure that `found_in` returned, unless it is no longer missing."""
-        if self._ask("SELECT 1 FROM evidence WHERE number = ? AND slot IS NULL", number):
+        """Store evidence that `missing_in` returned, unless the evidence is no longer missing."""
+        if self._query("SELECT 1 FROM evidence WHERE number = ? AND slot IS NULL", number):
             self._connection.execute(
                 "UPDATE evidence SET slot = ? WHERE number = ?", (self._append({number: line})[number], number)
             )
 
     def erase(self, numbers: Sequence[int]) -> None:
-        """Overwrite the disclosures of these proposals, and stop looking for those that are missing."""
+        """Overwrite the evidence of the given proposals, and stop fetching any of it that is missing."""
         rows = [(number,) for number in numbers]
         slot = "(SELECT slot FROM evidence WHERE number = ?)"
         self._connection.executemany(f"UPDATE disclosures SET line = x'' WHERE slot = {slot}", rows)  # noqa: S608  # a constant
         self._connection.executemany("DELETE FROM evidence WHERE number = ?", rows)
 
     def _append(self, lines: Mapping[int, bytes]) -> dict[int, int]:
-        """Store disclosures, and return their slots, both by proposal number."""
+        """Store disclosures and return their slots, by proposal number."""
         [(first,)] = self._connection.execute("SELECT IFNULL(MAX(slot), 0) + 1 FROM disclosures")
         self._connection.executemany("INSERT INTO disclosures VALUES (?, ?)", enumerate(lines.values(), first))
         return {number: slot for slot, number in enumerate(lines, first)}
@@ -135,16 +146,16 @@ class Disclosures:
         )
         return lines
 
-    def _ask(self, query: str, *values: int) -> list[tuple[Any, ...]]:
+    def _query(self, query: str, *values: int) -> list[tuple[Any, ...]]:
         rows: list[tuple[Any, ...]] = self._guarded(lambda: self._connection.execute(query, values).fetchall())
         return rows
 
 
 def _checked(number: int, digest: str, line: bytes) -> bytes:
     if sha256(line).hexdigest() != digest:
-        raise ValueError(f"the evidence of proposal {number} is not what its proposer has signed")
+        raise ValueError(f"the evidence of proposal {number} does not match the digest that the proposer signed")
     return line
 
 
 def _by_digest(block: Block) -> dict[str, bytes]:
-    return {sha256(one.line).hexdigest(): one.line for one in block.attachments}
+    return {sha256(attachment.line).hexdigest(): attachment.line for attachment in block.attachments}

@@ -1,6 +1,6 @@
-"""Proofs, made when somebody asks for them: the certificate of a decision, and the export of the whole record.
+"""Builds decision certificates, verdict root proofs and audit log exports from a node's database.
 
-What each part proves is described where it is checked: `replication.verify`.
+`replication.verify` describes what each part of a proof establishes.
 """
 
 from __future__ import annotations
@@ -8,20 +8,29 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from replication._util.codec import decode, encode
-from replication.schema.records import Cast, Disclosure, Equivocation, InclusionProof, SignedBallot, Tally, Vote
-from replication.storage.database import Store, path_of
-from replication.verify import DecisionCertificate, EpochProof
+from replication.schema.records import (
+    CommittedBallot,
+    Disclosure,
+    Equivocation,
+    InclusionProof,
+    SignedBallot,
+    Tally,
+    Vote,
+)
+from replication.storage.database import Store, merkle_path
+from replication.verify.certificate import DecisionCertificate
+from replication.verify.epochs import EpochProof
 from replication.verify.export import Export, ExportedBlock
 from replication.verify.permits import RootProof
 
 
 def decision_certificate(store: Store, number: int) -> bytes | None:
-    """The certificate of a proposal's decision as one line, with its newline; None for an unknown or open one."""
+    """Return a proposal's decision certificate as one line of JSON, or None if the proposal is unknown or open."""
     row = store.row(number)
     if row is None or row.tally is None:
         return None
     tally = store.data(row.tally, Tally)
-    height, place = store.locate(row.tally)
+    height, index = store.locate(row.tally)
     block, commit = store.block(height)
     if commit is None:
         return None
@@ -30,43 +39,46 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
         cluster=store.genesis.cluster,
         commit=commit,
         tally=store.entry(row.tally),
-        index=place,
+        index=index,
         size=len(entries),
-        path=path_of(entries, place),
+        path=merkle_path(entries, index),
         proposal=store.data(row.entry, InclusionProof),
-        votes=tuple(_vote(store.data(vote.entry, Cast).ballot, tally.proposal) for vote in tally.votes.values()),
-        evidence=tuple(store.data(sequence, Equivocation) for sequence in tally.excluded.values()),
-        epochs=tuple(links(store, block.header.epoch)),
+        votes=tuple(
+            _vote(store.data(vote.entry, CommittedBallot).ballot, tally.proposal) for vote in tally.votes.values()
+        ),
+        equivocations=tuple(store.data(sequence, Equivocation) for sequence in tally.excluded.values()),
+        epochs=tuple(epoch_proofs(store, block.header.epoch)),
         disclosure=store.disclosures.get(number),
         approvals=tuple(store.approval_of(tally.approvals[name].entry) for name in sorted(tally.approvals)),
     )
     return encode(certificate) + b"\n"
 
 
-def links(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProof]:
-    """The proofs of all changes of voters or rules, from epoch `first` up to the beginning of `epoch`."""
-    return (decode(link, EpochProof) for link in store.links(first, epoch))
+def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProof]:
+    """Return the proofs of all epoch changes from epoch `first` to the start of `epoch`."""
+    return (decode(link, EpochProof) for link in store.epoch_proofs(first, epoch))
 
 
 def root_proof(store: Store, sequence: int) -> RootProof | None:
-    """The proof that the entry with a root of answers is on record; None while this node lacks its block."""
+    """Return the proof that a verdict root is in the audit log, or None if this node does not have its block yet."""
     if sequence >= store.state.size:
         return None
-    height, place = store.locate(sequence)
+    height, index = store.locate(sequence)
     commit = store.block(height)[1]
     entries = store.entries_of(height)
     if commit is None:
         return None
-    return RootProof(commit, entries[place], place, len(entries), path_of(entries, place))
+    return RootProof(commit, entries[index], index, len(entries), merkle_path(entries, index))
 
 
 def export_lines(store: Store, first: int, last: int, end: int) -> Iterator[bytes]:
-    """The lines for blocks `first` to `last` of an export that ends at height `end`, with its opening line if `first`
-    is 0. A growing record can so be exported in parts.
+    """Yield the lines for blocks `first` to `last` of an audit log export that ends at height `end`.
+
+    The header line is included if `first` is 0. This lets a caller export a growing audit log in parts.
     """
     if first == 0:
-        top = store.block(end)[0].header
-        yield encode(Export(top.cluster, end, top.size, top.head)) + b"\n"
+        last_header = store.block(end)[0].header
+        yield encode(Export(last_header.cluster, end, last_header.size, last_header.head)) + b"\n"
     for height in range(first, last + 1):
         block, commit = store.block(height)
         header = block.header if commit is None else None
@@ -75,4 +87,4 @@ def export_lines(store: Store, first: int, last: int, end: int) -> Iterator[byte
 
 
 def _vote(ballot: SignedBallot, digest: str) -> InclusionProof[Vote]:
-    return ballot.excerpt(next(place for place, vote in enumerate(ballot.votes) if vote.proposal == digest))
+    return ballot.inclusion_proof(next(index for index, vote in enumerate(ballot.votes) if vote.proposal == digest))

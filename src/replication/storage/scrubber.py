@@ -1,7 +1,7 @@
-"""The background check of a node's whole database: hashes, certificates, indexes and evidence, block by block.
+"""Background verification of a node's whole database: hashes, commit certificates, indexes and evidence.
 
-It finds damage in the part that a start does not read. On purpose it derives the indexes from the entries itself, and
-not from `rulebook.Effects` as the store does.
+The scrubber finds corruption in the data that startup does not read. It derives the expected indexes directly from the
+audit entries, so that it stays independent of `ledger.state.Effects`, which the store uses.
 """
 
 from __future__ import annotations
@@ -13,55 +13,69 @@ from replication._util.codec import encode
 from replication.ledger.apply import apply_entry, follow
 from replication.ledger.state import EmptyHistory, State
 from replication.ordering.messages import check_certificate
-from replication.schema.records import Cast, Commit, Entry, InclusionProof, Receipt, SaltedDigest, Signed, Tally
-from replication.storage.database import NEEDS_EVIDENCE, Row, Store, founding_entry, founding_header, link_of
+from replication.schema.records import (
+    Commit,
+    CommittedBallot,
+    Entry,
+    InclusionProof,
+    Receipt,
+    SaltedDigest,
+    Signed,
+    Tally,
+    TallyCause,
+)
+from replication.storage.database import NEEDS_EVIDENCE, Row, Store, epoch_proof, genesis_entry, genesis_header
 
 
-def audit(store: Store) -> Iterator[int]:
-    """Check one block for each step, and yield its height. The record may grow between steps.
+def scrub(store: Store) -> Iterator[int]:
+    """Verify the database one block at a time, and yield the height of each verified block.
 
-    Raises StoreDamagedError, after which the store refuses all use.
+    The audit log may grow between steps.
+
+    Raises:
+        StoreDamagedError: The database is corrupt. The store then rejects all further use.
     """
-    auditor = _Auditor(store)
-    while auditor.height < store.last_height():
-        store.guarded(auditor.next_block)
-        if auditor.height == store.last_height():
-            store.guarded(auditor.finish)
-        yield auditor.height
+    scrubber = _Scrubber(store)
+    while scrubber.height < store.last_height():
+        store.guarded(scrubber.next_block)
+        if scrubber.height == store.last_height():
+            store.guarded(scrubber.finish)
+        yield scrubber.height
 
 
-class _Auditor:
+class _Scrubber:
     def __init__(self, store: Store) -> None:
         self.height = 0
         self._store = store
         self._state = State(store.genesis, EmptyHistory(), store.genesis.epoch)
-        apply_entry(self._state, founding_entry(store.genesis))
-        self._parent = founding_header(store.genesis).hash
+        apply_entry(self._state, genesis_entry(store.genesis))
+        self._parent = genesis_header(store.genesis).hash
         self._rows = Counter[str]()
 
     def next_block(self) -> None:
-        """Check the next block, and what the indexes say of it."""
+        """Verify the next block and its index rows."""
         store = self._store
         height = self.height + 1
         block, certificate = store.block(height)
         header = block.header
         entries = store.entries_of(height)
         draft = follow(self._state, header, entries)
-        if store.ask("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
-            raise ValueError(f"block {height} is not found by its first entry")
+        if store.query("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
+            raise ValueError(f"block {height} is indexed under the wrong first audit entry")
         if (header.height, header.parent) != (height, self._parent) or not block.is_whole:
-            raise ValueError(f"block {height} is not what its header says")
+            raise ValueError(f"block {height} does not match its header")
         if certificate is None or not isinstance(certificate.record, Commit) or certificate.record.header != header:
-            raise ValueError(f"block {height} has the certificate of another block")
+            raise ValueError(f"the commit certificate stored with block {height} belongs to another block")
         check_certificate(certificate, Commit, store.genesis.cluster, self._state.epoch)
         if draft.epoch.digest != self._state.epoch.digest:
             self._rows["epochs"] += 1
-            if store.links(header.epoch, header.epoch + 1) != [encode(link_of(certificate, entries))]:
-                raise ValueError(f"the proof of the end of epoch {header.epoch} is not what block {height} gives")
+            if store.epoch_proofs(header.epoch, header.epoch + 1) != [encode(epoch_proof(certificate, entries))]:
+                raise ValueError(f"the stored proof for the end of epoch {header.epoch} does not match block {height}")
         for entry in entries:
             self._check_index(entry, draft)
-        for key, _ in draft.listing.changes_since(self._state.listing):  # all at once would hold up the node
-            store.check_listed(key)
+        # Check only the changed items, because checking the whole status list would stall the node.
+        for key, _ in draft.status_list.changes_since(self._state.status_list):
+            store.check_status_list_row(key)
         self.height = height
         self._state = draft
         self._parent = header.hash
@@ -73,57 +87,59 @@ class _Auditor:
         if isinstance(data, InclusionProof):
             self._rows["proposals"] += 1
             proposal = data.item
-            found = store.ask(
+            rows = store.query(
                 "SELECT digest, request_id, action, target, entry FROM proposals WHERE number = ?",
                 self._rows["proposals"],
             )
-            is_good = found == [(proposal.digest, proposal.request_id, proposal.action, proposal.target, sequence)]
+            is_consistent = rows == [(proposal.digest, proposal.request_id, proposal.action, proposal.target, sequence)]
             if isinstance(proposal.evidence, SaltedDigest):
                 self._check_disclosure(self._rows["proposals"], proposal.evidence, draft)
         elif isinstance(data, Tally):
             row = self._row(data.proposal)
-            status = ("expired",) if data.cause == "expired" else ("decided", "executed")
-            is_good = (row.tally, row.decision) == (sequence, data.decision) and row.status in status
+            status = ("expired",) if data.cause == TallyCause.EXPIRED else ("decided", "executed")
+            is_consistent = (row.tally, row.decision) == (sequence, data.decision) and row.status in status
         elif isinstance(data, Signed) and isinstance(data.record, Receipt):
-            is_done = data.record.outcome == "succeeded"
+            succeeded = data.record.outcome == "succeeded"
             row = self._row(data.record.proposal)
-            is_good = sequence in row.reports and (row.status == "executed" or not is_done)
+            is_consistent = sequence in row.reports and (row.status == "executed" or not succeeded)
             self._rows["reports"] += 1
-        elif isinstance(data, Cast):
+        elif isinstance(data, CommittedBallot):
             self._rows["ballots"] += 1
-            is_good = bool(store.ask("SELECT 1 FROM ballots WHERE voter = ? AND entry = ?", entry.actor_id, sequence))
+            is_consistent = bool(
+                store.query("SELECT 1 FROM ballots WHERE voter = ? AND entry = ?", entry.actor_id, sequence)
+            )
         else:
-            is_good = True
-        if not is_good:
-            raise ValueError(f"an index is not what entry {sequence} says")
+            is_consistent = True
+        if not is_consistent:
+            raise ValueError(f"an index does not match audit entry {sequence}")
 
     def _check_disclosure(self, number: int, salted: SaltedDigest, draft: State) -> None:
-        """Evidence is registered as its block says, and intact; or it is erased, and nobody needs it."""
+        """Check that a proposal's evidence either matches its block or was erased after it stopped being needed."""
         store = self._store
-        found = store.ask("SELECT height, time_ms, digest FROM evidence WHERE number = ?", number)
-        is_needed = store.ask(f"SELECT 1 FROM proposals WHERE number = ? AND ({NEEDS_EVIDENCE})", number)  # noqa: S608  # a constant
-        if (found or is_needed) and found != [(draft.height, draft.time_ms, salted.digest)]:
-            raise ValueError(f"the evidence of proposal {number} is not registered as its block says")
-        store.disclosures.get(number)  # checks the digest
+        rows = store.query("SELECT height, time_ms, digest FROM evidence WHERE number = ?", number)
+        is_needed = store.query(f"SELECT 1 FROM proposals WHERE number = ? AND ({NEEDS_EVIDENCE})", number)  # noqa: S608  # a constant
+        if (rows or is_needed) and rows != [(draft.height, draft.time_ms, salted.digest)]:
+            raise ValueError(f"the evidence row of proposal {number} does not match its block")
+        store.disclosures.get(number)  # Reading the evidence verifies its digest.
 
     def _row(self, digest: str) -> Row:
-        found = self._store.ask("SELECT number FROM proposals WHERE digest = ?", digest)
-        row = self._store.row(found[0][0]) if found else None
+        rows = self._store.query("SELECT number FROM proposals WHERE digest = ?", digest)
+        row = self._store.row(rows[0][0]) if rows else None
         if row is None:
-            raise ValueError(f"proposal {digest} is missing in the index")
+            raise ValueError(f"proposal {digest} is missing from the index")
         return row
 
     def finish(self) -> None:
-        """Check that the indexes hold nothing else."""
+        """Check that the genesis entry is intact and that the indexes contain no extra rows."""
         store = self._store
-        if store.entries_of(0) != [founding_entry(store.genesis)]:
-            raise ValueError("the record has lost the founding of the cluster")
-        self._rows["listed"] = sum(bucket.count for bucket in self._state.listing.buckets)
-        for table in ("proposals", "listed", "ballots", "epochs"):
-            if store.ask(f"SELECT COUNT(*) FROM {table}") != [(self._rows[table],)]:  # noqa: S608  # names from the line above
-                raise ValueError(f"there are rows in {table} that no entry has made, or too few")
-        reported = store.ask(
+        if store.entries_of(0) != [genesis_entry(store.genesis)]:
+            raise ValueError("the genesis entry is missing from the audit log or was modified")
+        self._rows["status_list"] = sum(bucket.count for bucket in self._state.status_list.buckets)
+        for table in ("proposals", "status_list", "ballots", "epochs"):
+            if store.query(f"SELECT COUNT(*) FROM {table}") != [(self._rows[table],)]:  # noqa: S608  # names from the line above
+                raise ValueError(f"the number of rows in table {table} does not match the audit log")
+        reported = store.query(
             "SELECT TOTAL(LENGTH(reports) - LENGTH(REPLACE(reports, ' ', '')) + (reports <> '')) FROM proposals"
         )
         if reported != [(self._rows["reports"],)]:
-            raise ValueError("the index says otherwise than the record what was carried out")
+            raise ValueError("the receipts in the proposal index do not match the audit log")

@@ -1,4 +1,4 @@
-"""The files of the list (`verify.listing`), made from a node's state when somebody asks for them."""
+"""Builds the files of the signed status list on demand from a node's state. See `verify.status_list` for the format."""
 
 from __future__ import annotations
 
@@ -11,26 +11,36 @@ from replication.ledger.state import State
 from replication.schema.records import HeadAttestation, QuorumCertificate
 from replication.schema.status_list import Bucket
 from replication.storage.database import Store
-from replication.storage.proofs import links
-from replication.verify.epochs import Epochs
+from replication.storage.proofs import epoch_proofs
+from replication.verify.epochs import EpochsFile
 from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListHead, file_name
 
 EARLIER_FILES: Final = 1792
-"""Files that are kept beside the newest buckets: a follower fetches a list while the next ones are decided."""
+"""The number of older files kept in addition to the current buckets.
+
+A client may still be downloading one version of the status list while newer versions are committed.
+"""
 
 
-def list_time_ms(state: State, fresh: QuorumCertificate[HeadAttestation] | None) -> int:
-    """Return the latest time at which a quorum has signed that the status list of `state` was current; 0 for none."""
-    return max(state.time_ms if state.height else 0, 0 if fresh is None else fresh.record.time_ms)
+def status_list_time_ms(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> int:
+    """Return the latest time at which a quorum attested that the status list of `state` was current, or 0."""
+    return max(state.time_ms if state.height else 0, 0 if attestation is None else attestation.record.time_ms)
 
 
-def list_version(state: State, fresh: QuorumCertificate[HeadAttestation] | None) -> tuple[str, int, int]:
-    """Changes when followers need another head: for another list or epoch, and once an interval; not for each block."""
-    return state.listing.root, state.epoch.number, list_time_ms(state, fresh) // state.epoch.rules.fresh_interval_ms
+def status_list_version(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> tuple[str, int, int]:
+    """Return a value that changes whenever clients need a new head file for the status list.
+
+    The value changes with the status list, with the epoch, and once per attestation interval, but not with every block.
+    """
+    return (
+        state.status_list.root,
+        state.epoch.number,
+        status_list_time_ms(state, attestation) // state.epoch.rules.attestation_interval_ms,
+    )
 
 
 class StatusListFiles:
-    """The files that one node gives."""
+    """A cache of the status list files that one node serves."""
 
     def __init__(self) -> None:
         self._version: object = None
@@ -38,34 +48,34 @@ class StatusListFiles:
         self._epochs = -1, b""
         self._files: OrderedDict[str, bytes | Bucket | tuple[str, ...]] = OrderedDict()
 
-    def read(self, store: Store, fresh: QuorumCertificate[HeadAttestation] | None, name: str) -> bytes | None:
-        """The file with this name, if there is one. `fresh` is about the store's last block."""
+    def read(self, store: Store, attestation: QuorumCertificate[HeadAttestation] | None, name: str) -> bytes | None:
+        """Return the status list file with the given name, or None. `attestation` must be for the last block."""
         if name == HEAD_FILE:
-            if (version := list_version(store.state, fresh)) != self._version:
-                self._version, self._head = version, self._new_head(store, fresh)
+            if (version := status_list_version(store.state, attestation)) != self._version:
+                self._version, self._head = version, self._new_head(store, attestation)
             return self._head
-        if (named := IMMUTABLE_FILE.fullmatch(name)) and named[1] == "restriction":
-            return store.restriction(named[2])
-        found = self._files.get(name)
-        if isinstance(found, Bucket):
-            return found.text
-        return encode(found) if isinstance(found, tuple) else found
+        if (match := IMMUTABLE_FILE.fullmatch(name)) and match[1] == "restriction":
+            return store.restriction(match[2])
+        content = self._files.get(name)
+        if isinstance(content, Bucket):
+            return content.text
+        return encode(content) if isinstance(content, tuple) else content
 
-    def _new_head(self, store: Store, fresh: QuorumCertificate[HeadAttestation] | None) -> bytes:
-        listing = store.state.listing
+    def _new_head(self, store: Store, attestation: QuorumCertificate[HeadAttestation] | None) -> bytes:
+        status_list = store.state.status_list
         epoch = store.state.epoch.number
         if self._epochs[0] != epoch:
-            self._epochs = epoch, encode(Epochs(store.genesis.cluster, tuple(links(store, epoch)))) + b"\n"
-        head = StatusListHead(sha256(self._epochs[1]).hexdigest(), store.head()[1], fresh)
-        self._offer(file_name("epochs", head.epochs), self._epochs[1])
-        self._offer(file_name("digests", listing.root), listing.digests)
-        buckets = list(listing.walk())
+            self._epochs = epoch, encode(EpochsFile(store.genesis.cluster, tuple(epoch_proofs(store, epoch)))) + b"\n"
+        head = StatusListHead(sha256(self._epochs[1]).hexdigest(), store.head()[1], attestation)
+        self._publish(file_name("epochs", head.epochs), self._epochs[1])
+        self._publish(file_name("digests", status_list.root), status_list.digests)
+        buckets = list(status_list.walk())
         for bucket in buckets:
-            self._offer(file_name("bucket", bucket.digest), bucket)
+            self._publish(file_name("bucket", bucket.digest), bucket)
         while len(self._files) > len(buckets) + EARLIER_FILES:
             self._files.popitem(last=False)
         return encode(head)
 
-    def _offer(self, name: str, content: bytes | Bucket | tuple[str, ...]) -> None:
+    def _publish(self, name: str, content: bytes | Bucket | tuple[str, ...]) -> None:
         self._files[name] = content
         self._files.move_to_end(name)

@@ -1,4 +1,4 @@
-"""The commands for executors in deploy/examples: they report success only when the effect is there."""
+"""Tests that the example executor commands in `deploy/examples` report success only after verifying the effect."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from tests.support.http_service import http_service
 
 EXAMPLES = Path(__file__).parents[3] / "deploy" / "examples" / "executors"
 
-Answer = Callable[[str, str, bytes, str], Any]
-"""What a server says to method, path, body and `Authorization`; None is 404."""
+Responder = Callable[[str, str, bytes, str], Any]
+"""A function from method, path, body and `Authorization` header to a JSON response. None means status 404."""
 
 
 @pytest.fixture
-def serve() -> Iterator[Callable[[Answer], str]]:
-    """Starts servers on loopback; the address of each."""
+def serve() -> Iterator[Callable[[Responder], str]]:
+    """Provide a function that starts a loopback HTTP server and returns its URL."""
     with ExitStack() as stack:
 
-        def start(answer: Answer) -> str:
+        def start(answer: Responder) -> str:
             def respond(method: str, path: str, body: bytes, headers: Mapping[str, str]) -> tuple[int, bytes]:
-                said = answer(method, path, body, headers["Authorization"])
-                return 404 if said is None else 200, json.dumps(said).encode()
+                response = answer(method, path, body, headers["Authorization"])
+                return 404 if response is None else 200, json.dumps(response).encode()
 
             return f"http://127.0.0.1:{stack.enter_context(http_service(respond))}"
 
         yield start
 
 
-def carry_out(script: str, action: str, target: str, environment: dict[str, str]) -> tuple[int, str]:
-    """Exit code and output of a command for one decision."""
-    done = subprocess.run(
+def run_example(script: str, action: str, target: str, environment: dict[str, str]) -> tuple[int, str]:
+    """Run an example command for one decision, and return its exit code and output."""
+    process = subprocess.run(
         [sys.executable, EXAMPLES / script],
         input=json.dumps({"action": action, "target": target}),
         env=environment,
@@ -47,58 +47,60 @@ def carry_out(script: str, action: str, target: str, environment: dict[str, str]
         stderr=subprocess.STDOUT,
         check=False,
     )
-    return done.returncode, done.stdout.strip()
+    return process.returncode, process.stdout.strip()
 
 
 class Kubernetes:
-    """As much of the API as the command needs: Deployments, their pods, and policies."""
+    """A fake Kubernetes API with the Deployments, pods and network policies that the example command uses."""
 
     def __init__(self) -> None:
         self.replicas = {"agent-7": 2, "agent-8": 1}
         self.policies: dict[str, Any] = {}
         self.annotations = {"helper": {"agent-consensus/agent": "agent-7/helper"}}
         self.is_stuck = False
-        """Pods do not end."""
+        """Whether scaling a Deployment leaves its pods running."""
 
     def pods(self) -> list[dict[str, Any]]:
-        found = [name for name, count in self.replicas.items() for _ in range(count)]
-        return [{"metadata": {"labels": {"app": name, "pod-template-hash": "x"}}} for name in found]
+        names = [name for name, count in self.replicas.items() for _ in range(count)]
+        return [{"metadata": {"labels": {"app": name, "pod-template-hash": "x"}}} for name in names]
 
     def answer(self, method: str, path: str, body: bytes, authorization: str) -> Any:
         assert authorization == "Bearer secret"
-        where, _, name = path.partition("/namespaces/agents/")[2].partition("/")
-        said = json.loads(body) if body else {}
-        if where == "pods":
+        resource, _, name = path.partition("/namespaces/agents/")[2].partition("/")
+        payload = json.loads(body) if body else {}
+        if resource == "pods":
             return {"items": self.pods()}
-        if where == "deployments":
+        if resource == "deployments":
             if method == "PATCH":
                 assert name.endswith("/scale")
                 if not self.is_stuck:
-                    self.replicas[name.removesuffix("/scale")] = said["spec"]["replicas"]
+                    self.replicas[name.removesuffix("/scale")] = payload["spec"]["replicas"]
                 return {}
             items = {
-                each: {
-                    "metadata": {"name": each, "annotations": self.annotations.get(each, {})},
-                    "spec": {"replicas": count, "selector": {"matchLabels": {"app": each}}},
+                deployment: {
+                    "metadata": {"name": deployment, "annotations": self.annotations.get(deployment, {})},
+                    "spec": {"replicas": count, "selector": {"matchLabels": {"app": deployment}}},
                 }
-                for each, count in self.replicas.items()
+                for deployment, count in self.replicas.items()
             }
             return items.get(name) if name else {"items": list(items.values())}
-        assert where == "networkpolicies"
+        assert resource == "networkpolicies"
         if method == "DELETE":
             return self.policies.pop(name, None)
         if method == "POST" or (method == "PUT" and name in self.policies):
-            self.policies[said["metadata"]["name"]] = said
+            self.policies[payload["metadata"]["name"]] = payload
         return self.policies.get(name) if name else {"items": list(self.policies.values())}
 
 
-def test_kubernetes(serve: Callable[[Answer], str], tmp_path: Path) -> None:
+def test_kubernetes_example_reports_success_only_after_verifying_effect(
+    serve: Callable[[Responder], str], tmp_path: Path
+) -> None:
     (tmp_path / "token").write_text("secret\n")
     cluster = Kubernetes()
     environment = {"KUBERNETES_API": serve(cluster.answer), "SERVICE_ACCOUNT": str(tmp_path), "SECONDS_FOR_PODS": "0.5"}
 
     def act(action: str, target: str) -> tuple[int, str]:
-        return carry_out("kubernetes.py", action, target, environment)
+        return run_example("kubernetes.py", action, target, environment)
 
     assert act("isolate", "agent-7") == (0, "isolate: done and checked")
     (policy,) = cluster.policies.values()
@@ -106,8 +108,8 @@ def test_kubernetes(serve: Callable[[Answer], str], tmp_path: Path) -> None:
         "podSelector": {"matchLabels": {"app": "agent-7"}},
         "policyTypes": ["Ingress", "Egress"],
     }
-    everybody = {"metadata": {"name": "dns"}, "spec": {"podSelector": {}, "egress": [{}]}}
-    cluster.policies["dns"] = everybody
+    allow_all = {"metadata": {"name": "dns"}, "spec": {"podSelector": {}, "egress": [{}]}}
+    cluster.policies["dns"] = allow_all
     assert act("isolate", "agent-7") == (75, "agent-7 is cut off but for what dns allows")
     assert act("reconnect", "agent-7")[0] == 0
     assert list(cluster.policies) == ["dns"]
@@ -137,18 +139,20 @@ def test_kubernetes(serve: Callable[[Answer], str], tmp_path: Path) -> None:
     assert act("terminate", "agent-7")[0] == 1
 
 
-def test_tokens(serve: Callable[[Answer], str], tmp_path: Path) -> None:
-    good = {"token-7", "token-7-helper", "token-8"}
-    lost: set[str] = set()
-    """Said to be revoked, and are not."""
+def test_token_example_reports_success_only_after_verifying_revocation(
+    serve: Callable[[Responder], str], tmp_path: Path
+) -> None:
+    active = {"token-7", "token-7-helper", "token-8"}
+    ignored: set[str] = set()
+    """The tokens for which the provider accepts a revocation but does not apply it."""
 
     def answer(method: str, path: str, body: bytes, authorization: str) -> Any:
         assert (method, authorization) == ("POST", "Basic ZmVuY2U6c2VjcmV0")
         (token,) = parse_qs(body.decode())["token"]
         if path == "/revoke":
-            good.difference_update({token} - lost)
+            active.difference_update({token} - ignored)
             return {}
-        return {"active": token in good}
+        return {"active": token in active}
 
     tokens = tmp_path / "tokens"
     tokens.mkdir()
@@ -166,26 +170,26 @@ def test_tokens(serve: Callable[[Answer], str], tmp_path: Path) -> None:
     }
 
     def act(target: str) -> tuple[int, str]:
-        return carry_out("revoke_token.py", "terminate", target, environment)
+        return run_example("revoke_token.py", "terminate", target, environment)
 
     assert act("agent-7") == (0, "revoked and checked")
-    assert good == {"token-8"}
+    assert active == {"token-8"}
     assert act("agent") == (1, "there is no token of agent")
     assert act("../secret") == (1, "there is no token of ../secret")
-    lost.add("token-8")
+    ignored.add("token-8")
     assert act("agent-8") == (1, "still good: agent-8")
     assert act("*") == (75, "still good: agent-8")
-    lost.clear()
+    ignored.clear()
     assert act("*") == (0, "revoked and checked")
 
 
-def test_a_process_that_has_lost_its_enforcer_is_not_reported_as_ended() -> None:
+def test_supervised_example_with_unsupervised_process_reports_failure() -> None:
     crew = f"crew-{os.getpid()}"
 
     def act(target: str) -> tuple[int, str]:
-        return carry_out("supervised.py", "terminate", target, {"SECONDS_FOR_PROCESSES": "0"})
+        return run_example("supervised.py", "terminate", target, {"SECONDS_FOR_PROCESSES": "0"})
 
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={"ACP_AGENT": f"{crew}/helper"}) as stray:
         assert act(crew) == (1, f"not ended: process {stray.pid}")
         assert act(f"{crew}/help")[0] in (0, 75)
-    assert act(crew)[0] in (0, 75), "75 where this user cannot see all processes"
+    assert act(crew)[0] in (0, 75), "the exit code is 75 if this user cannot see all processes"

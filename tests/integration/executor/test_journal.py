@@ -1,156 +1,208 @@
-"""What an executor remembers across crashes."""
+"""Tests that the executor's journal survives crashes, detects damage and excludes other executors."""
 
 from __future__ import annotations
 
-import os
+import shutil
+import sqlite3
+import stat
+import subprocess
+import sys
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
+from random import Random
+from typing import Any
 
 import pytest
+from tests.support.powercut import Platter, Recorder, library, recording
 
 from replication.api.messages import ExecutionOutcome
 from replication.errors import StorageError
-from replication.executor.journal import ActionLog, ActionLogError, Attempt
+from replication.executor.journal import Attempt, Journal, JournalError
 
-ONE = "11" * 32
-TWO = "22" * 32
-DONE = ExecutionOutcome.SUCCEEDED
+FIRST = "11" * 32
+SECOND = "22" * 32
+SUCCEEDED = ExecutionOutcome.SUCCEEDED
 FAILED = ExecutionOutcome.FAILED
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    return tmp_path / "executor" / "actions.log"
+    return tmp_path / "executor" / "journal.db"
 
 
-def test_attempts_outlive_the_process(path: Path) -> None:
-    with ActionLog(path) as log:
-        log.begin(ONE)
-        log.end(ONE, FAILED, "no", 5)
-        log.delivered(ONE)
-        log.begin(ONE)
-        log.end(ONE, DONE, "yes", 7)
-        attempt = log.attempts(ONE)[-1]
+def add_attempt(journal: Journal, digest: str, outcome: ExecutionOutcome, detail: str, ended_ms: int) -> None:
+    """Record one complete attempt."""
+    journal.start_attempt(digest)
+    journal.finish_attempt(digest, outcome, detail, ended_ms)
+
+
+def test_journal_after_reopening_returns_earlier_attempts(path: Path) -> None:
+    with Journal(path) as journal:
+        add_attempt(journal, FIRST, FAILED, "no", 5)
+        journal.mark_delivered(FIRST)
+        add_attempt(journal, FIRST, SUCCEEDED, "yes", 7)
+        attempt = journal.attempts(FIRST)[-1]
         assert attempt.is_undelivered
-    with ActionLog(path) as log:
-        assert log.attempts(ONE) == (Attempt(FAILED, "no", 5, is_delivered=True), attempt)
-        assert log.attempts(TWO) == ()
+    with Journal(path) as journal:
+        assert journal.attempts(FIRST) == (Attempt(FAILED, "no", 5, is_delivered=True), attempt)
+        assert journal.attempts(SECOND) == ()
 
 
-def test_what_is_over_is_forgotten(path: Path) -> None:
-    with ActionLog(path) as log:
-        for digest in (ONE, TWO):
-            log.begin(digest)
-            log.end(digest, DONE, "x" * 1000, 5)
-        log.delivered(ONE)
-        assert log.attempts(ONE) == ()
-    long = path.stat().st_size
-    with ActionLog(path) as log:
-        assert [len(log.attempts(digest)) for digest in (ONE, TWO)] == [0, 1]
-    assert path.stat().st_size < long - 1000
+def test_journal_after_delivered_success_deletes_attempts_and_shrinks(path: Path) -> None:
+    with Journal(path) as journal:
+        add_attempt(journal, FIRST, FAILED, "no", 4)
+        for digest in (FIRST, SECOND):
+            add_attempt(journal, digest, SUCCEEDED, "x" * 20_000, 5)
+        size = path.stat().st_size
+        journal.mark_delivered(FIRST)
+        assert journal.attempts(FIRST) == ()
+    with Journal(path) as journal:
+        assert [len(journal.attempts(digest)) for digest in (FIRST, SECOND)] == [0, 1]
+    assert path.stat().st_size < size - 10_000
 
 
-def test_an_attempt_that_a_crash_ended_does_not_count(path: Path) -> None:
-    with ActionLog(path) as log:
-        log.begin(ONE)
-        assert log.attempts(ONE) == ()
-    with ActionLog(path) as log:
-        assert log.attempts(ONE) == ()
+def test_journal_with_unfinished_attempt_does_not_count_it(path: Path) -> None:
+    with Journal(path) as journal:
+        journal.start_attempt(FIRST)
+        assert journal.attempts(FIRST) == ()
+    with Journal(path) as journal:
+        assert journal.attempts(FIRST) == ()
 
 
-def test_attempts_that_are_to_be_made_again_do_not_count(path: Path) -> None:
-    with ActionLog(path) as log:
-        for digest in (ONE, TWO):
-            log.begin(digest)
-            log.end(digest, FAILED, "no", 5)
-            log.delivered(digest)
-        log.again(ONE)
-        assert log.attempts(ONE) == ()
-    with ActionLog(path) as log:
-        assert (log.attempts(ONE), len(log.attempts(TWO))) == ((), 1)
-        log.begin(ONE)
-        log.end(ONE, DONE, "yes", 7)
-    with ActionLog(path) as log:
-        assert [attempt.outcome for attempt in log.attempts(ONE)] == [DONE]
+def test_journal_reset_deletes_attempts_of_only_that_decision(path: Path) -> None:
+    with Journal(path) as journal:
+        for digest in (FIRST, SECOND):
+            add_attempt(journal, digest, FAILED, "no", 5)
+            journal.mark_delivered(digest)
+        journal.reset(FIRST)
+        assert journal.attempts(FIRST) == ()
+    with Journal(path) as journal:
+        assert (journal.attempts(FIRST), len(journal.attempts(SECOND))) == ((), 1)
+        add_attempt(journal, FIRST, SUCCEEDED, "yes", 7)
+    with Journal(path) as journal:
+        assert [attempt.outcome for attempt in journal.attempts(FIRST)] == [SUCCEEDED]
 
 
-def test_receipts_that_have_yet_to_be_delivered(path: Path) -> None:
-    with ActionLog(path) as log:
-        for digest in (ONE, TWO):
-            log.begin(digest)
-            log.end(digest, DONE, "yes", 7)
-        attempt = log.attempts(ONE)[-1]
-        log.delivered(TWO)
-        assert log.undelivered() == [(ONE, attempt)]
-    with ActionLog(path) as log:
-        assert log.undelivered() == [(ONE, attempt)]
-        log.begin(ONE)
-        assert log.undelivered() == [], "the last attempt is what counts"
+def test_journal_lists_only_latest_attempts_as_undelivered(path: Path) -> None:
+    with Journal(path) as journal:
+        for digest in (FIRST, SECOND):
+            add_attempt(journal, digest, SUCCEEDED, "yes", 7)
+        attempt = journal.attempts(FIRST)[-1]
+        journal.mark_delivered(SECOND)
+        assert journal.undelivered() == [(FIRST, attempt)]
+    with Journal(path) as journal:
+        assert journal.undelivered() == [(FIRST, attempt)]
+        journal.start_attempt(FIRST)
+        assert journal.undelivered() == []
 
 
-def test_every_cut_of_the_file_is_a_moment_before(path: Path) -> None:
-    """A crash cuts the file anywhere. What is read then is what was written up to some line."""
-    moments = []
-    with ActionLog(path) as log:
+def test_journal_after_power_cut_keeps_every_completed_change(tmp_path: Path, not_run: Any) -> None:
+    """Cut the power after each file operation. Only the change in progress may be lost."""
+    sqlite = library() or not_run("SQLite is linked statically into this Python, so its I/O cannot be recorded")
+    recorder = Recorder(tmp_path)
+    empty: object = ((), [])
+    history = [(0, empty)]
+    with recording(recorder, sqlite), Journal(tmp_path / "journal.db") as journal:
         steps: tuple[Callable[[], None], ...] = (
-            lambda: log.begin(ONE),
-            lambda: log.end(ONE, FAILED, "né", 5),
-            lambda: log.delivered(ONE),
+            lambda: journal.start_attempt(FIRST),
+            lambda: journal.finish_attempt(FIRST, FAILED, "né" * 3000, 5),
+            lambda: journal.mark_delivered(FIRST),
+            lambda: journal.start_attempt(FIRST),
+            lambda: journal.finish_attempt(FIRST, SUCCEEDED, "yes", 7),
+            lambda: journal.mark_delivered(FIRST),
         )
         for step in steps:
-            moments.append((log.attempts(ONE), log.undelivered()))
             step()
-        moments.append((log.attempts(ONE), log.undelivered()))
-    whole = path.read_bytes()
-    for size in range(len(whole) + 1):
-        path.write_bytes(whole[:size])
-        with ActionLog(path) as log:
-            assert (log.attempts(ONE), log.undelivered()) in moments, size
+            history.append((len(recorder.changes), (journal.attempts(FIRST), journal.undelivered())))
+    assert len(recorder.changes) > 3 * len(steps)
+
+    platter = Platter()
+    random = Random(7)
+    restored = tmp_path / "restored"
+    for position, change in enumerate(recorder.changes, 1):
+        platter.play(change)
+        completed = [contents for end, contents in history if end <= position][-1:]
+        in_progress = [contents for end, contents in history if end > position][:1]
+        for disk in platter.cuts(random, 1):
+            shutil.rmtree(restored, ignore_errors=True)
+            restored.mkdir()
+            for name, content in disk.items():
+                (restored / name).write_bytes(content)
+            with Journal(restored / "journal.db") as journal:
+                assert (journal.attempts(FIRST), journal.undelivered()) in completed + in_progress, position
 
 
-def test_damage_in_the_middle_is_said(path: Path) -> None:
-    with ActionLog(path) as log:
-        log.begin(ONE)
-        log.end(ONE, DONE, "", 5)
-    path.write_bytes(path.read_bytes().replace(b"begun", b"b\xffgun"))
-    with pytest.raises(ActionLogError, match="line 1, is damaged"):
-        ActionLog(path)
+@pytest.mark.parametrize(
+    "damage",
+    [
+        pytest.param(lambda data: data.replace(b"succeeded", b"s\xffcceeded"), id="invalid-text"),
+        pytest.param(lambda data: data.replace(FIRST.encode(), SECOND.encode(), 1), id="index-mismatch"),
+        pytest.param(lambda data: data.replace(b"ended_ms", b"endez_ms"), id="schema"),
+        pytest.param(lambda data: data[: len(data) // 2], id="truncated"),
+        pytest.param(lambda data: b"x" * len(data), id="not-a-database"),
+    ],
+)
+def test_journal_with_damaged_file_raises_journal_error(path: Path, damage: Callable[[bytes], bytes]) -> None:
+    with Journal(path) as journal:
+        add_attempt(journal, FIRST, SUCCEEDED, "", 5)
+    path.write_bytes(damage(path.read_bytes()))
+    with pytest.raises(JournalError, match="is damaged") as caught:
+        Journal(path)
+    assert caught.value.reason == "JOURNAL_UNUSABLE"
 
 
-def test_a_state_that_it_does_not_know_is_damage(path: Path) -> None:
-    path.parent.mkdir()
-    path.write_text(f'{{"digest": "{ONE}", "state": "paused"}}\n')
-    with pytest.raises(ActionLogError, match="line 1, is damaged"):
-        ActionLog(path)
+def test_journal_with_unknown_outcome_raises_journal_error(path: Path) -> None:
+    with Journal(path) as journal:
+        journal.start_attempt(FIRST)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE attempts SET outcome = 'paused'")
+    with pytest.raises(JournalError, match="is damaged"):
+        Journal(path)
 
 
-@pytest.mark.parametrize("written", [0, 5, OSError(28, "No space left on device")])
-def test_what_is_not_written_down_is_not_begun(
-    path: Path, written: int | OSError, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def write(descriptor: int, data: bytes) -> int:
-        if isinstance(written, OSError):
-            raise written
-        return real(descriptor, data[:written])
-
-    with ActionLog(path) as log:
-        real = os.write
-        monkeypatch.setattr(os, "write", write)
+def test_journal_on_read_only_disk_does_not_start_attempt(path: Path) -> None:
+    with Journal(path) as journal:
+        journal._connection.execute("PRAGMA query_only = ON")
         with pytest.raises(StorageError, match="cannot be written"):
-            log.begin(ONE)
-        monkeypatch.undo()
-        assert log._attempts == {}
+            journal.start_attempt(FIRST)
+        assert journal._select("TRUE") == []
 
 
-def test_one_executor_a_file(path: Path) -> None:
-    with ActionLog(path), pytest.raises(ActionLogError, match="in use by another executor"):
-        ActionLog(path)
-    with ActionLog(path):
+def test_journal_on_full_disk_raises_storage_error_and_keeps_earlier_state(path: Path) -> None:
+    with Journal(path) as journal:
+        journal.start_attempt(FIRST)
+        journal._connection.execute("PRAGMA max_page_count = 1")
+        with pytest.raises(StorageError, match="cannot be written"):
+            journal.finish_attempt(FIRST, SUCCEEDED, "x" * 20_000, 5)
+        assert journal._select("TRUE") == [(FIRST, Attempt())]
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_journal_in_use_rejects_second_executor(path: Path, is_new: bool) -> None:
+    if not is_new:
+        with Journal(path):
+            pass
+    program = "import pathlib, sys; from replication.executor.journal import Journal; Journal(pathlib.Path(sys.argv[1]))"
+    with Journal(path):
+        with pytest.raises(JournalError, match="in use by another executor"):
+            Journal(path)
+        # The failed attempt in this process must not have released the lock.
+        other = subprocess.run([sys.executable, "-c", program, path], capture_output=True, text=True, check=False)
+        assert "in use by another executor" in other.stderr
+    with Journal(path):
         pass
 
 
-def test_a_disk_that_refuses(path: Path) -> None:
-    path.parent.mkdir()
-    path.mkdir()
+def test_journal_files_are_readable_only_by_owner(path: Path) -> None:
+    for _ in range(2):
+        with Journal(path) as journal:
+            journal.start_attempt(FIRST)
+            assert {stat.S_IMODE(file.stat().st_mode) for file in path.parent.iterdir()} == {0o600}
+        path.chmod(0o644)
+
+
+def test_journal_at_directory_path_raises_storage_error(path: Path) -> None:
+    path.mkdir(parents=True)
     with pytest.raises(StorageError, match="cannot be opened"):
-        ActionLog(path)
+        Journal(path)

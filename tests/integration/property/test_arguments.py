@@ -1,4 +1,4 @@
-"""What the rules see of a tool's arguments, against what the tool gets."""
+"""Tests that policies evaluate the same argument values that a tool receives after pydantic's conversions."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from uuid import UUID
 import pytest
 from pydantic import Field, ValidationError, create_model
 
-from replication.integrations._common import as_declared
-from replication.schema.permits import PermitDeniedError
+from replication.errors import PermitDeniedError
+from replication.integrations._common import normalize_arguments
 
 Mode = StrEnum("Mode", ["yes", "all"])
 
@@ -27,18 +27,18 @@ def in_a_model(kind: Any) -> Any:
 
 
 NESTINGS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any], Callable[[Any], Any]]] = {
-    "bare": (lambda kind: kind, lambda value: value, lambda got: got),
+    "bare": (lambda kind: kind, lambda value: value, lambda converted: converted),
     "list": (lambda kind: GenericAlias(list, kind), lambda value: [value], itemgetter(0)),
     "tuple": (lambda kind: GenericAlias(tuple, (kind, ...)), lambda value: [value], itemgetter(0)),
     "map": (lambda kind: GenericAlias(dict, (str, kind)), lambda value: {"key": value}, itemgetter("key")),
     "model": (in_a_model, lambda value: {"key": value}, attrgetter("key")),
 }
-"""How a type and a value stand in a branch of the union, and how the value is got out again."""
+"""For each kind of container: functions that wrap a type, wrap a value, and unwrap the converted value."""
 
 
 @pytest.mark.parametrize("nesting", NESTINGS)
-def test_pydantic_makes_no_number_or_boolean_of_anything_else_that_passes(nesting: str) -> None:
-    """Every pair of these types as a union, with every value, against the library that most frameworks convert by."""
+def test_normalized_arguments_are_never_coerced_to_different_number_or_boolean(nesting: str) -> None:
+    """Try each value against the union of each pair of types, using pydantic as most agent frameworks do."""
     constrained = [(str, Field(pattern="^all$")), (str, Field(max_length=1)), (int, Field(ge=5)), (float, Field(lt=0))]
     kinds: list[Any] = [bool, int, float, str, None, date, UUID, Literal["on", 7], Literal[True], list[int]]
     kinds += [Mode, StrEnum("Only", ["yes"]), list[bool], tuple[str, ...], tuple[str]]
@@ -52,9 +52,9 @@ def test_pydantic_makes_no_number_or_boolean_of_anything_else_that_passes(nestin
         schema = model.model_json_schema()
         for value in values:
             with suppress(PermitDeniedError, ValidationError):
-                got = inner(vars(model(**as_declared("a", "pay", {"x": nested(value)}, schema)))["x"])
+                received = inner(vars(model(**normalize_arguments("a", "pay", {"x": nested(value)}, schema)))["x"])
                 passed += 1
-                got, sent = (got[0], value[0]) if isinstance(value, list) else (got, value)
-                if isinstance(got, int | float):
-                    assert (got, isinstance(got, bool)) == (sent, isinstance(sent, bool)), pair
+                received, sent = (received[0], value[0]) if isinstance(value, list) else (received, value)
+                if isinstance(received, int | float):
+                    assert (received, isinstance(received, bool)) == (sent, isinstance(sent, bool)), pair
     assert passed > 500

@@ -1,5 +1,6 @@
-"""Random streams of commands, honest and not: whatever voters send, the record verifies, and every node makes the same
-one.
+"""Property tests with random streams of valid and invalid commands.
+
+For any stream, the audit log must pass independent verification, and every node must compute the same audit log.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from replication._util.codec import decode, encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.crypto.keys import Signer
 from replication.ledger.application import VotingApplication
-from replication.ledger.state import Open, State
-from replication.ledger.validate import rulings
+from replication.ledger.state import OpenProposal, State
+from replication.ledger.validate import check_command
 from replication.ordering.application import Body, CommandError
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules
 from replication.schema.records import (
     AddDevice,
     Approval,
-    Change,
+    ApprovedChange,
     EnrollApprover,
     NewView,
     Proposal,
@@ -43,9 +44,9 @@ from replication.schema.records import (
     VerdictRoot,
     Vote,
 )
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 from replication.storage.database import Store
-from replication.storage.scrubber import audit
+from replication.storage.scrubber import scrub
 from replication.verify import verify_certificate, verify_export
 
 FEW = settings(max_examples=40)
@@ -58,18 +59,19 @@ KINDS = (
 
 
 @pytest.fixture(autouse=True, scope="module")
-def _cheap() -> Iterator[None]:
+def _use_fast_signatures() -> Iterator[None]:
     from acp_harness.simulation.signatures import fast_signatures
 
     with fast_signatures():
         yield
 
 
-class Stream:
-    """Draws commands, of which some repeat, contradict or come too late."""
+class CommandStream:
+    """A seeded generator of commands, some of which are repeated, conflicting or late."""
 
     def __init__(self, seed: int, key: Callable[[str], Signer] = FastKey) -> None:
-        self.rng = rng = random.Random(seed)
+        rng = random.Random(seed)
+        self.rng = rng
         self.rules = self.draw_rules({"m1", "m2"})
         voters = rng.choice((3, 4, 4, 5, 7))
         weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
@@ -82,9 +84,9 @@ class Stream:
             anna = self.book.proposal("governance", "anna", evidence=EnrollApprover(self.phones[0].claim))
             self.book.block(self.book.batch(anna), *self.book.votes(anna, " ".join(self.book.epoch.ids), reason="yes"))
 
-    def draw_rules(self, night: set[str]) -> Rules:
+    def draw_rules(self, night: set[str]) -> ClusterRules:
         rng = self.rng
-        return Rules(
+        return ClusterRules(
             default_window_ms=0,
             allow_vote_change=rng.random() < 0.5,
             max_active_proposals=rng.choice((4, 30)),
@@ -161,7 +163,7 @@ class Stream:
         return self.overlapping(self.status_change(voter) if kind == "status" else self.change(voter))
 
     def overlapping(self, proposal: Proposal) -> list[Body]:
-        """Half of them stay open, short of one vote or of all, while others about the same are decided."""
+        """Return a proposal and its votes. Half of the proposals stay open while related proposals are decided."""
         book = self.book
         self.proposals.append(proposal)
         voters = book.epoch.ids[: self.rng.choice((book.epoch.n, book.epoch.n, book.epoch.quorum - 1, 0))]
@@ -180,13 +182,13 @@ class Stream:
         book = self.book
         rng = self.rng
         phone = self.rng.choice(self.phones)
-        anybody = rng.choice((*book.epoch.ids, "x1", "x2"))
+        subject = rng.choice((*book.epoch.ids, "x1", "x2"))
         choices: list[Any] = [
             Add(book.voter("x1")),
             AddExecutor(book.executor("x2")),
-            Remove(anybody),
-            Replace(anybody, book.voter(rng.choice((anybody, "x3")), weight=rng.choice((1, 4)))),
-            UpdateRules(self.draw_rules({anybody, rng.choice((anybody, "m1", "@anna"))})),
+            Remove(subject),
+            Replace(subject, book.voter(rng.choice((subject, "x3")), weight=rng.choice((1, 4)))),
+            UpdateRules(self.draw_rules({subject, rng.choice((subject, "m1", "@anna"))})),
             EnrollApprover(phone.claim),
             rng.choice((EnrollApprover(phone.claim), RemoveApprover(phone.approver))),
         ]
@@ -195,16 +197,18 @@ class Stream:
         return book.proposal("governance", target, by=voter, evidence=change, window_ms=rng.choice((0, 0, 30_000)))
 
     def statement(self, proposal: Proposal) -> Any:
-        """What a device signs, whether it is enrolled or not."""
+        """Return a random statement from a device that may or may not be enrolled."""
         rng = self.rng
         approvers = self.book.application.state.approvers
         phone = rng.choice(self.phones)
-        other = rng.choice([one for one in self.phones if one.approver == phone.approver])
+        other = rng.choice([device for device in self.phones if device.approver == phone.approver])
         sequence = approvers[phone.approver].sequence if phone.approver in approvers else 0
-        word = phone.approval(proposal.digest, rng.choice(("approve", "approve", "reject")), rng.choice(("", "seen")))
+        approval = phone.approval(
+            proposal.digest, rng.choice(("approve", "approve", "reject")), rng.choice(("", "seen"))
+        )
         expires_ms = self.book.now_ms + rng.choice((30_000, 600_000, 600_000, 7_200_000))
         requests = phone.adds(other, sequence, expires_ms), phone.removes(other, sequence, expires_ms)
-        return rng.choice((word, word, *requests))
+        return rng.choice((approval, approval, *requests))
 
 
 seeds = st.integers(0, 2**32)
@@ -212,8 +216,8 @@ seeds = st.integers(0, 2**32)
 
 @given(seeds)
 @FEW
-def test_every_record_and_every_decision_verifies(seed: int) -> None:
-    book = Stream(seed).run(14)
+def test_random_commands_produce_verifiable_audit_log_and_certificates(seed: int) -> None:
+    book = CommandStream(seed).run(14)
     state = book.application.state
     report = verify_export(book.export(), book.genesis)
     assert (report.size, report.head, report.epoch) == (state.size, state.head, state.epoch.number)
@@ -224,19 +228,19 @@ def test_every_record_and_every_decision_verifies(seed: int) -> None:
         row = book.store.row(number)
         assert row is not None
         if row.tally is not None:
-            found = verify_certificate(book.certificate(number), book.genesis)
-            assert (found.decision, found.sequence) == (row.decision, row.tally)
-    assert list(audit(book.store))[-1:] == ([book.height] if book.height else [])
+            certificate_report = verify_certificate(book.certificate(number), book.genesis)
+            assert (certificate_report.decision, certificate_report.sequence) == (row.decision, row.tally)
+    assert list(scrub(book.store))[-1:] == ([book.height] if book.height else [])
 
 
 @given(seeds)
 @FEW
-def test_nothing_critical_is_approved_by_fewer_than_a_quorum(seed: int) -> None:
-    """Any two groups that could approve share an honest voter."""
-    book = Stream(seed).run(14)
-    asked = {entry.proposal_id: entry.data.item for entry in book.entries("propose")}  # type: ignore[union-attr]
+def test_critical_action_is_never_approved_by_less_than_quorum(seed: int) -> None:
+    """Any two sets of voters that could approve a critical action have a correct voter in common."""
+    book = CommandStream(seed).run(14)
+    proposals = {entry.proposal_id: entry.data.item for entry in book.entries("propose")}  # type: ignore[union-attr]
     for entry in book.entries("tally"):
-        proposal = asked[entry.proposal_id]
+        proposal = proposals[entry.proposal_id]
         tally = entry.data
         assert isinstance(tally, Tally)
         faulty = max(f for f in range(tally.total_voters) if 3 * f < tally.total_voters)
@@ -249,103 +253,107 @@ def test_nothing_critical_is_approved_by_fewer_than_a_quorum(seed: int) -> None:
 
 @given(seeds, st.integers(0, 13))
 @FEW
-def test_every_node_makes_the_same_record_whenever_it_starts(seed: int, restart: int) -> None:
-    book = Stream(seed).run(14)
+def test_node_restarted_at_any_height_computes_same_blocks(seed: int, restart: int) -> None:
+    book = CommandStream(seed).run(14)
     connection = sqlite3.connect(":memory:", isolation_level=None)
     Store.format(connection, book.genesis, SafetyState())
-    twin = LedgerBuilder.__new__(LedgerBuilder)
-    twin.__dict__.update(book.__dict__)
-    twin.store = Store.attach(connection, book.genesis)
-    twin.application = VotingApplication(twin.store.state)
+    replica = LedgerBuilder.__new__(LedgerBuilder)
+    replica.__dict__.update(book.__dict__)
+    replica.store = Store.attach(connection, book.genesis)
+    replica.application = VotingApplication(replica.store.state)
     for height in range(1, book.height + 1):
         if height == restart:
-            twin.store = Store.attach(connection, book.genesis)
-            twin.application = VotingApplication(twin.store.state)
+            replica.store = Store.attach(connection, book.genesis)
+            replica.application = VotingApplication(replica.store.state)
         block, _ = book.store.block(height)
-        commands = [twin.application.admit(bytes(raw)) for raw in block.commands]
-        twin.application.execute(
-            block.header.time_ms + 5, commands[::-1]
-        )  # a guess that is never committed leaves no trace
-        twin.now_ms = block.header.time_ms - 1
-        twin.block(*(command.body for command in commands), after_ms=1)
-        assert twin.store.head()[0] == block.header
-    assert (twin.store.counts.agreement.facts(), twin.store.counts.executed) == (
+        commands = [replica.application.admit(bytes(raw)) for raw in block.commands]
+        # A speculative execution that is never committed must not affect the state.
+        replica.application.execute(block.header.time_ms + 5, commands[::-1])
+        replica.now_ms = block.header.time_ms - 1
+        replica.block(*(command.body for command in commands), after_ms=1)
+        assert replica.store.head()[0] == block.header
+    assert (replica.store.counts.agreement.facts(), replica.store.counts.executed) == (
         book.store.counts.agreement.facts(),
         book.store.counts.executed,
     )
 
 
 @pytest.mark.parametrize("blocks_apart", [1, 4])
-def test_a_start_from_a_checkpoint_has_the_state_of_a_running_node(
+def test_state_restored_from_checkpoint_equals_state_of_running_node(
     blocks_apart: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A checkpoint names open proposals by their entries, which a start applies again, perhaps in a later epoch."""
+    """Startup rebuilds open proposals by applying their audit entries again, possibly in a later epoch."""
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", blocks_apart)
-    of_one_block = {"results", "touched", "approved", "changed_subjects", "released", "own", "effects", "batch"}
-    compared = {field.name for field in fields(State)} - of_one_block - {"history", "listing", "open"}
+    compared = {field.name for field in fields(State)} - {"block", "history", "status_list", "open"}
 
-    def facts(running: State) -> dict[str, Any]:
+    def comparable(running: State) -> dict[str, Any]:
         state = running.draft(running.time_ms)
-        found = {name: getattr(state, name) for name in compared} | {"listing": state.listing.root}
+        values = {name: getattr(state, name) for name in compared} | {"status_list": state.status_list.root}
         for digest, item in state.open.items():
             counted = item.poll.terms, item.poll.votes, item.poll.approvers, item.poll.decision(), item.poll.settled()
-            found[digest] = {**vars_of(item), "poll": counted}
-        return found
+            values[digest] = {**vars_of(item), "poll": counted}
+        return values
 
-    def vars_of(item: Open) -> dict[str, Any]:
+    def vars_of(item: OpenProposal) -> dict[str, Any]:
         return {field.name: getattr(item, field.name) for field in fields(item)}
 
-    for seed in (*range(30), 1392):  # in the last, a newcomer joins while its removal is open
-        stream = Stream(seed)
+    for seed in (*range(30), 1392):  # With seed 1392, a new voter joins while its removal is open.
+        stream = CommandStream(seed)
         for _ in range(25):
             book = stream.run(1)
             started = Store.attach(book.store._connection, book.genesis)
-            assert facts(started.state) == facts(book.store.state), (seed, book.height)
+            assert comparable(started.state) == comparable(book.store.state), (seed, book.height)
 
 
 @given(seeds)
-@example(451)  # an early vote repeats a recorded vote
+@example(451)  # An early vote repeats a committed vote.
 @FEW
-def test_a_verdict_is_for_good(seed: int) -> None:
-    """What is said to have no effect for ever has none, and what has taken effect is not taken back."""
-    stream = Stream(seed)
+def test_final_outcome_of_command_never_changes(seed: int) -> None:
+    """A permanently rejected item stays rejected, and an accepted item stays accepted."""
+    stream = CommandStream(seed)
     book = stream.run(6)
     admitted = [book.application.admit(encode(command)) for command in stream.sent if stream.is_admitted(command)]
-    verdicts = [(command, book.application.verdicts(command)) for command in admitted]
+    final_outcomes_before = [(command, book.application.final_outcomes(command)) for command in admitted]
     changes = len(book.entries("governance"))
     approvers = book.application.state.approvers
     stream.run(6)
     later = [entry.data for entry in book.entries("governance")[changes:]]
-    changed: list[Any] = [decode(bytes(data.change), Approvable) for data in later if isinstance(data, Change)]  # type: ignore[arg-type]
-    gone = {change.id for change in changed if isinstance(change, Remove | Replace)}
-    for command, before in verdicts:
+    changed: list[Any] = [decode(bytes(data.change), Approvable) for data in later if isinstance(data, ApprovedChange)]  # type: ignore[arg-type]
+    removed = {change.id for change in changed if isinstance(change, Remove | Replace)}
+    for command, before in final_outcomes_before:
         if isinstance(command.body, Signed) and isinstance(command.body.record, Rejoin):
-            continue  # each disk of a voter replaces the last one: an older one is news to nobody, and to no avail
-        if isinstance(command.body, Signed | SignedBallot) and command.body.signer in gone:
-            continue  # votes belong to a name with its key, and end with either
-        said = getattr(command.body, "record", None)
-        state = book.application.state
-        said = said.statement.record if isinstance(said, Relay) else said
-        if isinstance(said, Approval) and state.approvers.get(said.approver) != approvers.get(said.approver):
-            continue  # as the word of an approver does with its device
-        if isinstance(said, VerdictRoot | AddDevice | RemoveDevice):
-            # Only the newest is remembered, so an older one is no longer known as a repetition. It still does nothing.
-            assert before == [None] or command.epoch < state.epoch.number or not rulings(state, command)[0].has_effect
+            # Each rejoin replaces the voter's incarnation, so an older rejoin is no longer recognized as a duplicate.
             continue
-        for early, late in zip(before, book.application.verdicts(command), strict=True):
+        if isinstance(command.body, Signed | SignedBallot) and command.body.signer in removed:
+            continue  # Votes end when the voter leaves or changes its key.
+        record = getattr(command.body, "record", None)
+        state = book.application.state
+        record = record.statement.record if isinstance(record, Relay) else record
+        if isinstance(record, Approval) and state.approvers.get(record.approver) != approvers.get(record.approver):
+            continue  # An approval ends when its device is removed.
+        if isinstance(record, VerdictRoot | AddDevice | RemoveDevice):
+            # Only the newest record is remembered, so an older one is not recognized as a duplicate. It still has no
+            # effect.
+            assert (
+                before == [None]
+                or command.epoch < state.epoch.number
+                or not check_command(state, command)[0].has_effect
+            )
+            continue
+        for early, late in zip(before, book.application.final_outcomes(command), strict=True):
             if early is None:
                 continue
             assert late is not None
             if (early.reason, late.reason) == ("DUPLICATE", "EARLY_VOTE_MISSED"):
-                continue  # after its block, an early vote is refused without a look at the recorded votes
-            # Of a vote on what is finished only the value is known: neither its revision nor its reason.
+                continue  # After its block, an early vote is rejected before the committed votes are checked.
+            # A finished proposal keeps only the value of each vote, without its revision or reason.
             if not {"ALREADY_VOTED", "REASON_REQUIRED"} & {early.reason, late.reason}:
                 assert late.accepted == early.accepted
 
 
-def test_streams_reach_everything() -> None:
-    """The properties above mean something only if the streams do all that voters can do."""
-    entries = [entry for seed in range(40) for entry in Stream(seed).run(14).entries()]
+def test_command_streams_cover_every_tally_cause_and_event_type() -> None:
+    """The other properties in this module are meaningful only if the streams exercise every kind of command."""
+    entries = [entry for seed in range(40) for entry in CommandStream(seed).run(14).entries()]
     causes = {entry.data.cause for entry in entries if isinstance(entry.data, Tally)}
     assert causes == {"settled", "window", "closed", "expired", "released", "superseded"}
     assert {entry.event_type for entry in entries} == {
@@ -357,7 +365,7 @@ def test_streams_reach_everything() -> None:
         "execute",
         "governance",
         "coordinator",
-        "evidence",
+        "equivocation",
         "approval",
         "device",
         "verdicts",

@@ -1,4 +1,4 @@
-"""Canonical JSON, by whichever encoder, is what the reference package writes."""
+"""Tests that canonical JSON is byte-for-byte identical to the output of the `rfc8785` reference package."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from replication._util.limits import MAX_INTEGER
 from replication.consensus.canonical import canonical_json
 
-# Of keys on both sides of the borders at which the two orders part: surrogates, and what UTF-16 makes of two.
+# These characters lie around the surrogate range, where UTF-16 order and code point order differ.
 letters = st.sampled_from("aZ\x00\x7f\u00e9\ud7ff\ue000\ufffd\uffff\U00010000\U0010ffff")
 texts = st.one_of(st.text(letters, max_size=3), st.text(st.characters(codec="utf-8")))
 numbers = st.one_of(st.integers(-MAX_INTEGER, MAX_INTEGER), st.floats(allow_nan=False, allow_infinity=False))
@@ -21,5 +21,6 @@ values = st.recursive(
 
 
 @given(values)
-def test_the_bytes_are_those_of_the_reference_package(value: object) -> None:
-    assert canonical_json(value) == rfc8785.dumps(value)  # type: ignore[arg-type]  # checks the type itself
+def test_canonical_json_matches_rfc8785_reference_package(value: object) -> None:
+    # The package checks the type at run time.
+    assert canonical_json(value) == rfc8785.dumps(value)  # type: ignore[arg-type]

@@ -1,7 +1,7 @@
-"""`Poll` against a brute-force oracle: every way the outstanding votes could still come in, under any rules.
+"""Compares `Poll` with a brute-force oracle, for random voting rules and every way that the missing votes could arrive.
 
-The oracle shares nothing with the library but the names of the votes and decisions: quantities are fractions,
-the quorum is found by counting up, and a completion is tried by trying it.
+The oracle shares only the vote and decision enums with the library. It uses exact fractions, finds the quorum by
+counting, and enumerates all completions.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ VALUES = [A, R, N]
 IDS = "abcdef"
 ALWAYS_CRITICAL = [frozenset[str](), frozenset({"restrict"})]
 STRANGER = "z"
-"""In a group, or the proposer, but not (any more) in the electorate."""
+"""An ID that can be a group member or the proposer, but is not in the electorate."""
 
 Votes = dict[str, VoteValue]
 
 shares = st.fractions(min_value=Fraction(1, 20), max_value=1, max_denominator=20)
-# Few different weights, so that ties and shares that meet a threshold exactly are common.
+# Use few distinct weights, so that ties and exact threshold matches are common.
 weights = st.sampled_from([Fraction(1), Fraction(1), Fraction(2), Fraction(3), Fraction(1, 3), Fraction(100)])
 groups = st.dictionaries(
     st.sampled_from(["human", "night"]), st.frozensets(st.sampled_from((*IDS, STRANGER)), min_size=1), max_size=2
@@ -38,8 +38,8 @@ groups = st.dictionaries(
 
 
 @dataclass(frozen=True)
-class Setting:
-    """What a poll is made of."""
+class PollSetup:
+    """The parameters of a poll."""
 
     weights: dict[str, Fraction]
     rules: VotingRules
@@ -76,13 +76,13 @@ def approvals(draw: st.DrawFn) -> ApprovalRules:
 
 
 @st.composite
-def situations(draw: st.DrawFn, voters: int = 5, *, plain: bool = False) -> tuple[Setting, Votes]:
-    """A setting, and the votes of some voters in some order. `plain` are rules without conditions of approval."""
-    # Counted down, since small numbers are drawn more often, and with fewer than four voters f is 0.
+def situations(draw: st.DrawFn, voters: int = 5, *, plain: bool = False) -> tuple[PollSetup, Votes]:
+    """Draw a poll setup and an ordered subset of votes. With `plain`, the rules have no approval conditions."""
+    # Count down, because Hypothesis prefers small numbers and f is 0 with fewer than four voters.
     names = IDS[: voters - draw(st.integers(0, voters - 1))]
     approval = ApprovalRules() if plain or draw(st.booleans()) else draw(approvals())
     majority, supermajority = (Fraction(1, 2), Fraction(2, 3)) if approval.actions else (draw(shares), draw(shares))
-    setting = Setting(
+    setup = PollSetup(
         weights={name: draw(weights) for name in names},
         rules=VotingRules(
             draw(shares),
@@ -96,127 +96,128 @@ def situations(draw: st.DrawFn, voters: int = 5, *, plain: bool = False) -> tupl
         proposer=draw(st.sampled_from((*names, STRANGER))),
     )
     voted = draw(st.permutations(names))[: draw(st.integers(0, len(names)))]
-    return setting, {voter_id: draw(st.sampled_from(VALUES)) for voter_id in voted}
+    return setup, {voter_id: draw(st.sampled_from(VALUES)) for voter_id in voted}
 
 
-def oracle(setting: Setting, votes: Votes) -> Decision:
-    """The rules of the vote, sentence by sentence."""
-    rules = setting.rules
-    approval = setting.rules.approval
-    n = len(setting.weights)
+def oracle(setup: PollSetup, votes: Votes) -> Decision:
+    """Compute the decision by applying each voting rule literally."""
+    rules = setup.rules
+    approval = setup.rules.approval
+    n = len(setup.weights)
     faulty = max(f for f in range(n) if 3 * f + 1 <= n)
-    counted = {voter: value for voter, value in votes.items() if approval.proposer_counts or voter != setting.proposer}
+    counted = {voter: value for voter, value in votes.items() if approval.proposer_counts or voter != setup.proposer}
     approving = {voter for voter, value in counted.items() if value is A}
     rejecting = {voter for voter, value in counted.items() if value is R}
     participants = len(approving) + len(rejecting)
     if participants < n * rules.quorum_fraction or participants < 2 * faulty + 1:
         return Decision.NO_QUORUM
-    in_favour, against = (
-        sum((setting.weights[voter] for voter in side), Fraction(0)) for side in (approving, rejecting)
-    )
+    in_favor, against = (sum((setup.weights[voter] for voter in side), Fraction(0)) for side in (approving, rejecting))
     critical = {"terminate", *approval.critical_actions, *rules.always_critical}
-    is_critical = setting.action in critical or setting.target == "*"
+    is_critical = setup.action in critical or setup.target == "*"
     threshold = rules.supermajority_threshold if is_critical else rules.majority_threshold
-    asked = [*approval.requires.items()]
-    if setting.action in approval.actions:
-        own = approval.actions[setting.action]
+    required = [*approval.requires.items()]
+    if setup.action in approval.actions:
+        own = approval.actions[setup.action]
         threshold = max(threshold, own.threshold or threshold)
-        asked += own.requires.items()
-    if in_favour / (in_favour + against) < threshold or in_favour <= against or len(approving) <= faulty:
+        required += own.requires.items()
+    if in_favor / (in_favor + against) < threshold or in_favor <= against or len(approving) <= faulty:
         return Decision.REJECTED
-    if is_critical and 2 * len(approving) - n <= faulty:  # others could decide the opposite, and only liars both
+    # Two such groups could overlap only in Byzantine voters and decide differently.
+    if is_critical and 2 * len(approving) - n <= faulty:
         return Decision.REJECTED
-    if any(len(approval.groups[group] & approving) < count for group, count in asked):
+    if any(len(approval.groups[group] & approving) < count for group, count in required):
         return Decision.REJECTED
     return Decision.APPROVED
 
 
-def completions(setting: Setting, votes: Votes) -> Iterable[Votes]:
-    """Every way to go on: each voter who has not voted does not, approves, rejects or abstains."""
-    outstanding = [voter_id for voter_id in setting.weights if voter_id not in votes]
+def completions(setup: PollSetup, votes: Votes) -> Iterable[Votes]:
+    """Yield every combination in which each missing voter approves, rejects, abstains or does not vote."""
+    outstanding = [voter_id for voter_id in setup.weights if voter_id not in votes]
     for choice in itertools.product([None, A, R, N], repeat=len(outstanding)):
         yield votes | {voter_id: value for voter_id, value in zip(outstanding, choice, strict=True) if value}
 
 
 @given(situations(voters=4))
-def test_every_decision_is_the_oracles_and_what_is_missing_is_why(situation: tuple[Setting, Votes]) -> None:
-    setting, _ = situation
-    for votes in completions(setting, {}):
-        poll = setting.poll(votes)
-        decision = oracle(setting, votes)
+def test_poll_decision_matches_oracle_for_all_vote_combinations(situation: tuple[PollSetup, Votes]) -> None:
+    setup, _ = situation
+    for votes in completions(setup, {}):
+        poll = setup.poll(votes)
+        decision = oracle(setup, votes)
         assert poll.decision() is poll.result("prop-0001").decision is decision
         assert poll.quorum_met is (decision is not Decision.NO_QUORUM)
         assert (decision is Decision.APPROVED) is (poll.missing() == ())
 
 
 @given(situations())
-def test_settled_means_that_no_completion_changes_the_decision(situation: tuple[Setting, Votes]) -> None:
-    setting, votes = situation
-    poll = setting.poll(votes)
-    assert poll.decision() is oracle(setting, votes)
-    outcomes = {oracle(setting, completed) for completed in completions(setting, votes)}
+def test_poll_is_settled_exactly_when_missing_votes_cannot_change_decision(situation: tuple[PollSetup, Votes]) -> None:
+    setup, votes = situation
+    poll = setup.poll(votes)
+    assert poll.decision() is oracle(setup, votes)
+    outcomes = {oracle(setup, completed) for completed in completions(setup, votes)}
     assert poll.settled() is (len(outcomes) == 1)
     if any(len(lack.voters) < lack.count for lack in poll.missing()):
-        assert Decision.APPROVED not in outcomes, "nobody is left who could make up for it"
+        assert Decision.APPROVED not in outcomes, "too few voters remain to meet the condition"
 
 
 @given(situations(plain=True))
-def test_as_many_approvals_are_missing_as_it_takes(situation: tuple[Setting, Votes]) -> None:
-    setting, votes = situation
-    stated = sum(lack.count for lack in setting.poll(votes).missing() if lack.condition == "approvals")
+def test_poll_reports_minimum_number_of_missing_approvals(situation: tuple[PollSetup, Votes]) -> None:
+    setup, votes = situation
+    stated = sum(lack.count for lack in setup.poll(votes).missing() if lack.condition == "approvals")
     enough = [
         sum(value is A for voter_id, value in completed.items() if voter_id not in votes)
-        for completed in completions(setting, votes)
-        if oracle(setting, completed) is Decision.APPROVED
+        for completed in completions(setup, votes)
+        if oracle(setup, completed) is Decision.APPROVED
     ]
     assert stated == min(enough, default=stated)
 
 
 @given(situations(voters=4))
-def test_what_is_settled_stays_settled_and_decided_as_it_was(situation: tuple[Setting, Votes]) -> None:
-    setting, votes = situation
-    poll = setting.poll(votes)
+def test_settled_poll_keeps_its_decision_after_further_votes(situation: tuple[PollSetup, Votes]) -> None:
+    setup, votes = situation
+    poll = setup.poll(votes)
     if poll.settled():
-        for completed in completions(setting, votes):
-            later = setting.poll(completed)
+        for completed in completions(setup, votes):
+            later = setup.poll(completed)
             assert later.settled()
             assert later.decision() is poll.decision()
 
 
 @given(situations(voters=6))
-def test_conditions_only_make_approval_harder(situation: tuple[Setting, Votes]) -> None:
-    """But for one thing: a proposer that does not count cannot speak against its own proposal either."""
-    setting, votes = situation
-    if not setting.rules.approval.proposer_counts and votes.get(setting.proposer) is R:
+def test_approval_conditions_never_turn_rejection_into_approval(situation: tuple[PollSetup, Votes]) -> None:
+    """The exception is a proposer whose vote is excluded, because its rejection is also ignored."""
+    setup, votes = situation
+    if not setup.rules.approval.proposer_counts and votes.get(setup.proposer) is R:
         return
-    if setting.poll(votes).decision() is Decision.APPROVED:
-        plain = replace(setting, rules=replace(setting.rules, approval=ApprovalRules()))
+    if setup.poll(votes).decision() is Decision.APPROVED:
+        plain = replace(setup, rules=replace(setup.rules, approval=ApprovalRules()))
         assert plain.poll(votes).decision() is Decision.APPROVED
 
 
 @given(situations(voters=6), st.data())
-def test_a_changed_mind_moves_the_decision_only_its_own_way(
-    situation: tuple[Setting, Votes], data: st.DataObject
+def test_changing_vote_to_approve_never_removes_approval(
+    situation: tuple[PollSetup, Votes], data: st.DataObject
 ) -> None:
-    setting, votes = situation
+    setup, votes = situation
     sides = [voter_id for voter_id, value in votes.items() if value is not N]
     if not sides:
         return
     voter_id = data.draw(st.sampled_from(sides), label="voter")
-    against, in_favour = (setting.poll({**votes, voter_id: value}).decision() for value in (R, A))
+    against, in_favor = (setup.poll({**votes, voter_id: value}).decision() for value in (R, A))
     if against is Decision.APPROVED:
-        assert in_favour is Decision.APPROVED
-    assert (against is Decision.NO_QUORUM) is (in_favour is Decision.NO_QUORUM)
+        assert in_favor is Decision.APPROVED
+    assert (against is Decision.NO_QUORUM) is (in_favor is Decision.NO_QUORUM)
 
 
 @given(situations(voters=6))
-def test_with_a_quorum_a_further_vote_moves_the_decision_only_its_own_way(situation: tuple[Setting, Votes]) -> None:
-    setting, votes = situation
-    poll = setting.poll(votes)
+def test_additional_vote_after_quorum_never_moves_decision_against_that_vote(
+    situation: tuple[PollSetup, Votes],
+) -> None:
+    setup, votes = situation
+    poll = setup.poll(votes)
     if not poll.quorum_met:
         return
-    for voter_id in setting.weights.keys() - votes.keys():
-        approved = {value: setting.poll({**votes, voter_id: value}).decision() for value in VALUES}
+    for voter_id in setup.weights.keys() - votes.keys():
+        approved = {value: setup.poll({**votes, voter_id: value}).decision() for value in VALUES}
         assert approved[N] is poll.decision()
         if poll.decision() is Decision.APPROVED:
             assert approved[A] is Decision.APPROVED
@@ -225,10 +226,12 @@ def test_with_a_quorum_a_further_vote_moves_the_decision_only_its_own_way(situat
 
 
 @given(situations(voters=6), st.data())
-def test_neither_order_nor_earlier_votes_matter(situation: tuple[Setting, Votes], data: st.DataObject) -> None:
-    setting, votes = situation
-    poll = setting.poll(votes)
-    other = setting.poll({})
+def test_poll_result_is_independent_of_vote_order_and_replaced_votes(
+    situation: tuple[PollSetup, Votes], data: st.DataObject
+) -> None:
+    setup, votes = situation
+    poll = setup.poll(votes)
+    other = setup.poll({})
     shuffled = data.draw(st.permutations(list(votes)), label="order")
     for voter_id in shuffled:
         for value in data.draw(st.lists(st.sampled_from(VALUES), max_size=2), label="earlier votes"):
@@ -242,13 +245,13 @@ def test_neither_order_nor_earlier_votes_matter(situation: tuple[Setting, Votes]
 
 
 @given(situations(voters=6, plain=True), st.permutations(IDS), st.fractions(min_value=Fraction(1, 9), max_value=9))
-def test_neither_names_nor_the_unit_of_weight_matter(
-    situation: tuple[Setting, Votes], names: list[str], unit: Fraction
+def test_poll_result_is_independent_of_voter_names_and_weight_scale(
+    situation: tuple[PollSetup, Votes], names: list[str], unit: Fraction
 ) -> None:
-    setting, votes = situation
+    setup, votes = situation
     renamed = dict(zip(IDS, names, strict=True))
-    heavier = {renamed[voter_id]: weight * unit for voter_id, weight in reversed(setting.weights.items())}
-    poll = setting.poll(votes)
-    twin = replace(setting, weights=heavier).poll({renamed[voter_id]: value for voter_id, value in votes.items()})
+    heavier = {renamed[voter_id]: weight * unit for voter_id, weight in reversed(setup.weights.items())}
+    poll = setup.poll(votes)
+    twin = replace(setup, weights=heavier).poll({renamed[voter_id]: value for voter_id, value in votes.items()})
     assert (twin.decision(), twin.settled(), twin.counts) == (poll.decision(), poll.settled(), poll.counts)
     assert twin.weight(A) == poll.weight(A) * unit

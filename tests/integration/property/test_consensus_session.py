@@ -1,4 +1,4 @@
-"""`ConsensusProtocol` as a state machine, against a model that keeps lists and counts everything anew."""
+"""Stateful test that compares `ConsensusProtocol` with a simple model that recomputes everything from lists."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from tests.support.voting_sessions import Clock
 
 from replication.consensus import ConsensusConfig, ConsensusProtocol, Decision, ProposalStatus, TallyResult, VoteValue
-from replication.consensus.errors import AlreadyVotedError, ProposalLimitError, ProposalNotOpenError
+from replication.errors import AlreadyVotedError, ProposalLimitError, ProposalNotOpenError
 
 A = VoteValue.APPROVE
 R = VoteValue.REJECT
@@ -25,7 +25,7 @@ NUMBERS = st.integers(0, 2) | st.integers(0, 50)
 
 @dataclass
 class ModelProposal:
-    """What the model knows of one proposal."""
+    """The model's view of one proposal."""
 
     action: str
     expires_at: int | None
@@ -36,7 +36,7 @@ class ModelProposal:
 
 
 class SessionMachine(RuleBasedStateMachine):
-    """Any sequence of requests: the session answers and shows what the model says."""
+    """A state machine that checks that the session matches the model after any sequence of requests."""
 
     @initialize(
         weights=st.lists(st.sampled_from([1, 1, 2, 5]), min_size=1, max_size=5),
@@ -59,7 +59,7 @@ class SessionMachine(RuleBasedStateMachine):
             clock=self.clock,
         )
 
-    # -- the model
+    # The model.
 
     def expire(self) -> None:
         for proposal in self.proposals:
@@ -80,24 +80,25 @@ class SessionMachine(RuleBasedStateMachine):
         participants = len(approving) + len(rejecting)
         if 2 * participants < n or participants < 2 * faulty + 1:
             return "no_quorum"
-        in_favour = sum(self.weights[voter_id] for voter_id in approving)
+        in_favor = sum(self.weights[voter_id] for voter_id in approving)
         against = sum(self.weights[voter_id] for voter_id in rejecting)
         critical = proposal.action in ("terminate", "escalate")
-        share = Fraction(in_favour, in_favour + against)
+        share = Fraction(in_favor, in_favor + against)
         approved = share >= (Fraction(2, 3) if critical else Fraction(1, 2))
         needed = {1: 1, 2: 2, 3: 2, 4: 3, 5: 4}[n] if critical else faulty + 1
-        return "approved" if approved and in_favour > against and len(approving) >= needed else "rejected"
+        return "approved" if approved and in_favor > against and len(approving) >= needed else "rejected"
 
     def pick(self, number: int) -> tuple[str, ModelProposal]:
-        index = len(self.proposals) - 1 - number % len(self.proposals)  # the newest first: they are open
+        # Prefer the newest proposals, which are most likely to be open.
+        index = len(self.proposals) - 1 - number % len(self.proposals)
         return f"prop-{index + 1:04d}", self.proposals[index]
 
-    # -- requests
+    # Requests.
 
     @rule(ticks=st.integers(0, 6))
     def wait(self, ticks: int) -> None:
         self.clock.now += ticks
-        self.session.list_proposals()  # any request makes the session look at the clock
+        self.session.list_proposals()  # Any request makes the session check for expired proposals.
         self.expire()
 
     @rule(action=st.sampled_from(ACTIONS), lifetime=st.sampled_from([None, 0, 1, 5, 12]), ticks=st.integers(0, 2))
@@ -152,7 +153,8 @@ class SessionMachine(RuleBasedStateMachine):
         self.expire()
         proposal_id, proposal = self.pick(number)
         if proposal.status == "open":
-            proposal.status, proposal.decision = "decided", self.decide(proposal)
+            proposal.status = "decided"
+            proposal.decision = self.decide(proposal)
             self.events += 1
         result = self.session.tally(proposal_id)
         if proposal.result is not None:
@@ -170,10 +172,10 @@ class SessionMachine(RuleBasedStateMachine):
             proposal.status = "executed"
             self.events += 1
 
-    # -- what must be so after each of them
+    # Invariants that must hold after each request.
 
     @invariant()
-    def the_proposals_are_the_models(self) -> None:
+    def proposals_match_model(self) -> None:
         shown = self.session.list_proposals()
         assert len(shown) == len(self.proposals)
         for actual, expected in zip(shown, self.proposals, strict=True):
@@ -190,12 +192,12 @@ class SessionMachine(RuleBasedStateMachine):
             assert [result.approve_count, result.reject_count, result.abstain_count] == tally
 
     @invariant()
-    def every_event_is_on_the_record_once(self) -> None:
+    def audit_log_has_one_entry_per_event(self) -> None:
         assert len(self.session.audit_log) == self.events
         assert self.session.verify_audit_chain()
 
     @invariant()
-    def the_summary_counts_what_there_is(self) -> None:
+    def summary_matches_model(self) -> None:
         summary: dict[str, Any] = self.session.summary()
         decisions = [proposal.decision for proposal in self.proposals]
         assert [summary[status] for status in ("open", "executed", "expired")] == [
@@ -205,7 +207,7 @@ class SessionMachine(RuleBasedStateMachine):
         assert summary["rejected"] == decisions.count("rejected")
 
     @invariant()
-    def agreement_is_the_models(self) -> None:
+    def agreement_matrix_matches_model(self) -> None:
         matrix = self.session.voter_agreement_matrix()
         for a, b in itertools.permutations(self.weights, 2):
             sides = [
@@ -213,7 +215,7 @@ class SessionMachine(RuleBasedStateMachine):
                 for proposal in self.proposals
                 if {proposal.votes.get(a), proposal.votes.get(b)} <= {A, R}
             ]
-            agreed = sum(one is two for one, two in sides)
+            agreed = sum(first is second for first, second in sides)
             assert matrix[a][b] == (agreed / len(sides) if sides else 0.0)
 
 

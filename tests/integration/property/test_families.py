@@ -1,4 +1,7 @@
-"""Names with parents: nodes and verifier agree on which are legal, and no label takes an agent out of its family."""
+"""Tests for hierarchical agent names.
+
+Nodes and the verifier must agree on which names are valid, and no label may move an agent out of its parent's family.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +17,14 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.recorder import Recorder
 
 from replication.consensus.families import covers, descendant, is_agent, is_family, lineage
+from replication.errors import VerificationError
 from replication.ledger import admission
 from replication.ordering.application import CommandError
-from replication.verify import VerificationError, verify_certificate, verify_export
+from replication.verify import verify_certificate, verify_export
 from replication.verify.tally import check_target
 
 
-def test_lineage() -> None:
+def test_agent_name_is_covered_by_its_ancestors_and_wildcard() -> None:
     assert lineage("crew-7/researcher/2") == ("crew-7/researcher/2", "crew-7/researcher", "crew-7", "*")
     assert lineage("*") == ("*",)
     names = ("*", "crew", "crew-7", "crew-7/2", "crew-70", "x/crew-7")
@@ -30,7 +34,7 @@ def test_lineage() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_nodes_and_verifier_agree_on_every_short_name() -> None:
+def test_nodes_and_verifier_agree_on_validity_of_every_short_agent_name() -> None:
     proposal = LedgerBuilder().proposal()
     short = ("".join(letters) for length in range(6) for letters in product("a/.* ", repeat=length))
     for name in (*short, "a/" * 7 + "a", "a/" * 8 + "a"):
@@ -40,28 +44,28 @@ def test_nodes_and_verifier_agree_on_every_short_name() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_illegal_names_are_not_ordered() -> None:
-    made = LedgerBuilder()
+def test_proposal_with_invalid_agent_name_is_rejected() -> None:
+    builder = LedgerBuilder()
     for name in BAD_FAMILIES:
         with pytest.raises(CommandError):
-            made.block(made.batch(made.proposal("quarantine", target=name)))
-    made.decide("quarantine", target="a/" * 7 + "a")
-    made.decide("escalate", target="https://example.org/")
-    verify_export(made.export(), made.genesis)
+            builder.block(builder.batch(builder.proposal("quarantine", target=name)))
+    builder.decide("quarantine", target="a/" * 7 + "a")
+    builder.decide("escalate", target="https://example.org/")
+    verify_export(builder.export(), builder.genesis)
 
 
-def test_a_quorum_cannot_certify_an_illegal_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verifier_rejects_certificate_with_invalid_agent_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "is_family", bool)
-    record = Recorder()
+    recorder = Recorder()
     with pytest.raises(VerificationError, match="no legal name"):
-        verify_certificate(record.certificate(record.decide("terminate", "../etc")), record.genesis)
+        verify_certificate(recorder.certificate(recorder.decide("terminate", "../etc")), recorder.genesis)
 
 
 LABELS = st.text() | st.sampled_from([*BAD_FAMILIES, "*", "\ud800", "x" * 300])
 
 
 @given(st.lists(LABELS, max_size=10), LABELS)
-def test_a_descendant_is_legal_and_stays_in_its_family(labels: list[str], last: str) -> None:
+def test_descendant_name_is_valid_and_covered_by_parent_for_any_label(labels: list[str], last: str) -> None:
     name = descendant("crew-7", *labels, last)
     assert is_agent(name)
     assert covers(descendant("crew-7", *labels), name)
@@ -69,5 +73,5 @@ def test_a_descendant_is_legal_and_stays_in_its_family(labels: list[str], last: 
 
 
 @given(st.sets(LABELS))
-def test_siblings_have_different_names(labels: set[str]) -> None:
+def test_different_labels_produce_different_descendant_names(labels: set[str]) -> None:
     assert len({descendant("crew-7", label) for label in labels} - {"crew-7"}) == len(labels)

@@ -1,4 +1,4 @@
-"""The guarantees of holds, checked on the real rule book while an adversary chooses the order of events.
+"""The guarantees of holds, checked on the real ledger while an adversary chooses the order of events.
 
 The correct voters approve everything. For each proposal, the adversary chooses when it is made, when it is ordered, and
 when its deciding vote arrives. It also collects early votes, puts several events into one block, and restarts the node.
@@ -23,7 +23,7 @@ from replication._util.codec import encode
 from replication.gate.gate import Gate
 from replication.ledger.application import VotingApplication
 from replication.ledger.execution import execute
-from replication.ledger.state import Open, State
+from replication.ledger.state import OpenProposal, State
 from replication.ordering.application import Body
 from replication.schema.records import Proposal, SignedBallot
 from replication.storage.database import Store
@@ -43,14 +43,19 @@ BLOCKS = 30
 
 @dataclass(frozen=True)
 class Effect:
-    """The effect of the holds on one target: 2 terminated, 1 quarantined or 0, and the digests of the restrictions."""
+    """The combined effect of the holds on one target.
+
+    Attributes:
+        level: 2 if the target is terminated, 1 if it is quarantined, and otherwise 0.
+        restrictions: The digests of the restrictions in force.
+    """
 
     level: int
     restrictions: frozenset[str]
 
     @classmethod
     def of(cls, state: State, target: str) -> Effect:
-        holds = state.listing.holds(target)
+        holds = state.status_list.holds(target)
         level = max((LEVELS.get(hold.action, 0) for hold in holds), default=0)
         return cls(level, frozenset(hold.proposal for hold in holds if hold.action == "restrict"))
 
@@ -64,15 +69,15 @@ class Tracked:
 
     proposal: Proposal
     made_at: int
-    """The height of the audit log when it was made."""
+    """The block height at which the proposal was created."""
     committed_before: frozenset[str]
-    """The digests of the proposals that were committed when this one was made."""
+    """The digests of the proposals that were already committed when this proposal was created."""
     votes: list[SignedBallot] = field(default_factory=list)
-    """Approvals by correct voters that the adversary holds."""
+    """The approvals from correct voters that the adversary is withholding."""
     voted_at: int = -1
-    """The height of the audit log when the correct voters last voted on it."""
+    """The block height at which the correct voters last voted on the proposal."""
     approved_at: int = 0
-    """The height of the block that approved it."""
+    """The height of the block that approved the proposal, or 0."""
 
     @property
     def is_release(self) -> bool:
@@ -80,7 +85,10 @@ class Tracked:
 
 
 class Adversary:
-    """Drives one audit log, and checks the properties after each block. `reached` counts the interesting situations."""
+    """A driver that builds one audit log and checks the guarantees after each block.
+
+    `reached` counts how often each notable situation occurred.
+    """
 
     def __init__(self, seed: int, reached: Counter[str]) -> None:
         self.rng = random.Random(seed)
@@ -107,7 +115,7 @@ class Adversary:
         running = self.state
         self.book.store = Store.attach(self.book.store._connection, self.book.genesis)
         self.book.application = VotingApplication(self.state)
-        assert self.state.listing.root == running.listing.root
+        assert self.state.status_list.root == running.status_list.root
         assert [self.state.holds_on(name) for name in TARGETS] == [running.holds_on(name) for name in TARGETS]
         self.reached["restart"] += 1
 
@@ -116,7 +124,8 @@ class Adversary:
         target = self.rng.choice((*TARGETS, "crew/1", "crew/1"))
         proposal = self.book.proposal(action, target, by="m1", evidence={"number": len(self.tracked)})
         committed = frozenset(digest for digest in self.tracked if self.state.known(digest) is not None)
-        item = self.tracked[proposal.digest] = Tracked(proposal, self.book.height, committed)
+        item = Tracked(proposal, self.book.height, committed)
+        self.tracked[proposal.digest] = item
         if not item.is_release and self.rng.random() < 0.5:
             self.collect_votes(item, height=self.book.height + 1)
 
@@ -125,7 +134,7 @@ class Adversary:
         item.voted_at = self.book.height
 
     def next_commands(self) -> list[Body]:
-        """Order a proposal with the early votes that were collected for it, or let an open proposal get its votes."""
+        """Return commands that commit a proposal with its collected early votes, or that vote on an open proposal."""
         unfinished = [item for digest, item in self.tracked.items() if self.state.finished(digest) is None]
         if not unfinished:
             return []
@@ -141,9 +150,9 @@ class Adversary:
         return [*item.votes, *deciding_vote]
 
     def check_block(self, before: State) -> None:
-        finished = {digest: self.tracked[digest] for digest in self.state.results}
+        finished = {digest: self.tracked[digest] for digest in self.state.block.results}
         for digest, item in finished.items():
-            if self.state.results[digest].decision.value == "approved":
+            if self.state.block.results[digest].decision.value == "approved":
                 item.approved_at = self.book.height
         for target in TARGETS:
             on_target = [item for item in self.tracked.values() if item.proposal.target == target]
@@ -154,8 +163,8 @@ class Adversary:
         releases = [item for item in items if item.is_release and item.approved_at]
         new_releases = [item for item in releases if item.approved_at == height]
         if not new_releases:
-            assert after.level >= before.level, "1: only a release loosens"
-            assert after.restrictions >= before.restrictions, "1: only a release loosens"
+            assert after.level >= before.level, "1: only a release weakens the holds on a target"
+            assert after.restrictions >= before.restrictions, "1: only a release weakens the holds on a target"
         standing = []
         for item in items:
             digest = item.proposal.digest
@@ -167,19 +176,19 @@ class Adversary:
                 assert after.honors(item.proposal), "2: a release ends only what was committed when it was made"
                 self.reached["hold outlives a release"] += bool(new_releases)
                 standing.append(item)
-            if digest in self.state.results and not item.approved_at:
+            if digest in self.state.block.results and not item.approved_at:
                 assert was_seen, "3: only a release that saw a proposed hold voids it"
                 self.reached["voided"] += 1
             if item.approved_at == height:
                 undone = [release for release in releases if item.voted_at < release.made_at]
-                assert not undone or was_seen, "4: votes cast before a release close no gate after it"
+                assert not undone or was_seen, "4: votes cast before a release cannot create a hold after the release"
                 self.reached["hold after a release"] += bool(releases)
         level = max((LEVELS.get(item.proposal.action, 0) for item in standing), default=0)
         restrictions = {item.proposal.digest for item in standing if item.proposal.action == "restrict"}
-        assert after == Effect(level, frozenset(restrictions)), "4: nothing that a release has seen is in force"
+        assert after == Effect(level, frozenset(restrictions)), "4: no hold that a release covers is in force"
 
     def check_order_of_approvals(self) -> None:
-        """5: approving two open proposals gives the same effect in either order, in one block or in two."""
+        """Check that approving two open proposals has the same effect in either order, in one block or in two."""
         candidates = list(self.state.open.values())
         if len(candidates) < 2:
             return
@@ -191,8 +200,8 @@ class Adversary:
             assert len(effects) == 1, "5: the order of approvals does not matter"
             self.reached["pair of approvals"] += 1
 
-    def after(self, blocks: Iterable[Iterable[Open]]) -> State:
-        """Return the state after blocks that approve these proposals. Nothing is committed."""
+    def after(self, blocks: Iterable[Iterable[OpenProposal]]) -> State:
+        """Return the state after blocks that approve the given proposals, without committing the blocks."""
         state = self.state
         for items in blocks:
             ballots = [ballot for item in items for ballot in self.book.votes(item.proposal, approve="m1 m2 m3")]
@@ -216,7 +225,7 @@ def test_holds_under_any_order_of_events_keep_their_guarantees(
     assert min(reached.values()) >= 20, reached
 
 
-def test_agent_status_is_the_strictest_of_its_own_its_parents_and_everybodys(tmp_path: Path) -> None:
+def test_agent_status_is_strictest_of_own_ancestor_and_wildcard_holds(tmp_path: Path) -> None:
     statuses = set[str]()
     for seed in range(6):
         adversary = Adversary(seed, Counter())
@@ -231,10 +240,13 @@ def test_agent_status_is_the_strictest_of_its_own_its_parents_and_everybodys(tmp
                 effects = [Effect.of(adversary.state, target) for target in targets]
                 level = max(effect.level for effect in effects)
                 restrictions = frozenset[str]().union(*(effect.restrictions for effect in effects))
-                answer = gate.check(agent)
-                assert answer.state == ("restricted" if restrictions else "free", "quarantined", "terminated")[level]
-                assert {hold.proposal for hold in answer.holds if hold.action == "restrict"} == restrictions
+                gate_status = gate.check(agent)
+                assert (
+                    gate_status.status
+                    == ("restricted" if restrictions else "active", "quarantined", "terminated")[level]
+                )
+                assert {hold.proposal for hold in gate_status.holds if hold.action == "restrict"} == restrictions
                 blocking = adversary.state.blocking_hold(agent)
                 assert (0 if blocking is None else LEVELS[blocking.action]) == level
-                statuses.add(answer.state)
-    assert statuses == {"free", "restricted", "quarantined", "terminated"}
+                statuses.add(gate_status.status)
+    assert statuses == {"active", "restricted", "quarantined", "terminated"}

@@ -1,4 +1,4 @@
-"""Admission of keys with and without torsion, and `verify` against garbage."""
+"""Property tests for Ed25519 public key validation and signature verification."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import nacl.bindings
 from hypothesis import given
 from hypothesis import strategies as st
 
-from replication.crypto.keys import KeyRefusedError, SigningKey, admit_public_key, verify
+from replication.crypto.keys import KeyRefusedError, SigningKey, validate_public_key, verify
 
 ORDER_8 = bytes.fromhex("c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a")
 raw_keys = st.binary(min_size=32, max_size=32)
@@ -14,14 +14,14 @@ raw_keys = st.binary(min_size=32, max_size=32)
 
 def admitted(raw: bytes) -> bool:
     try:
-        admit_public_key(raw)
+        validate_public_key(raw)
     except KeyRefusedError:
         return False
     return True
 
 
 @given(raw_keys, st.integers(0, 7))
-def test_points_are_admitted_only_without_torsion(seed: bytes, torsion: int) -> None:
+def test_public_key_with_torsion_component_is_rejected(seed: bytes, torsion: int) -> None:
     point = SigningKey(seed).public_key
     for _ in range(torsion):
         point = nacl.bindings.crypto_core_ed25519_add(point, ORDER_8)
@@ -29,16 +29,16 @@ def test_points_are_admitted_only_without_torsion(seed: bytes, torsion: int) -> 
 
 
 @given(raw_keys)
-def test_every_honest_key_is_admitted(seed: bytes) -> None:
+def test_public_key_derived_from_any_seed_is_accepted(seed: bytes) -> None:
     assert admitted(SigningKey(seed).public_key)
 
 
 @given(st.binary(max_size=70), st.binary(max_size=140), st.binary(max_size=140))
-def test_garbage_never_verifies_and_never_raises(public_key: bytes, signature: bytes, message: bytes) -> None:
+def test_verify_with_random_bytes_returns_false(public_key: bytes, signature: bytes, message: bytes) -> None:
     assert verify(public_key, signature, message) is False
 
 
 @given(raw_keys, st.binary(max_size=200))
-def test_what_was_signed_verifies(seed: bytes, message: bytes) -> None:
+def test_verify_with_valid_signature_returns_true(seed: bytes, message: bytes) -> None:
     key = SigningKey(seed)
     assert verify(key.public_key, key.sign(message), message)

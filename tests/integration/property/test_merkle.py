@@ -1,4 +1,4 @@
-"""Merkle trees against a dumb oracle: the recursive definition of RFC 6962, section 2.1, word for word."""
+"""Compares the Merkle tree with a literal implementation of the recursive definition in RFC 6962, section 2.1."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ leaf_lists = st.lists(st.binary(max_size=40), min_size=1, max_size=70)
 
 
 def split(size: int) -> int:
-    """The largest power of two below `size`."""
+    """Return the largest power of two below `size`."""
     power = 1
     while power * 2 < size:
         power *= 2
@@ -39,7 +39,7 @@ def oracle_path(leaves: list[bytes], index: int) -> list[bytes]:
 
 
 @given(leaf_lists)
-def test_roots_and_paths_are_the_oracles(leaves: list[bytes]) -> None:
+def test_merkle_roots_and_paths_match_rfc6962_definition(leaves: list[bytes]) -> None:
     assert merkle.merkle_root(leaves) == oracle_root(leaves)
     tree = merkle.Tree([merkle.leaf_hash(leaf) for leaf in leaves])
     assert tree.root == oracle_root(leaves)
@@ -48,7 +48,7 @@ def test_roots_and_paths_are_the_oracles(leaves: list[bytes]) -> None:
 
 
 @given(leaf_lists)
-def test_every_path_leads_to_the_root(leaves: list[bytes]) -> None:
+def test_merkle_path_of_every_leaf_yields_root(leaves: list[bytes]) -> None:
     root = oracle_root(leaves)
     tree = merkle.Tree([merkle.leaf_hash(leaf) for leaf in leaves])
     for index, leaf in enumerate(leaves):
@@ -56,7 +56,7 @@ def test_every_path_leads_to_the_root(leaves: list[bytes]) -> None:
 
 
 @given(leaf_lists, st.data())
-def test_a_tampered_proof_never_leads_to_the_root(leaves: list[bytes], data: st.DataObject) -> None:
+def test_tampered_merkle_proof_does_not_yield_root(leaves: list[bytes], data: st.DataObject) -> None:
     size = len(leaves)
     root = oracle_root(leaves)
     index = data.draw(st.integers(0, size - 1), label="index")
@@ -74,7 +74,7 @@ def test_a_tampered_proof_never_leads_to_the_root(leaves: list[bytes], data: st.
 
 
 @given(st.integers(1, 70), st.data())
-def test_a_proof_does_not_hold_at_another_place(size: int, data: st.DataObject) -> None:
+def test_merkle_proof_with_wrong_index_does_not_yield_root(size: int, data: st.DataObject) -> None:
     leaves = [number.to_bytes(2, "big") for number in range(size)]
     index = data.draw(st.integers(0, size - 1))
     other = data.draw(st.integers(0, size - 1))

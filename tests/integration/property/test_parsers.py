@@ -1,4 +1,4 @@
-"""Parsers of files and certificates: whatever comes in, only their own errors come out."""
+"""Property tests that the parsers for genesis files and TLS certificates raise only their documented errors."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.certificates import issue
 
-from replication._util.codec import to_file
+from replication._util.codec import encode_pretty
 from replication._util.names import is_voter_id
 from replication.crypto.keys import SigningKey
-from replication.crypto.pki import check_certificate, create_authority
+from replication.crypto.pki import check_certificate, create_ca
 from replication.crypto.roles import CertificateError, Role, identity_from_uris, server_name
 from replication.schema.epochs import Voter, prove_possession
-from replication.schema.genesis import Founders, GenesisError, build_genesis, parse_genesis
-from replication.schema.voting_rules import Rules
+from replication.schema.genesis import GenesisDocument, GenesisError, build_genesis, parse_genesis
+from replication.schema.voting_rules import ClusterRules
 
 NONCE = "00" * 32
 VOTER_IDS = st.text("aA14-_.", min_size=1, max_size=64).filter(is_voter_id)
-"""Of few characters, so that two of them often differ in case or in a dot only."""
+"""Voter IDs from a small alphabet, so that two IDs often differ only in case or by a dot."""
 JSON_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.sampled_from(["1/2", "00" * 32]),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=5), inner, max_size=3),
@@ -36,13 +36,13 @@ JSON_VALUES = st.recursive(
 
 
 @cache
-def authority() -> tuple[bytes, bytes]:
-    return create_authority("test")
+def ca_credentials() -> tuple[bytes, bytes]:
+    return create_ca("test")
 
 
 @cache
 def leaf_der() -> bytes:
-    pem, _ = issue(*authority(), "00" * 32, Role.NODE, "node-1")
+    pem, _ = issue(*ca_credentials(), "00" * 32, Role.NODE, "node-1")
     return x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.DER)
 
 
@@ -50,7 +50,7 @@ def leaf_der() -> bytes:
 def genesis() -> bytes:
     key = SigningKey(bytes(32))
     voter = Voter("a", key.public_key, prove_possession(key, "a", NONCE), address="localhost:1")
-    return build_genesis(Founders("test", 1, NONCE, (voter,), Rules(), authority()[0].decode()))
+    return build_genesis(GenesisDocument("test", 1, NONCE, (voter,), ClusterRules(), ca_credentials()[0].decode()))
 
 
 def to_pem(der: bytes) -> bytes:
@@ -58,39 +58,39 @@ def to_pem(der: bytes) -> bytes:
 
 
 @given(st.data())
-def test_a_certificate_with_one_bit_changed_is_refused_or_says_the_same(data: st.DataObject) -> None:
+def test_tls_certificate_with_flipped_bit_is_rejected_or_equivalent(data: st.DataObject) -> None:
     der = bytearray(leaf_der())
     bit = data.draw(st.integers(0, 8 * len(der) - 1))
     der[bit // 8] ^= 1 << bit % 8
     try:
-        check_certificate(to_pem(bytes(der)), authority()[0], dt.datetime.now(dt.UTC))
+        check_certificate(to_pem(bytes(der)), ca_credentials()[0], dt.datetime.now(dt.UTC))
     except CertificateError:
         return
-    # DER leaves the count of unused bits after the signature some slack, where those bits are zero anyway.
+    # DER tolerates a different count of unused bits after the signature if those bits are zero.
     before, after = (x509.load_der_x509_certificate(data) for data in (leaf_der(), bytes(der)))
     assert after.tbs_certificate_bytes == before.tbs_certificate_bytes
     assert after.signature == before.signature
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_no_certificate(garbage: bytes) -> None:
+def test_random_bytes_are_rejected_as_tls_certificate(garbage: bytes) -> None:
     for pem in (garbage, to_pem(garbage)):
         try:
-            check_certificate(pem, authority()[0], dt.datetime.now(dt.UTC))
+            check_certificate(pem, ca_credentials()[0], dt.datetime.now(dt.UTC))
         except CertificateError:
             continue
         raise AssertionError("accepted")
 
 
 @given(st.lists(st.text(max_size=90) | st.just(f"acp://{'0' * 64}/node/n"), max_size=3))
-def test_uris_give_an_identity_or_their_own_error(uris: list[str]) -> None:
+def test_identity_from_uris_returns_identity_or_raises_certificate_error(uris: list[str]) -> None:
     with suppress(CertificateError):
         assert identity_from_uris(uris).uri in uris
 
 
 @given(st.sets(VOTER_IDS, min_size=2, max_size=2))
-def test_each_voter_has_a_name_of_its_own_in_tls(ids: set[str]) -> None:
-    """As TLS compares them: whatever the case, and a dot at the end is no part of it."""
+def test_different_voter_ids_produce_different_valid_tls_server_names(ids: set[str]) -> None:
+    """TLS compares names without regard to case or a trailing dot."""
     names = [server_name(voter).lower().rstrip(".") for voter in ids]
     assert len(set(names)) == 2
     for name in names:
@@ -99,7 +99,7 @@ def test_each_voter_has_a_name_of_its_own_in_tls(ids: set[str]) -> None:
 
 
 @given(st.binary(max_size=200) | JSON_VALUES.map(lambda value: json.dumps(value).encode()))
-def test_garbage_is_no_genesis_file(raw: bytes) -> None:
+def test_random_bytes_are_rejected_as_genesis_file(raw: bytes) -> None:
     try:
         parse_genesis(raw)
     except GenesisError:
@@ -108,10 +108,10 @@ def test_garbage_is_no_genesis_file(raw: bytes) -> None:
 
 
 @given(st.data(), JSON_VALUES)
-def test_a_changed_genesis_file_parses_strictly_or_fails_with_its_own_error(data: st.DataObject, value: Any) -> None:
+def test_modified_genesis_file_round_trips_or_raises_genesis_error(data: st.DataObject, value: Any) -> None:
     content = json.loads(genesis())
-    place = data.draw(st.sampled_from([content, content["voters"][0], content["rules"]]))
-    place[data.draw(st.sampled_from(sorted(place)))] = value
-    raw = to_file(content)
+    section = data.draw(st.sampled_from([content, content["voters"][0], content["rules"]]))
+    section[data.draw(st.sampled_from(sorted(section)))] = value
+    raw = encode_pretty(content)
     with suppress(GenesisError):
         assert parse_genesis(raw).raw == raw

@@ -1,5 +1,7 @@
-"""An executor among voters of which some lie, lag behind or hang: no voter's word is enough for anything,
-nothing is done twice, and who was released is not ended by an old decision.
+"""Tests for an executor whose voters may be Byzantine, behind or unresponsive.
+
+The executor must not trust a single voter, must not repeat an action, and must not terminate an agent that was released
+after the decision.
 """
 
 from __future__ import annotations
@@ -21,99 +23,94 @@ from tests.support.record_nodes import EXECUTOR_KEY, RecordNodes, never
 from acp_harness.simulation.signatures import FastKey
 from replication.api.messages import ExecutionOutcome
 from replication.client.async_client import AsyncClient
-from replication.client.errors import (
-    ConflictError,
-    UnavailableError,
-    UnknownNodeError,
-)
-from replication.errors import StorageError
+from replication.errors import ConflictError, StorageError, UnavailableError, UnknownNodeError
 from replication.executor import executor as module
-from replication.executor.executor import Act, Executor, Order, Result
-from replication.executor.journal import ActionLog
+from replication.executor.executor import ActionHandler, ActionRequest, ActionResult, Executor
+from replication.executor.journal import Journal
 from replication.gate import sync
-from replication.gate.sources import nodes_of
+from replication.gate.sources import node_sources
 from replication.gate.sync import Progress, StatusListSync
 from replication.schema.epochs import Remove
 from replication.verify import verify_certificate
 
 VOTERS = ("m1", "m2", "m3", "m4")
-LIAR = "m1"
-LATE = "m2"
+BYZANTINE = "m1"
+HONEST = "m2"
 
 
 @dataclass
-class Bench:
-    """The executor, its voters, and what it did."""
+class ExecutorSetup:
+    """An executor's journal and voters, and the actions that the executor has run."""
 
     nodes: RecordNodes
-    log: ActionLog
-    acts: list[str] = field(default_factory=list)
+    journal: Journal
+    executed: list[str] = field(default_factory=list)
     outcome: ExecutionOutcome = ExecutionOutcome.SUCCEEDED
 
-    async def act(self, order: Order) -> Result:
-        self.acts.append(f"{order.action} {order.target}")
-        return Result(self.outcome)
+    async def act(self, request: ActionRequest) -> ActionResult:
+        self.executed.append(f"{request.action} {request.target}")
+        return ActionResult(self.outcome)
 
     def executor(
         self,
-        act: Act | None = None,
+        act: ActionHandler | None = None,
         *,
         key: Any = EXECUTOR_KEY,
         actions: Collection[str] = (),
         retry: Collection[str] = (),
     ) -> Executor:
-        """An executor with the same log, as after a restart."""
+        """Create an executor that uses the existing journal, as after a restart."""
         return Executor(
             cast("AsyncClient", self.nodes),
             "fence-1",
             key,
-            self.log,
+            self.journal,
             act or self.act,
             StatusListSync(self.nodes.book.genesis),
             actions=actions,
             retry=retry,
         )
 
-    def rounds(self, count: int = 1, **options: Any) -> Executor:
-        """Have one executor look at all voters so often."""
+    def run_rounds(self, count: int = 1, **options: Any) -> Executor:
+        """Create an executor and run it for `count` rounds."""
         executor = self.executor(**options)
 
         async def work() -> None:
             for _ in range(count):
-                await one_round(executor)
+                await run_round(executor)
 
         asyncio.run(work())
         return executor
 
 
 @pytest.fixture
-def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None) -> Iterator[Bench]:
+def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None) -> Iterator[ExecutorSetup]:
     monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(module, "POLL_SECONDS", 0.02)
     nodes = RecordNodes()
     monkeypatch.setattr(sync, "POLL_SECONDS", 0.02)
-    with ActionLog(tmp_path / "log") as log:
-        yield Bench(nodes, log)
+    with Journal(tmp_path / "log") as log:
+        yield ExecutorSetup(nodes, log)
 
 
-async def one_round(executor: Executor) -> None:
-    """Ask each voter for the list, act, and report."""
-    following = executor.follower
-    for source in nodes_of(executor.client, following.known.latest):
-        await following._attempt(following.sources.setdefault(source.name, Progress(source)))
+async def run_round(executor: Executor) -> None:
+    """Fetch the status list from every voter, run the pending actions, and deliver the receipts."""
+    list_sync = executor.status_sync
+    for source in node_sources(executor.client, list_sync.known.latest):
+        await list_sync._attempt(list_sync.sources.setdefault(source.name, Progress(source)))
     for _ in range(2):
         async with asyncio.TaskGroup() as executor._tasks:
-            executor._begin()
+            executor._schedule()
 
 
-async def comes(condition: Callable[[], object]) -> None:
+async def wait_until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(60):
         while not condition():
             await asyncio.sleep(0.005)
 
 
 @asynccontextmanager
-async def at_work(executor: Executor) -> AsyncIterator[None]:
+async def running_executor(executor: Executor) -> AsyncIterator[None]:
     work = asyncio.create_task(executor.run())
     try:
         yield
@@ -122,354 +119,368 @@ async def at_work(executor: Executor) -> AsyncIterator[None]:
         await asyncio.gather(work, return_exceptions=True)
 
 
-def down(*_question: object) -> None:
-    """The answer of a voter that is gone."""
-    raise UnavailableError("down")
+def unavailable(*_arguments: object) -> None:
+    """Simulate a request to a voter that is unreachable."""
+    raise UnavailableError("unavailable")
 
 
-# ---------------------------------------------------------------------------------------- what is carried out
+# Choosing the actions to execute.
 
 
-def test_what_is_decided_is_done_and_reported(bench: Bench) -> None:
-    proposals = [bench.nodes.decide(line) for line in ("terminate agent-7", "escalate agent-8")]
-    bench.rounds(2)
-    assert sorted(bench.acts) == ["escalate agent-8", "terminate agent-7"]
-    assert [bench.nodes.status(proposal) for proposal in proposals] == ["executed"] * 2
+def test_executor_runs_approved_actions_and_reports_receipts(setup: ExecutorSetup) -> None:
+    proposals = [setup.nodes.decide(line) for line in ("terminate agent-7", "escalate agent-8")]
+    setup.run_rounds(2)
+    assert sorted(setup.executed) == ["escalate agent-8", "terminate agent-7"]
+    assert [setup.nodes.status(proposal) for proposal in proposals] == ["executed"] * 2
 
 
-def test_a_receipt_of_a_slow_clock_counts(bench: Bench) -> None:
-    """What is said to have been done before it was decided is refused for good, and clocks differ."""
-    bench.nodes.book.block(after_ms=time.time_ns() // 1_000_000 + 4900 - bench.nodes.book.now_ms)
-    proposal = bench.nodes.decide("terminate agent-7")
-    bench.rounds(2)
-    assert (bench.acts, bench.nodes.status(proposal)) == (["terminate agent-7"], "executed")
+def test_executor_with_slow_clock_sends_valid_receipt(setup: ExecutorSetup) -> None:
+    """The cluster permanently rejects a receipt that is dated before the decision."""
+    setup.nodes.book.block(after_ms=time.time_ns() // 1_000_000 + 4900 - setup.nodes.book.now_ms)
+    proposal = setup.nodes.decide("terminate agent-7")
+    setup.run_rounds(2)
+    assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "executed")
 
 
-def test_one_voter_hides_nothing(bench: Bench) -> None:
-    bench.nodes.behind = {LIAR}
-    bench.nodes.lies[LIAR, "certificate"] = lambda _: "{}"
-    bench.nodes.decide("terminate agent-7")
-    bench.nodes.decide("escalate agent-8")
-    bench.rounds()
-    assert sorted(bench.acts) == ["escalate agent-8", "terminate agent-7"]
+def test_executor_with_one_byzantine_voter_runs_all_actions(setup: ExecutorSetup) -> None:
+    setup.nodes.behind = {BYZANTINE}
+    setup.nodes.lies[BYZANTINE, "certificate"] = lambda _: "{}"
+    setup.nodes.decide("terminate agent-7")
+    setup.nodes.decide("escalate agent-8")
+    setup.run_rounds()
+    assert sorted(setup.executed) == ["escalate agent-8", "terminate agent-7"]
 
 
-def test_a_forged_certificate_holds_up_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    proposal = bench.nodes.decide("terminate agent-7")
-    honest = bench.nodes.text(proposal)
-    bench.nodes.lies[LIAR, "certificate"] = lambda _: honest.replace('"approve"', '"reject"')
-    bench.rounds()
-    assert bench.acts == ["terminate agent-7"]
-    assert "is not acted upon" not in caplog.text
+def test_executor_with_one_forged_certificate_runs_action_without_delay(
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
+) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
+    honest = setup.nodes.text(proposal)
+    setup.nodes.lies[BYZANTINE, "certificate"] = lambda _: honest.replace('"approve"', '"reject"')
+    setup.run_rounds()
+    assert setup.executed == ["terminate agent-7"]
+    assert "Cannot execute" not in caplog.text
 
 
-def test_nothing_is_done_without_the_evidence(bench: Bench) -> None:
-    whole = bench.nodes.text(bench.nodes.decide("terminate agent-7"))
+def test_executor_without_evidence_does_not_run_action(setup: ExecutorSetup) -> None:
+    whole = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
     for voter in VOTERS:
-        bench.nodes.lies[voter, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", whole)
-    bench.rounds()
-    assert bench.acts == []
-    bench.nodes.lies = {(LIAR, "certificate"): bench.nodes.lies[LIAR, "certificate"]}
-    bench.rounds()
-    assert bench.acts == ["terminate agent-7"]
+        setup.nodes.lies[voter, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", whole)
+    setup.run_rounds()
+    assert setup.executed == []
+    setup.nodes.lies = {(BYZANTINE, "certificate"): setup.nodes.lies[BYZANTINE, "certificate"]}
+    setup.run_rounds()
+    assert setup.executed == ["terminate agent-7"]
 
 
-def test_the_certificate_of_another_decision_is_not_acted_upon(bench: Bench) -> None:
-    bench.nodes.decide("terminate agent-7")
-    other = bench.nodes.decide("quarantine agent-8")
-    text = bench.nodes.text(other)
+def test_executor_with_certificate_for_other_decision_does_not_run_action(setup: ExecutorSetup) -> None:
+    setup.nodes.decide("terminate agent-7")
+    other = setup.nodes.decide("quarantine agent-8")
+    text = setup.nodes.text(other)
     for voter in VOTERS:
-        bench.nodes.lies[voter, "certificate"] = lambda _: text
-    bench.rounds(2)
-    assert (bench.acts, bench.nodes.questions("report")) == ([], [])
+        setup.nodes.lies[voter, "certificate"] = lambda _: text
+    setup.run_rounds(2)
+    assert (setup.executed, setup.nodes.questions("report")) == ([], [])
 
 
-def test_what_an_executor_is_not_for_is_not_acted_upon(bench: Bench) -> None:
-    bench.nodes.decide("escalate agent-7")
-    bench.nodes.decide("terminate agent-8")
-    bench.rounds(actions=["terminate"])
-    assert bench.acts == ["terminate agent-8"]
+def test_executor_with_action_filter_skips_other_actions(setup: ExecutorSetup) -> None:
+    setup.nodes.decide("escalate agent-7")
+    setup.nodes.decide("terminate agent-8")
+    setup.run_rounds(actions=["terminate"])
+    assert setup.executed == ["terminate agent-8"]
 
 
-def test_only_an_executor_of_the_record_acts(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    bench.nodes.decide("terminate agent-7")
-    bench.rounds(key=FastKey("another"))
-    assert bench.acts == []
-    assert "fence-1 is no executor of epoch 1 with this key" in caplog.text
+def test_executor_with_unregistered_key_runs_no_actions(setup: ExecutorSetup, caplog: pytest.LogCaptureFixture) -> None:
+    setup.nodes.decide("terminate agent-7")
+    setup.run_rounds(key=FastKey("another"))
+    assert setup.executed == []
+    assert "fence-1 is not registered with this key as an executor in epoch 1" in caplog.text
 
 
-# --------------------------------------------------------------------------------- what a later one overtakes
+# Decisions that a later decision overrides.
 
 
-def test_what_the_list_carries_out_and_what_was_rejected_is_not_acted_upon(bench: Bench) -> None:
-    proposals = [bench.nodes.decide(f"{action} agent-7") for action in ("quarantine", "restrict", "release")]
-    bench.nodes.decide("terminate agent-7", reject=True)
-    bench.rounds()
-    assert (bench.acts, {bench.nodes.status(proposal) for proposal in proposals}) == ([], {"executed"})
+def test_executor_skips_self_executing_and_rejected_decisions(setup: ExecutorSetup) -> None:
+    proposals = [setup.nodes.decide(f"{action} agent-7") for action in ("quarantine", "restrict", "release")]
+    setup.nodes.decide("terminate agent-7", reject=True)
+    setup.run_rounds()
+    assert (setup.executed, {setup.nodes.status(proposal) for proposal in proposals}) == ([], {"executed"})
 
 
-def test_one_voter_alone_has_nothing_done(bench: Bench) -> None:
-    """To an executor that starts, it shows a list from just before a release; and it is the first to answer."""
-    bench.nodes.decide("terminate agent-7")
-    bench.nodes.behind = {LIAR}
-    bench.nodes.decide("release agent-7")
-    bench.nodes.lies = {(voter, "list"): down for voter in VOTERS[1:]}
-    bench.rounds()
-    bench.nodes.lies.clear()
-    bench.rounds()
-    assert bench.acts == []
+def test_executor_with_stale_status_list_from_one_voter_runs_no_actions(setup: ExecutorSetup) -> None:
+    """The first voter to respond after startup serves a status list from just before a release."""
+    setup.nodes.decide("terminate agent-7")
+    setup.nodes.behind = {BYZANTINE}
+    setup.nodes.decide("release agent-7")
+    setup.nodes.lies = {(voter, "list"): unavailable for voter in VOTERS[1:]}
+    setup.run_rounds()
+    setup.nodes.lies.clear()
+    setup.run_rounds()
+    assert setup.executed == []
 
 
-def test_a_release_stops_an_order_whose_certificate_is_on_its_way(bench: Bench) -> None:
-    executor = bench.executor()
-    text = bench.nodes.text(bench.nodes.decide("terminate agent-7"))
+def test_executor_cancels_action_released_during_certificate_fetch(setup: ExecutorSetup) -> None:
+    executor = setup.executor()
+    text = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
 
     async def late(_proposal: str) -> str:
-        bench.nodes.decide("release agent-7")
-        await executor.follower.pull(Progress(executor.follower.sources[LATE].source))
+        setup.nodes.decide("release agent-7")
+        await executor.status_sync.pull(Progress(executor.status_sync.sources[HONEST].source))
         return text
 
-    bench.nodes.lies = {(voter, "certificate"): late for voter in VOTERS}
-    asyncio.run(one_round(executor))
-    assert (bench.acts, len(bench.nodes.questions("certificate"))) == ([], 2)
+    setup.nodes.lies = {(voter, "certificate"): late for voter in VOTERS}
+    asyncio.run(run_round(executor))
+    assert (setup.executed, len(setup.nodes.questions("certificate"))) == ([], 2)
 
 
-def test_nothing_is_done_by_a_list_that_is_too_old(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    bench.nodes.decide("terminate agent-7")
+def test_executor_with_expired_status_list_runs_no_actions(
+    setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    setup.nodes.decide("terminate agent-7")
     monkeypatch.setattr(record_nodes, "fresh_of", lambda *_: None)
-    assert [due.action for due in bench.rounds().follower.due()] == ["terminate"]
-    assert bench.acts == []
+    assert [due.action for due in setup.run_rounds().status_sync.due()] == ["terminate"]
+    assert setup.executed == []
 
 
-def test_an_order_that_waits_for_a_retry_is_not_overtaken(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_executor_delays_later_action_on_target_until_retry_finishes(
+    setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 600)
-    bench.outcome = ExecutionOutcome.FAILED
+    setup.outcome = ExecutionOutcome.FAILED
     for action in ("escalate", "terminate"):
-        bench.nodes.decide(f"{action} agent-7")
-    bench.rounds(2)
-    assert bench.acts == ["escalate agent-7"]
+        setup.nodes.decide(f"{action} agent-7")
+    setup.run_rounds(2)
+    assert setup.executed == ["escalate agent-7"]
 
 
-def test_retired_keys_cannot_put_another_decision_under_its_id(bench: Bench) -> None:
-    proposal = bench.nodes.decide("terminate agent-7")
+def test_executor_rejects_certificate_forged_with_retired_keys(setup: ExecutorSetup) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
     thief = LedgerBuilder()
     others = [thief.proposal("terminate", "agent-8") for _ in range(2)]
     thief.block(thief.batch(*others), *thief.votes(others[1], approve="m1 m2 m3"))
     forged = thief.certificate(2).decode()
-    bench.nodes.lies = {(voter, "certificate"): lambda _: forged for voter in VOTERS}
-    assert verify_certificate(forged, thief.genesis, bench.rounds().follower.known).proposal_id == proposal
-    assert bench.acts == []
+    setup.nodes.lies = {(voter, "certificate"): lambda _: forged for voter in VOTERS}
+    assert verify_certificate(forged, thief.genesis, setup.run_rounds().status_sync.known).proposal_id == proposal
+    assert setup.executed == []
 
 
-# --------------------------------------------------------------------------------------------------- receipts
+# Receipts and retries.
 
 
-def test_a_voter_that_swallows_a_receipt_has_nothing_done_again(bench: Bench) -> None:
-    proposal = bench.nodes.decide("terminate agent-7")
+def test_executor_resends_dropped_receipt_without_repeating_action(setup: ExecutorSetup) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
     for voter in VOTERS:
-        bench.nodes.lies[voter, "report"] = lambda _: None
-    executor = bench.executor()
-    asyncio.run(one_round(executor))
-    assert (bench.acts, bench.nodes.status(proposal)) == (["terminate agent-7"], "decided")
-    bench.nodes.lies.clear()
-    for _ in range(200):  # until it may be brought again
-        asyncio.run(one_round(executor))
-        if bench.nodes.status(proposal) == "executed":
+        setup.nodes.lies[voter, "report"] = lambda _: None
+    executor = setup.executor()
+    asyncio.run(run_round(executor))
+    assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "decided")
+    setup.nodes.lies.clear()
+    for _ in range(200):  # Repeat until the resend delay has passed.
+        asyncio.run(run_round(executor))
+        if setup.nodes.status(proposal) == "executed":
             break
-    assert (bench.acts, bench.nodes.status(proposal)) == (["terminate agent-7"], "executed")
+    assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "executed")
 
 
-def test_a_receipt_that_nobody_took_is_brought_later_and_after_a_restart(bench: Bench) -> None:
-    proposal = bench.nodes.decide("terminate agent-7")
+def test_executor_after_restart_delivers_undelivered_receipt(setup: ExecutorSetup) -> None:
+    proposal = setup.nodes.decide("terminate agent-7")
 
     for voter in VOTERS:
-        bench.nodes.lies[voter, "report"] = down
-    bench.rounds()
-    assert len(bench.log.undelivered()) == 1
-    bench.nodes.lies.clear()
-    bench.nodes.decide("release agent-7")  # nobody lists the terminate as due any more
-    bench.rounds(2)
-    assert bench.acts == ["terminate agent-7"]
-    assert (bench.nodes.status(proposal), bench.log.undelivered()) == ("executed", [])
+        setup.nodes.lies[voter, "report"] = unavailable
+    setup.run_rounds()
+    assert len(setup.journal.undelivered()) == 1
+    setup.nodes.lies.clear()
+    setup.nodes.decide("release agent-7")  # The terminate action is no longer pending.
+    setup.run_rounds(2)
+    assert setup.executed == ["terminate agent-7"]
+    assert (setup.nodes.status(proposal), setup.journal.undelivered()) == ("executed", [])
 
 
-def test_a_proposal_that_takes_no_more_receipts_is_acted_upon_once(bench: Bench) -> None:
-    bench.nodes.decide("terminate agent-7")
+def test_executor_with_permanently_rejected_receipt_runs_action_once(setup: ExecutorSetup) -> None:
+    setup.nodes.decide("terminate agent-7")
 
     def full(_receipt: object) -> None:
         raise ConflictError("full", reason="TOO_MANY_RECEIPTS")
 
     for voter in VOTERS:
-        bench.nodes.lies[voter, "report"] = full
-    bench.rounds(5)
-    assert bench.acts == ["terminate agent-7"]
+        setup.nodes.lies[voter, "report"] = full
+    setup.run_rounds(5)
+    assert setup.executed == ["terminate agent-7"]
 
 
-def test_giving_up_is_said(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    bench.nodes.decide("terminate agent-7")
-    bench.outcome = ExecutionOutcome.FAILED
-    asyncio.run(until_given_up(bench, caplog, 1))
-    assert bench.acts == ["terminate agent-7"] * module.MAX_ATTEMPTS
-    assert bench.nodes.receipts("prop-0002") == ["failed"] * module.MAX_ATTEMPTS
+def test_executor_after_max_failed_attempts_gives_up_and_logs_error(
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
+) -> None:
+    setup.nodes.decide("terminate agent-7")
+    setup.outcome = ExecutionOutcome.FAILED
+    asyncio.run(until_given_up(setup, caplog, 1))
+    assert setup.executed == ["terminate agent-7"] * module.MAX_ATTEMPTS
+    assert setup.nodes.receipts("prop-0002") == ["failed"] * module.MAX_ATTEMPTS
 
 
 async def until_given_up(
-    bench: Bench, caplog: pytest.LogCaptureFixture, count: int, retry: Collection[str] = ()
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture, count: int, retry: Collection[str] = ()
 ) -> None:
     caplog.clear()
-    async with at_work(bench.executor(retry=retry)):
-        await comes(lambda: caplog.text.count("is given up") == count)
+    async with running_executor(setup.executor(retry=retry)):
+        await wait_until(lambda: caplog.text.count("Giving up on") == count)
 
 
-def test_what_is_given_up_is_tried_again_when_somebody_asks(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    first, second = (bench.nodes.decide(f"terminate {target}") for target in ("agent-7", "agent-8"))
-    bench.outcome = ExecutionOutcome.FAILED
-    asyncio.run(until_given_up(bench, caplog, 2))
-    bench.acts.clear()
-    asyncio.run(until_given_up(bench, caplog, 2, retry=[first, "prop-0099"]))
-    assert bench.acts == ["terminate agent-7"] * module.MAX_ATTEMPTS, "once, and nothing else"
-    bench.acts.clear()
-    bench.outcome = ExecutionOutcome.SUCCEEDED
-    bench.rounds()
-    assert bench.acts == []
-    bench.rounds(retry=[second])
-    assert bench.acts == ["terminate agent-8"]
-    assert [bench.nodes.status(proposal) for proposal in (first, second)] == ["decided", "executed"]
+def test_executor_with_retry_option_retries_abandoned_action(
+    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, second = (setup.nodes.decide(f"terminate {target}") for target in ("agent-7", "agent-8"))
+    setup.outcome = ExecutionOutcome.FAILED
+    asyncio.run(until_given_up(setup, caplog, 2))
+    setup.executed.clear()
+    asyncio.run(until_given_up(setup, caplog, 2, retry=[first, "prop-0099"]))
+    assert setup.executed == ["terminate agent-7"] * module.MAX_ATTEMPTS, (
+        "only the named proposal gets one more series of attempts"
+    )
+    setup.executed.clear()
+    setup.outcome = ExecutionOutcome.SUCCEEDED
+    setup.run_rounds()
+    assert setup.executed == []
+    setup.run_rounds(retry=[second])
+    assert setup.executed == ["terminate agent-8"]
+    assert [setup.nodes.status(proposal) for proposal in (first, second)] == ["decided", "executed"]
 
 
-# --------------------------------------------------------------------------------------------- many at a time
+# Concurrent actions.
 
 
 @dataclass
-class Floor:
-    """Actions that go on until they are let go, by action and target."""
+class BlockingHandler:
+    """An action handler that blocks until the test releases each action."""
 
-    acting: dict[str, asyncio.Event] = field(default_factory=dict)
-    begun: list[str] = field(default_factory=list)
+    running: dict[str, asyncio.Event] = field(default_factory=dict)
+    started: list[str] = field(default_factory=list)
 
-    async def act(self, order: Order) -> Result:
-        name = f"{order.action} {order.target}"
-        self.begun.append(name)
-        assert order.target not in {other.split()[1] for other in self.acting}, "two at once on one target"
-        self.acting[name] = asyncio.Event()
+    async def act(self, request: ActionRequest) -> ActionResult:
+        name = f"{request.action} {request.target}"
+        self.started.append(name)
+        assert request.target not in {other.split()[1] for other in self.running}, (
+            "two actions ran concurrently on one target"
+        )
+        self.running[name] = asyncio.Event()
         try:
-            await self.acting[name].wait()
+            await self.running[name].wait()
         finally:
-            del self.acting[name]
-        return Result(ExecutionOutcome.SUCCEEDED)
+            del self.running[name]
+        return ActionResult(ExecutionOutcome.SUCCEEDED)
 
 
-def test_a_slow_action_holds_up_only_its_target(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was decided about it meanwhile follows at once: nobody has to look again."""
+def test_executor_slow_action_delays_only_its_own_target(setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next action on the target starts as soon as the slow action ends, without waiting for the next poll."""
     monkeypatch.setattr(module, "POLL_SECONDS", 600)
-    floor = Floor()
-    nodes = bench.nodes
+    blocking = BlockingHandler()
+    nodes = setup.nodes
 
     async def run() -> None:
-        async with at_work(bench.executor(floor.act)):
+        async with running_executor(setup.executor(blocking.act)):
             first = nodes.decide("terminate agent-1")
-            await comes(lambda: floor.begun == ["terminate agent-1"])
+            await wait_until(lambda: blocking.started == ["terminate agent-1"])
             second = nodes.decide("escalate agent-1")
             other = nodes.decide("terminate agent-2")
-            await comes(lambda: "terminate agent-2" in floor.acting)
-            floor.acting["terminate agent-2"].set()
-            await comes(lambda: nodes.status(other) == "executed")
+            await wait_until(lambda: "terminate agent-2" in blocking.running)
+            blocking.running["terminate agent-2"].set()
+            await wait_until(lambda: nodes.status(other) == "executed")
             nodes.decide("terminate agent-3")
-            await comes(lambda: "terminate agent-3" in floor.acting)
-            assert floor.begun == [f"terminate agent-{number}" for number in (1, 2, 3)]
-            floor.acting["terminate agent-1"].set()
-            await comes(lambda: "escalate agent-1" in floor.acting)
-            floor.acting["escalate agent-1"].set()
-            await comes(lambda: {nodes.status(first), nodes.status(second)} == {"executed"})
+            await wait_until(lambda: "terminate agent-3" in blocking.running)
+            assert blocking.started == [f"terminate agent-{number}" for number in (1, 2, 3)]
+            blocking.running["terminate agent-1"].set()
+            await wait_until(lambda: "escalate agent-1" in blocking.running)
+            blocking.running["escalate agent-1"].set()
+            await wait_until(lambda: {nodes.status(first), nodes.status(second)} == {"executed"})
 
     asyncio.run(run())
-    assert sorted(floor.begun) == sorted({*floor.begun}), "nothing is done twice"
+    assert sorted(blocking.started) == sorted({*blocking.started}), "an action ran twice"
 
 
-def test_so_many_actions_at_a_time_and_no_more(bench: Bench) -> None:
-    count = module.AT_ONCE + 3
-    floor = Floor()
-    nodes = bench.nodes
+def test_executor_limits_concurrent_actions(setup: ExecutorSetup) -> None:
+    count = module.MAX_CONCURRENT_ACTIONS + 3
+    blocking = BlockingHandler()
+    nodes = setup.nodes
     proposals = [nodes.decide(f"terminate agent-{number}") for number in range(count)]
 
     async def run() -> None:
-        async with at_work(bench.executor(floor.act)):
-            await comes(lambda: len(floor.acting) == module.AT_ONCE)
-            looks = len(nodes.questions("list"))
-            await comes(lambda: len(nodes.questions("list")) > looks + 2 * len(VOTERS))
-            assert len(floor.begun) == module.AT_ONCE
+        async with running_executor(setup.executor(blocking.act)):
+            await wait_until(lambda: len(blocking.running) == module.MAX_CONCURRENT_ACTIONS)
+            polls = len(nodes.questions("list"))
+            await wait_until(lambda: len(nodes.questions("list")) > polls + 2 * len(VOTERS))
+            assert len(blocking.started) == module.MAX_CONCURRENT_ACTIONS
             while any(nodes.status(proposal) != "executed" for proposal in proposals):
-                for event in floor.acting.values():
+                for event in blocking.running.values():
                     event.set()
                 await asyncio.sleep(0.001)
 
     asyncio.run(run())
-    assert len(floor.begun) == count
+    assert len(blocking.started) == count
 
 
-def test_a_disk_that_fails_during_an_action_ends_the_executor(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever cannot note what was done must not go on."""
-    bench.nodes.decide("terminate agent-1")
+def test_executor_stops_when_journal_write_fails(setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An executor that cannot record its results must not continue."""
+    setup.nodes.decide("terminate agent-1")
 
     def refuse(*_arguments: object) -> None:
         raise StorageError("the disk is full")
 
-    monkeypatch.setattr(ActionLog, "end", refuse)
+    monkeypatch.setattr(Journal, "finish_attempt", refuse)
     with pytest.raises(ExceptionGroup) as caught:
-        asyncio.run(asyncio.wait_for(bench.executor().run(), 60))
+        asyncio.run(asyncio.wait_for(setup.executor().run(), 60))
     assert caught.group_contains(StorageError)
 
 
-# ------------------------------------------------------------------------ voters that lie, hang, come and go
+# Unresponsive voters and membership changes.
 
 
-def test_a_voter_that_hangs_holds_up_nothing(bench: Bench) -> None:
+def test_executor_with_unresponsive_voter_still_executes_action(setup: ExecutorSetup) -> None:
     for method in ("list", "certificate", "report"):
-        bench.nodes.lies.clear()
-        bench.nodes.lies[LIAR, method] = never
-        proposal = bench.nodes.decide(f"terminate {method}")
+        setup.nodes.lies.clear()
+        setup.nodes.lies[BYZANTINE, method] = never
+        proposal = setup.nodes.decide(f"terminate {method}")
 
         async def run(proposal: str = proposal) -> None:
-            async with at_work(bench.executor()):
-                await comes(lambda: bench.nodes.status(proposal) == "executed")
+            async with running_executor(setup.executor()):
+                await wait_until(lambda: setup.nodes.status(proposal) == "executed")
 
         asyncio.run(run())
 
 
-def test_a_voter_that_leaves_ends_nothing(bench: Bench, caplog: pytest.LogCaptureFixture) -> None:
-    """Whenever that is, the client then knows no such voter."""
-    floor = Floor()
-    nodes = bench.nodes
+def test_executor_keeps_running_when_voter_is_removed(setup: ExecutorSetup, caplog: pytest.LogCaptureFixture) -> None:
+    """The client can raise `UnknownNodeError` for the removed voter in any request."""
+    blocking = BlockingHandler()
+    nodes = setup.nodes
 
-    def unknown(*_question: object) -> None:
+    def unknown(*_arguments: object) -> None:
         raise UnknownNodeError("there is no such voter")
 
     async def run() -> None:
-        async with at_work(bench.executor(floor.act)):
+        async with running_executor(setup.executor(blocking.act)):
             first = nodes.decide("terminate agent-1")
             second = nodes.decide("terminate agent-2")
-            await comes(lambda: len(floor.acting) == 2)
+            await wait_until(lambda: len(blocking.running) == 2)
             for method in ("list", "certificate", "report"):
-                nodes.lies[LIAR, method] = unknown
-            floor.acting["terminate agent-1"].set()
-            await comes(lambda: nodes.status(first, LATE) == "executed")
-            await comes(lambda: "there is no such voter" in caplog.text)
-            nodes.change(Remove(LIAR))
-            floor.acting["terminate agent-2"].set()
-            await comes(lambda: nodes.status(second, LATE) == "executed")
-            asked = len(nodes.questions("list", LIAR))
-            others = len(nodes.questions("list", LATE))
-            await comes(lambda: len(nodes.questions("list", LATE)) > others + 5)
-            assert len(nodes.questions("list", LIAR)) <= asked + 1, "nobody asks who is gone"
+                nodes.lies[BYZANTINE, method] = unknown
+            blocking.running["terminate agent-1"].set()
+            await wait_until(lambda: nodes.status(first, HONEST) == "executed")
+            await wait_until(lambda: "there is no such voter" in caplog.text)
+            nodes.change(Remove(BYZANTINE))
+            blocking.running["terminate agent-2"].set()
+            await wait_until(lambda: nodes.status(second, HONEST) == "executed")
+            asked = len(nodes.questions("list", BYZANTINE))
+            others = len(nodes.questions("list", HONEST))
+            await wait_until(lambda: len(nodes.questions("list", HONEST)) > others + 5)
+            assert len(nodes.questions("list", BYZANTINE)) <= asked + 1, "the removed voter is still being polled"
 
     asyncio.run(run())
 
 
-def test_voters_that_came_later_are_followed(bench: Bench) -> None:
+def test_executor_polls_newly_added_voter(setup: ExecutorSetup) -> None:
     async def run() -> None:
-        async with at_work(bench.executor()):
-            await comes(lambda: set(VOTERS) <= {who for who, _ in bench.nodes.asked})
-            bench.nodes.add("m5")
-            await comes(lambda: bench.nodes.questions("list", "m5"))
+        async with running_executor(setup.executor()):
+            await wait_until(lambda: set(VOTERS) <= {who for who, _ in setup.nodes.asked})
+            setup.nodes.add("m5")
+            await wait_until(lambda: setup.nodes.questions("list", "m5"))
 
     asyncio.run(run())

@@ -1,4 +1,4 @@
-"""Holds and releases (PROTOCOL.md §17.6), and the early votes that could otherwise outlive a release (§17.4)."""
+"""Tests for holds and releases (PROTOCOL.md §17.6), and for early votes that could outlive a release (§17.4)."""
 
 from __future__ import annotations
 
@@ -11,26 +11,27 @@ from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.consensus.holds import HOLD_ACTIONS
+from replication.errors import VerificationError
 from replication.ledger.results import Reason
-from replication.ledger.validate import rule_vote
+from replication.ledger.validate import check_vote
 from replication.ordering.application import Body, CommandError
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import Equivocation, Proposal, Vote
 from replication.schema.status_list import MAX_RESTRICTIONS, PendingAction
-from replication.verify import VerificationError, verify_certificate, verify_export
+from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 AGENT = "agent-7"
 SHARE = MAX_RESTRICTIONS // 2 // 4
-"""The restrictions that each of four voters may have on one target."""
+"""The number of restrictions that each of four voters may have on one target."""
 
 every_hold = pytest.mark.parametrize("action", HOLD_ACTIONS)
 
 
 @pytest.fixture
 def book(fast_signatures: None) -> Iterator[LedgerBuilder]:
-    """A new audit log. After the test, the independent verifier must accept it and all its decision certificates."""
+    """Provide a new ledger, and verify its audit log and decision certificates after the test."""
     book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
     yield book
     verify_export(book.export(), book.genesis)
@@ -41,7 +42,7 @@ def book(fast_signatures: None) -> Iterator[LedgerBuilder]:
 
 def holds(book: LedgerBuilder, target: str = AGENT) -> list[str]:
     """Return the holds in force on a target, such as "quarantine 1"."""
-    return [f"{hold.action} {hold.number}" for hold in book.store.state.listing.holds(target)]
+    return [f"{hold.action} {hold.number}" for hold in book.store.state.status_list.holds(target)]
 
 
 def cause(book: LedgerBuilder, proposal: Proposal) -> str:
@@ -51,7 +52,7 @@ def cause(book: LedgerBuilder, proposal: Proposal) -> str:
 
 
 def reasons(book: LedgerBuilder, *commands: Body) -> list[str]:
-    """Commit a block, and return the refusal reason for each item in it. An item that took effect has ""."""
+    """Commit a block and return the reason code of each item, which is empty for an item that took effect."""
     return [outcome.reason for outcomes in book.block(*commands).outcomes.values() for outcome in outcomes]
 
 
@@ -62,7 +63,7 @@ def one_vote_short(book: LedgerBuilder, action: str, target: str = AGENT) -> Pro
     return proposal
 
 
-# ----------------------------------------------------------------------------------------------- only a release loosens
+# Only a release weakens a hold.
 
 
 def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(book: LedgerBuilder) -> None:
@@ -72,7 +73,7 @@ def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(book: LedgerBuilde
     assert book.store.state.blocking_hold(AGENT) is not None
 
 
-def test_restrict_with_approvers_required_for_release_does_not_bypass_them(book: LedgerBuilder) -> None:
+def test_restrict_cannot_bypass_approvers_required_for_release(book: LedgerBuilder) -> None:
     book.decide("quarantine")
     actions = {"release": ActionRules(requires={"reviewers": 1})}
     approval = ApprovalRules(groups={"reviewers": frozenset({"@anna"})}, actions=actions)
@@ -90,7 +91,7 @@ def test_new_hold_leaves_other_proposals_open(book: LedgerBuilder, action: str) 
     assert [cause(book, other) for other in others] == ["open"] * 4
 
 
-# ------------------------------------------------------------------------------------------------- what a release ends
+# The scope of a release.
 
 
 @every_hold
@@ -108,7 +109,7 @@ def test_release_with_a_withheld_vote_keeps_newer_holds(
 
 
 @every_hold
-def test_release_ordered_late_keeps_holds_that_it_has_not_seen(book: LedgerBuilder, action: str) -> None:
+def test_delayed_release_keeps_holds_proposed_after_it(book: LedgerBuilder, action: str) -> None:
     """A faulty coordinator keeps the release out of the audit log until there is a new incident."""
     book.decide("quarantine")
     release = book.proposal("release")
@@ -120,9 +121,7 @@ def test_release_ordered_late_keeps_holds_that_it_has_not_seen(book: LedgerBuild
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_release_voids_the_proposed_holds_that_it_has_seen(
-    book: LedgerBuilder, action: str, *, in_one_block: bool
-) -> None:
+def test_release_voids_older_open_hold_proposals(book: LedgerBuilder, action: str, *, in_one_block: bool) -> None:
     """Otherwise the withheld vote would undo the release."""
     older = one_vote_short(book, action)
     release = book.proposal("release")
@@ -134,29 +133,29 @@ def test_release_voids_the_proposed_holds_that_it_has_seen(
     assert cause(book, older) == "released"
 
 
-def test_release_that_is_rejected_voids_nothing(book: LedgerBuilder) -> None:
+def test_rejected_release_keeps_hold_proposal_open(book: LedgerBuilder) -> None:
     older = one_vote_short(book, "quarantine")
     book.decide("release", reject=True)
     assert cause(book, older) == "open"
 
 
 @pytest.mark.parametrize("released", ["*", "crew", "crew/1/a", "crew/2"])
-def test_release_of_another_name_ends_nothing(book: LedgerBuilder, released: str) -> None:
+def test_release_of_other_target_keeps_holds(book: LedgerBuilder, released: str) -> None:
     book.decide("quarantine", "crew/1")
     pending = one_vote_short(book, "terminate", "crew/1")
     book.decide("release", released)
     assert (holds(book, "crew/1"), cause(book, pending)) == (["quarantine 1"], "open")
 
 
-def test_release_with_a_lower_seen_keeps_the_newer_restriction(book: LedgerBuilder) -> None:
-    """This is how an agent moves from a quarantine to a restriction, without a moment in which it is unrestricted."""
+def test_release_up_to_older_proposal_keeps_newer_restriction(book: LedgerBuilder) -> None:
+    """This sequence moves an agent from quarantine to a restriction without ever leaving it unrestricted."""
     book.decide("quarantine")
     book.decide("restrict")
     book.decide("release", seen=1)
     assert holds(book) == ["restrict 2"]
 
 
-def test_two_releases_in_one_block_void_up_to_the_higher_seen(book: LedgerBuilder) -> None:
+def test_two_releases_in_one_block_void_holds_covered_by_either(book: LedgerBuilder) -> None:
     pending = one_vote_short(book, "quarantine")
     releases = [book.proposal("release", seen=seen) for seen in (1, 0)]
     book.block(book.batch(*releases))
@@ -165,7 +164,7 @@ def test_two_releases_in_one_block_void_up_to_the_higher_seen(book: LedgerBuilde
 
 
 @pytest.mark.parametrize("action", ["quarantine", "terminate"])
-def test_older_hold_approved_last_does_not_replace_the_newer(book: LedgerBuilder, action: str) -> None:
+def test_older_hold_approved_last_does_not_replace_newer_hold(book: LedgerBuilder, action: str) -> None:
     older = one_vote_short(book, action)
     release = one_vote_short(book, "release")
     book.decide(action)
@@ -176,19 +175,19 @@ def test_older_hold_approved_last_does_not_replace_the_newer(book: LedgerBuilder
 
 def test_release_of_a_terminate_cancels_its_execution(book: LedgerBuilder) -> None:
     book.decide("terminate")
-    assert book.store.state.listing.get(PendingAction, "prop-0001") is not None
+    assert book.store.state.status_list.get(PendingAction, "prop-0001") is not None
     book.decide("release")
-    assert book.store.state.listing.get(PendingAction, "prop-0001") is None
+    assert book.store.state.status_list.get(PendingAction, "prop-0001") is None
 
 
-def test_release_with_seen_beyond_the_audit_log_is_refused(book: LedgerBuilder) -> None:
+def test_release_that_covers_future_proposals_is_rejected(book: LedgerBuilder) -> None:
     book.decide("quarantine")
     assert reasons(book, book.batch(book.proposal("release", seen=2))) == [Reason.SEEN_TOO_HIGH]
     assert reasons(book, book.batch(book.proposal("release", seen=1))) == [""]
 
 
-def test_verifier_with_seen_beyond_the_audit_log_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.ledger.validate._rule_seen", lambda *_: None)
+def test_verifier_rejects_release_that_covers_future_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.ledger.validate._check_seen", lambda *_: None)
     book = LedgerBuilder()
     book.decide("release", seen=1)
     with pytest.raises(VerificationError, match="seen"):
@@ -197,10 +196,10 @@ def test_verifier_with_seen_beyond_the_audit_log_fails(monkeypatch: pytest.Monke
         verify_certificate(book.certificate(1), book.genesis)
 
 
-# --------------------------------------------------------------------------------------------------------- restrictions
+# Restrictions.
 
 
-def test_restrictions_beyond_a_voters_share_are_refused_for_that_voter_only(book: LedgerBuilder) -> None:
+def test_restriction_limit_applies_per_voter_and_target(book: LedgerBuilder) -> None:
     book.decide("restrict")
     pending = [book.proposal("restrict") for _ in range(SHARE)]
     assert reasons(book, book.batch(*pending)) == [""] * (SHARE - 1) + [Reason.TOO_MANY_RESTRICTIONS]
@@ -210,24 +209,24 @@ def test_restrictions_beyond_a_voters_share_are_refused_for_that_voter_only(book
     assert reasons(book, book.batch(book.proposal("restrict"))) == [""]
 
 
-def test_verifier_with_too_many_restrictions_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.ledger.validate._rule_restrictions", lambda *_: None)
+def test_verifier_rejects_too_many_restrictions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.ledger.validate._check_restrictions", lambda *_: None)
     book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
     book.block(book.batch(*(book.proposal("restrict") for _ in range(SHARE + 1))))
     with pytest.raises(VerificationError, match="restrictions"):
         verify_export(book.export(), book.genesis)
 
 
-# ---------------------------------------------------------------------------------------------------------- early votes
+# Early votes.
 
 
-def test_early_votes_in_the_block_of_their_agenda_decide(book: LedgerBuilder) -> None:
+def test_early_votes_in_intended_block_decide_proposal(book: LedgerBuilder) -> None:
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, approve="m2 m3 m4", height=book.height + 1))
     assert holds(book) == ["quarantine 1"]
 
 
-def test_early_votes_saved_until_after_a_release_do_not_count(book: LedgerBuilder) -> None:
+def test_early_votes_withheld_until_after_release_do_not_count(book: LedgerBuilder) -> None:
     saved = book.proposal()
     early_votes = book.votes(saved, approve="m2 m3 m4", height=book.height + 1)
     book.decide("quarantine")
@@ -236,16 +235,16 @@ def test_early_votes_saved_until_after_a_release_do_not_count(book: LedgerBuilde
     assert holds(book) == []
 
 
-def test_early_vote_before_its_block_may_count_later(book: LedgerBuilder) -> None:
-    """A node that is one block behind must not discard it."""
+def test_early_vote_for_future_block_is_not_permanently_rejected(book: LedgerBuilder) -> None:
+    """A node that is one block behind must not discard the vote."""
     proposal = one_vote_short(book, "quarantine")
     [ballot] = book.votes(proposal, approve="m3", height=book.height + 2)
-    ruling = rule_vote(book.store.state.at(book.now_ms + 1), ballot, 0)
-    assert (ruling.has_effect, ruling.final) == (False, False)
+    result = check_vote(book.store.state.at(book.now_ms + 1), ballot, 0)
+    assert (result.has_effect, result.final) == (False, False)
 
 
 @pytest.mark.parametrize(("waited_ms", "expected"), [(15_000, ["quarantine 1"]), (15_001, [])])
-def test_early_votes_saved_in_an_idle_cluster_expire(book: LedgerBuilder, waited_ms: int, expected: list[str]) -> None:
+def test_early_votes_withheld_in_idle_cluster_expire(book: LedgerBuilder, waited_ms: int, expected: list[str]) -> None:
     saved = book.proposal()
     commands: list[Body] = [book.batch(saved), *book.votes(saved, approve="m2 m3 m4", height=book.height + 1)]
     admitted = [book.application.admit(encode(command)) for command in commands]
@@ -255,10 +254,10 @@ def test_early_votes_saved_in_an_idle_cluster_expire(book: LedgerBuilder, waited
 
 
 @pytest.mark.parametrize(("height", "waited_ms"), [(7, 10), (1, 15_001)])
-def test_verifier_with_an_early_vote_that_missed_its_block_fails(
+def test_verifier_rejects_early_vote_outside_its_block_or_lifetime(
     height: int, waited_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.ledger.validate.rule_early_vote", lambda *_: None)
+    monkeypatch.setattr("replication.ledger.validate.check_early_vote", lambda *_: None)
     book = LedgerBuilder()
     proposal = book.proposal()
     book.block(book.batch(proposal), *book.votes(proposal, approve="m2", height=height), after_ms=waited_ms)
@@ -266,10 +265,10 @@ def test_verifier_with_an_early_vote_that_missed_its_block_fails(
         verify_export(book.export(), book.genesis)
 
 
-def test_ordinary_vote_that_differs_from_a_missed_early_vote_is_no_equivocation(book: LedgerBuilder) -> None:
+def test_regular_vote_that_differs_from_missed_early_vote_is_not_equivocation(book: LedgerBuilder) -> None:
     digest = book.proposal().digest
     early, ordinary, other_early = (
-        book.ballot("m2", Vote(digest, value, height=height)).excerpt(0)
+        book.ballot("m2", Vote(digest, value, height=height)).inclusion_proof(0)
         for value, height in (("approve", 1), ("reject", 0), ("reject", 1))
     )
     with pytest.raises(CommandError):

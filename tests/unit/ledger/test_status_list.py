@@ -1,4 +1,4 @@
-"""The list: what decisions do to it, and that nodes, verifier and disk agree on its root."""
+"""Tests for how decisions change the status list, and that the ledger, verifier and database agree on its root."""
 
 from __future__ import annotations
 
@@ -15,27 +15,28 @@ from tests.support.status_lists import names_beside
 from replication._util.codec import encode
 from replication._util.limits import MAX_INTEGER
 from replication.crypto.merkle import merkle_root
-from replication.ledger.devices import MAX_DEVICES, MAX_PLACES
+from replication.errors import VerificationError
+from replication.ledger.devices import MAX_DEVICES, MAX_TRUST_DOMAINS
 from replication.schema.status_list import (
     EMPTY,
     MAX_BUCKET_ITEMS,
     Approver,
+    EnrolledDevice,
     Hold,
-    ListedDevice,
     PendingAction,
     StatusList,
 )
 from replication.storage import database
-from replication.storage.scrubber import audit
-from replication.verify import VerificationError, verify_export
+from replication.storage.scrubber import scrub
+from replication.verify import verify_export
 from replication.verify.status_list import max_bytes
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 def items(book: LedgerBuilder) -> list[str]:
-    found = [item for bucket in book.store.state.listing.buckets for item in json.loads(bucket.text)]
-    return sorted(f"{item['type']} {item['action']} {item['proposal_id'][-1]}" for item in found)
+    decoded = [item for bucket in book.store.state.status_list.buckets for item in json.loads(bucket.text)]
+    return sorted(f"{item['type']} {item['action']} {item['proposal_id'][-1]}" for item in decoded)
 
 
 @pytest.mark.parametrize(
@@ -46,32 +47,32 @@ def items(book: LedgerBuilder) -> list[str]:
         ("quarantine restrict", ["hold quarantine 1", "hold restrict 2"]),
         ("restrict restrict", ["hold restrict 1", "hold restrict 2"]),
         ("restrict release", []),
-        ("terminate quarantine", ["due terminate 1", "hold quarantine 2", "hold terminate 1"]),
-        ("terminate terminate", ["due terminate 2", "hold terminate 2"]),
+        ("terminate quarantine", ["pendingaction terminate 1", "hold quarantine 2", "hold terminate 1"]),
+        ("terminate terminate", ["pendingaction terminate 2", "hold terminate 2"]),
         ("terminate release restrict", ["hold restrict 3"]),
-        ("escalate escalate release", ["due escalate 1", "due escalate 2"]),
+        ("escalate escalate release", ["pendingaction escalate 1", "pendingaction escalate 2"]),
     ],
 )
-def test_what_decisions_put_on_the_list(actions: str, listed: list[str]) -> None:
+def test_status_list_after_decisions_contains_expected_items(actions: str, listed: list[str]) -> None:
     book = LedgerBuilder()
     for action in actions.split():
         book.decide(action)
     book.decide("release", reject=True)
-    assert items(book) == listed
+    assert items(book) == sorted(listed)
 
 
-def test_only_a_success_ends_what_is_due_and_no_receipt_ends_a_hold() -> None:
+def test_success_receipt_clears_pending_action_but_keeps_hold() -> None:
     book = LedgerBuilder()
     proposal = book.decide("terminate", "crew")
     book.block(book.receipt("m1", proposal, "partial"))
-    assert book.store.state.listing.get(PendingAction, "prop-0001")
+    assert book.store.state.status_list.get(PendingAction, "prop-0001")
     book.block(book.receipt("m1", proposal))
     assert items(book) == ["hold terminate 1"]
     assert book.store.state.blocking_hold("crew/2/a")
     assert not book.store.state.blocking_hold("crew-2")
 
 
-def test_the_verifier_makes_the_same_list_of_any_three_decisions() -> None:
+def test_verifier_derives_same_status_list_for_any_three_decisions() -> None:
     book = LedgerBuilder(1)
     for number, actions in enumerate(product(("quarantine", "terminate", "restrict", "release"), repeat=3)):
         for action in actions:
@@ -79,7 +80,7 @@ def test_the_verifier_makes_the_same_list_of_any_three_decisions() -> None:
     verify_export(book.export(), book.genesis)
 
 
-def test_a_quorum_cannot_sign_a_list_that_does_not_follow_from_the_record() -> None:
+def test_verifier_rejects_status_list_that_contradicts_audit_log() -> None:
     book = LedgerBuilder()
     book.decide()
     forgery = Forgery.of(book)
@@ -89,66 +90,70 @@ def test_a_quorum_cannot_sign_a_list_that_does_not_follow_from_the_record() -> N
         verify_export(forgery.lines(), book.genesis)
 
 
-def test_the_root_is_as_documented_whatever_the_order_of_changes() -> None:
+def test_status_list_root_matches_specification_in_any_insertion_order() -> None:
     approvers = [Approver(f"p{number}", (), 0, 0) for number in range(600)]
-    listing = EMPTY.with_item(Hold("quarantine", "p1", "prop-0001", "0" * 64, 1, 1, "m1"))
+    status_list = EMPTY.with_item(Hold("quarantine", "p1", "prop-0001", "0" * 64, 1, 1, "m1"))
     for approver in reversed(approvers):
-        listing = listing.with_item(approver)
+        status_list = status_list.with_item(approver)
     buckets: list[list[object]] = [[] for _ in range(256)]
     for name in sorted(approver.name for approver in approvers):
         buckets[sha256(name.encode()).digest()[0]].append(
             {"added": 0, "devices": [], "name": name, "sequence": 0, "type": "approver"}
         )
     root = merkle_root(sha256(json.dumps(bucket, separators=(",", ":")).encode()).digest() for bucket in buckets)
-    assert listing.without(Hold, "p1", "quarantine").root == StatusList.of(approvers).root == root.hex()
+    assert status_list.without(Hold, "p1", "quarantine").root == StatusList.of(approvers).root == root.hex()
 
 
 @pytest.mark.parametrize(
     "damage",
     [
-        "DELETE FROM listed WHERE type = 'due'",
-        "UPDATE listed SET name = name || 'x'",
-        "UPDATE listed SET proposal = 9",
-        "UPDATE listed SET slot = slot || 'x'",
+        "DELETE FROM status_list WHERE type = 'pendingaction'",
+        "UPDATE status_list SET name = name || 'x'",
+        "UPDATE status_list SET proposal = 9",
+        "UPDATE status_list SET slot = slot || 'x'",
     ],
 )
-def test_a_start_restores_the_list_or_finds_it_damaged(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damaged_status_list_table_is_detected_at_startup_and_by_scrubber(
+    damage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(database, "CHECKPOINT_BLOCKS", 3)
     book = LedgerBuilder()
     for decision in ("terminate a", "terminate b", "restrict c", "restrict a", "release b"):
         book.decide(*decision.split())
     connection = book.store._connection
-    assert database.Store.attach(connection, book.genesis).state.listing.root == book.store.head()[0].state
+    assert database.Store.attach(connection, book.genesis).state.status_list.root == book.store.head()[0].state
     connection.execute(damage)
-    with pytest.raises(database.StoreDamagedError, match="its list"):
+    with pytest.raises(database.StoreDamagedError, match="stored status list"):
         database.Store.attach(connection, book.genesis)
-    with pytest.raises(database.StoreDamagedError, match="its list"):
-        list(audit(book.store))  # as a node finds it while it runs
+    with pytest.raises(database.StoreDamagedError, match="stored status list"):
+        list(scrub(book.store))  # A running node detects the damage this way.
 
 
-def test_the_fullest_bucket_fits_what_followers_read() -> None:
-    device = ListedDevice(bytes(32), "x" * 64, ("https://" + "x" * 120,) * MAX_PLACES)
+def test_largest_status_list_bucket_fits_download_limit() -> None:
+    device = EnrolledDevice(bytes(32), "x" * 64, ("https://" + "x" * 120,) * MAX_TRUST_DOMAINS)
     approver = Approver("x" * 64, (device,) * MAX_DEVICES, MAX_INTEGER, MAX_INTEGER)
     assert MAX_BUCKET_ITEMS * (len(encode(approver)) + 1) + 1 <= max_bytes("bucket")
     crowded = StatusList.of(replace(approver, name=name) for name in names_beside("p1", MAX_BUCKET_ITEMS + 1))
     assert max(len(bucket.lines) for bucket in crowded.walk()) < MAX_BUCKET_ITEMS / 8
 
 
-def test_buckets_split_and_join_alike_whatever_the_order_of_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_list_buckets_split_and_merge_independently_of_change_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.schema.status_list.MAX_BUCKET_ITEMS", 3)
     rng = random.Random(1)
     names = names_beside("p1", 40)
-    listing = EMPTY
-    held = dict[str, Approver]()
+    status_list = EMPTY
+    expected = dict[str, Approver]()
     for name in (*rng.choices(names, k=200), *names):
-        earlier = listing
-        approver = held.pop(name, None)
+        earlier = status_list
+        approver = expected.pop(name, None)
         if approver is None:
-            held[name] = Approver(name, (), 0, 0)
-        listing = listing.without(Approver, name) if approver else listing.with_item(held[name])
-        assert listing.root == StatusList.of(held.values()).root
-        assert listing.get(Approver, name) == held.get(name)
-        assert [*listing.changes_since(earlier)] == [((name, "approver", ""), None if approver else encode(held[name]))]
-    for name in held:
-        listing = listing.without(Approver, name)
-    assert listing.root == EMPTY.root
+            expected[name] = Approver(name, (), 0, 0)
+        status_list = status_list.without(Approver, name) if approver else status_list.with_item(expected[name])
+        assert status_list.root == StatusList.of(expected.values()).root
+        assert status_list.get(Approver, name) == expected.get(name)
+        assert [*status_list.changes_since(earlier)] == [
+            ((name, "approver", ""), None if approver else encode(expected[name]))
+        ]
+    for name in expected:
+        status_list = status_list.without(Approver, name)
+    assert status_list.root == EMPTY.root

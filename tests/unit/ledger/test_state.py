@@ -1,0 +1,101 @@
+"""Tests that drafts, epoch changes and checkpoints handle every field of `State`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Annotated, Any
+
+import pytest
+from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder, rich_book
+
+from replication._util.codec import decode, encode
+from replication.consensus.approval import ApprovalRules
+from replication.ledger.state import BlockContext, FieldKind, State, declared_fields
+from replication.schema.epochs import Remove
+from replication.storage.database import Checkpoint, Store
+
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+KINDS = {name: kind for name, (_, kind) in declared_fields(State).items()}
+
+
+def names_of(*kinds: FieldKind) -> list[str]:
+    """Return the names of the `State` fields of the given kinds."""
+    return [name for name, kind in KINDS.items() if kind in kinds]
+
+
+@dataclass
+class StateWithUndeclaredField(State):
+    extra: int = 0
+
+
+@dataclass
+class StateWithSharedDictionary(State):
+    extra: Annotated[dict[str, int], FieldKind.VALUE] = field(default_factory=dict)
+
+
+def test_state_declares_kind_for_every_field() -> None:
+    assert list(KINDS) == [state_field.name for state_field in fields(State)]
+
+
+def test_state_field_without_kind_raises_type_error() -> None:
+    with pytest.raises(TypeError, match="'extra' declares no kind"):
+        declared_fields(StateWithUndeclaredField)
+
+
+def test_state_field_that_is_mutable_and_shared_raises_type_error() -> None:
+    with pytest.raises(TypeError, match="'extra' is mutable"):
+        declared_fields(StateWithSharedDictionary)
+
+
+def test_state_has_only_known_fields_that_checkpoints_omit() -> None:
+    """`Store` restores each of these fields explicitly, so a new one also needs code in `Store`."""
+    assert names_of(FieldKind.EXTERNAL, FieldKind.PER_BLOCK) == ["genesis", "history", "status_list", "block"]
+
+
+@pytest.mark.parametrize("name", names_of(FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS))
+def test_draft_copies_mutable_field(name: str) -> None:
+    builder = LedgerBuilder()
+    builder.block(builder.batch(builder.proposal()))
+    state = builder.application.state
+    copied = getattr(state.draft(state.time_ms + 1), name)
+    assert copied == getattr(state, name)
+    assert copied is not getattr(state, name)
+
+
+def test_draft_starts_with_empty_block_context() -> None:
+    builder = LedgerBuilder()
+    builder.decide("release")
+    state = builder.application.state
+    assert state.block != BlockContext()
+    assert state.draft(state.time_ms + 1).block == BlockContext()
+
+
+@pytest.mark.parametrize("name", names_of(FieldKind.PER_VOTER))
+def test_epoch_change_drops_removed_voter_from_per_voter_field(name: str) -> None:
+    builder = LedgerBuilder(6)
+    values: dict[str, Any] = getattr(builder.application.state, name)
+    values |= {"m5": 0, "m6": 0}
+    builder.change(Remove("m6"))
+    remaining: Mapping[str, Any] = getattr(builder.application.state, name)
+    assert ("m5" in remaining, "m6" in remaining) == (True, False)
+
+
+def test_checkpoint_saves_every_value_and_per_voter_field() -> None:
+    store = rich_book().store
+    saved = decode(encode(store._checkpoint()), Checkpoint).state
+    for name in names_of(FieldKind.VALUE, FieldKind.PER_VOTER):
+        assert getattr(saved, name) == getattr(store.state, name), name
+
+
+def test_restart_from_checkpoint_rebuilds_every_open_proposal_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
+    builder = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(lock_targets=True)))
+    builder.block(builder.batch(builder.proposal(), builder.proposal("permit", requested_by="gateway")))
+    running = builder.store.state
+    restarted = Store.attach(builder.store._connection, builder.genesis).state
+    assert restarted.open.keys() == running.open.keys()
+    for name in names_of(FieldKind.OPEN_PROPOSALS):
+        assert getattr(running, name), f"extend this test so that it fills State.{name}"
+        assert name == "open" or getattr(restarted, name) == getattr(running, name), name
