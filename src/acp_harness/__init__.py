@@ -1,9 +1,9 @@
-"""Faults on purpose: simulated clusters, drills on real ones, fuzzing, and the seeded bugs that show that they can
-fail.
+"""The fault-injection harness of Agent Consensus, distributed separately as `agent-consensus-harness`.
 
-* `simulation` drives whole nodes in one thread, under a clock, a network and disks of its own; one seed draws
-  everything.
-* `harness` starts real nodes, breaks them under load, and judges what is left.
-* `fuzzing` feeds everything that reads bytes from outside.
-* `bugs` removes one guard at a time in a copy of the package: each has to be noticed.
+* `faults` injects faults into clusters of real node processes under load. `scenarios` has the built-in scenarios.
+* `simulation` runs whole clusters in one thread, with a virtual clock, network and disks derived from one seed.
+* `fuzzing` feeds mutated input to every decoder of untrusted bytes.
+* `bugs` removes one safety check at a time from a copy of the product, to show that the harness detects it.
+* `demo` and `bench` run example proposals and a benchmark on a temporary cluster.
+* `__main__`, `scenario_commands` and `simulation_commands` implement the `acp-harness` command.
 """

@@ -146,8 +146,8 @@ def _bug(name: str, what: str, family: str, *edits: tuple[str, str, str], likely
 
 def _lose(field: str) -> tuple[str, str, str]:
     """A restart forgets a part of the sign state."""
-    old = "SafetyRules(voter, cluster, key, restored.sign_state)"
-    state = f'__import__("msgspec").structs.replace(restored.sign_state, {field}=None)'
+    old = "SafetyRules(voter, cluster, key, restored.hard_state)"
+    state = f'__import__("msgspec").structs.replace(restored.hard_state, {field}=None)'
     return (_REPLICA, old, f"SafetyRules(voter, cluster, key, {state})")
 
 
@@ -159,7 +159,7 @@ def _return(file: str, before: str, value: str = "") -> tuple[str, str, str]:
 
 
 _VOTES_UNSEEN: Final = (_REPLICA, "evidence = self._votes.record(command.body)", "evidence = None")
-_ENDED_VIEWS: Final = (_SIGNING, "if record.view <= self.state.given_up:", "if False:")
+_ENDED_VIEWS: Final = (_SIGNING, "if record.view <= self.state.timed_out_view:", "if False:")
 
 BUGS: Final = (
     # What a model checker of the protocol found to be unsafe, before it was written.
@@ -200,7 +200,7 @@ BUGS: Final = (
     _bug("body-not-kept", "a block is not made durable before it is prepared", "crashes",
          (_CORE, "for block in out.bodies if", "for block in () if")),
     _bug("sends-first", "a node sends before it writes", "crashes",
-         (_CORE, "(ready.first if send.is_free or not ready.write else ready.send).append(send)", "ready.first.append(send)")),
+         (_CORE, "(ready.first if send.before_sync or not ready.write else ready.send).append(send)", "ready.first.append(send)")),
     _bug("witness-ignored", "what peers show of one's own statements is ignored", "restores",
          _return(_REPLICA, "        if item.signer != self.voter or self._is_remembered(item):")),
     # Certificates and signatures.
@@ -265,7 +265,7 @@ BUGS: Final = (
     _bug("blocks-padded", "a block may hold commands that do nothing", f"{ENUMERATED}coordinator pads signedbatch",
          (_REPLICA, "if len(execution.effective) != len(block.commands):", "if False:")),
     _bug("stale-blocks-read", "a block that is not taken is read, and charged to the authors in it", f"{ENUMERATED}voter sends proposed",
-         (_CORE, " and self.replica.sign_state.prepare not in (prepared, None):", ":")),
+         (_CORE, " and self.replica.hard_state.prepare not in (prepared, None):", ":")),
     _bug("blame-escaped", "who begins an epoch is rid of what it said before", f"{ENUMERATED}voter escapes",
          ("ledger/admission.py", "keys_since.get(accused, 0) <= signed.record.epoch <= epoch.number", "signed.record.epoch == epoch.number")),
     _bug("witness-said-once", "who has not heard what it has signed does not ask again", f"{ENUMERATED}everybody loses",
@@ -293,7 +293,7 @@ BUGS: Final = (
          ("schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
     # Waits that a faulty voter could prolong for ever (PROTOCOL.md §18).
     _bug("ballot-waits-for-commit", "a ballot is held back until the node has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
-         (_CORE, "if self.replica.signing_disabled_reason or self._has_no_room:", "if self.replica.signing_disabled_reason or self._has_no_room or (self.replica.is_busy and not self.replica.possibly_final()):")),
+         (_CORE, "if self.replica.signing_disabled_reason or self._has_no_room:", "if self.replica.signing_disabled_reason or self._has_no_room or (self.replica.is_busy and not self.replica.possibly_committed()):")),
     _bug("ballots-queue-up", "any number of ballots may be in flight", f"{STRATEGIES}coordinator of 4, delay signedballot, load signedbatch",
          (_CORE, "self.local_voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT", "True")),
     _bug("evidence-waits-for-blocks", "evidence is fetched only while no blocks are", f"{STRATEGIES}coordinator of 4, bundle proposed, strip everything, claim, load verdictroot",
@@ -350,13 +350,13 @@ NODE_BUGS: Final = (
 )  # fmt: skip
 """Bugs that only real nodes show."""
 
-_RECORDS = "every export verifies offline"
-_BLAME = "nobody is blamed without reason"
-_VIEWS = "coordinators are replaced when they have to be"
-_PROGRESS = "the cluster goes on, and recovers in time"
-_PROCESSES = "processes end only when they have to"
+_RECORDS = "export-validity"
+_BLAME = "accountability"
+_VIEWS = "view-changes"
+_PROGRESS = "liveness"
+_PROCESSES = "process-behavior"
 
-DRILLS: Final = {
+SCENARIO_BUGS: Final = {
     "votes-unsigned": ("voter-forges", _RECORDS),
     "double-votes-forgiven": ("voter-double-votes", _BLAME),
     "equivocation-unseen": ("coordinator-equivocates", _BLAME),
@@ -364,12 +364,12 @@ DRILLS: Final = {
     "liars-coordinate": ("coordinator-equivocates", _VIEWS),
     "censorship": ("coordinator-censors", _VIEWS),
     "coordinator-for-ever": ("coordinator-killed", _VIEWS),
-    "requests-repeated": ("process-upgrade", "no request takes effect twice"),
-    "nobody-is-behind": ("catch-up-narrow", _PROGRESS),
-    "pages-believed": ("catch-up-lies", _RECORDS),
+    "requests-repeated": ("process-rolling-restart", "idempotency"),
+    "nobody-is-behind": ("catch-up-low-bandwidth", _PROGRESS),
+    "pages-believed": ("catch-up-byzantine-peer", _RECORDS),
     "sign-state-not-kept": ("process-kills", _PROGRESS),
-    "keys-readable": ("process-mistakes", _PROCESSES),
-    "node_dirs-shared": ("process-mistakes", _PROCESSES),
+    "keys-readable": ("process-operator-errors", _PROCESSES),
+    "node_dirs-shared": ("process-operator-errors", _PROCESSES),
 }
 """The ready drill that must fail when a bug is planted in all nodes, and the check that has to find it."""
 

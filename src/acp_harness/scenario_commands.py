@@ -1,4 +1,4 @@
-"""`acp-harness faults|drill|replay|report`: drills on real clusters, broken on purpose."""
+"""The commands for fault scenarios on real node processes: `list`, `faults`, `run`, `replay` and `report`."""
 
 from __future__ import annotations
 
@@ -14,169 +14,206 @@ from typing import Annotated, Any
 
 import typer
 
-from acp_harness.bugs import DRILLS, find_bug
+from acp_harness.bugs import SCENARIO_BUGS, find_bug
 from acp_harness.faults.outcome import (
     COLUMNS,
     RESULT_FILE,
     RunPlan,
     RunResult,
-    Verdict,
+    Status,
+    overall_status,
     read_result,
-    row_of,
-    total_verdict,
+    summary_row,
 )
-from acp_harness.faults.report import RunView, load_run, write_page
-from acp_harness.faults.runner import APART, carry_out, plan_run, read_plan, run_apart
-from acp_harness.faults.scenario import FAULTS, find_library, find_scenario, load_library, with_nodes
+from acp_harness.faults.report import RunView, load_run, write_report
+from acp_harness.faults.runner import IN_NAMESPACE_VARIABLE, execute_in_namespace, execute_plan, plan_run, read_plan
+from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory, with_nodes
 from replication.cli.main import ExitCode
-from replication.cli.output import Answer, note, styled, table, working
+from replication.cli.output import CommandResult, note, styled, table, working
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError, OperatorError
 
-DirectoryOption = Annotated[Path | None, typer.Option("--dir", help="Keep the files of the run in this new directory.")]
-KeepOption = Annotated[bool, "Keep the clusters' own files too, keys and all."]
-ReportOption = Annotated[
-    Path | None, typer.Option("--report", help="Write the report to this file.", metavar="FILE.html")
+OutputDirOption = Annotated[
+    Path | None,
+    typer.Option(
+        help="New or empty directory for the result, report and logs. "
+        "Default: a temporary directory that is deleted if the run passes.",
+        metavar="DIR",
+    ),
 ]
-LibraryOption = Annotated[Path | None, "Directory with scenarios. Default: deploy/faults."]
-AllowNotRunOption = Annotated[bool, "Exit with 0 although some runs showed nothing (NOT RUN)."]
+KeepClusterOption = Annotated[bool, "Keep the node directories, including their private keys, after the run."]
+ReportOption = Annotated[Path | None, typer.Option(help="Output file for the HTML report.", metavar="FILE.html")]
+ScenarioDirOption = Annotated[
+    Path | None, typer.Option(help="Directory of scenario files. Default: the built-in scenarios.", metavar="DIR")
+]
+AllowNotRunOption = Annotated[bool, "Exit with code 0 instead of 4 if a run's result is NOT RUN."]
 
 
-def faults(
-    kinds: Annotated[bool, "List the kinds of faults instead."] = False,
-    library: LibraryOption = None,
-) -> Answer:
-    """List the ready drills, or with --kinds the faults that a scenario can use, with their settings."""
-    if kinds:
-        document: list[dict[str, Any]] = [
-            {
-                "kind": name,
-                "summary": " ".join((kind.__doc__ or "").split("\n\n")[0].split()),
-                "settings": kind.settings(),
-                "needs": kind.needs,
-            }
-            for name, kind in FAULTS.items()
-        ]
-        rows = [
-            (
-                one["kind"],
-                [name if value is None else f"{name} = {value}" for name, value in one["settings"].items()],
-                one["summary"],
-            )
-            for one in document
-        ]
-        return Answer(document, table("Kinds of faults", ("kind", "settings", "what it does"), rows))
-    scenarios = load_library(find_library(library))
-    drills = ((one.name, re.split(r"[.:;]( |$)", one.summary)[0]) for one in scenarios)
-    return Answer(scenarios, table("", ("drill", "what happens"), drills))
+def list_scenarios(scenario_dir: ScenarioDirOption = None) -> CommandResult:
+    """List the built-in fault scenarios.
 
-
-def drill(
-    names: Annotated[
-        list[str] | None, typer.Argument(help="Names of ready drills, or scenario files.", metavar="NAME|FILE...")
-    ] = None,
-    every: Annotated[bool, typer.Option("--all", help="Run all ready drills, one after another.")] = False,
-    nodes: Annotated[int | None, "Another number of nodes than the scenario's."] = None,
-    seed: Annotated[int | None, typer.Option(help="Another seed than the scenario's.", min=0)] = None,
-    bug: Annotated[str, "Plant this bug in every node: the drill should fail."] = "",
-    bugs: Annotated[bool, "Plant one bug after another, each in its drill: all must fail."] = False,
-    runs: Annotated[int, typer.Option(help="Run each drill so often, with one seed after another.", min=1)] = 1,
-    resume: Annotated[bool, "Go on in --dir: what has finished there is not run again."] = False,
-    directory: DirectoryOption = None,
-    keep: KeepOption = False,
-    report: ReportOption = None,
-    library: LibraryOption = None,
-    allow_not_run: AllowNotRunOption = False,
-) -> Answer:
-    """Start a cluster, put load on it, break it as the scenario says, heal it, and check that nothing gave
-    way.
-
-    A fault that left no trace makes the run NOT RUN, which is not passed. Exit code 7 when something that
-    must hold does not, 4 when a run showed nothing. Without --dir, the files of a run that passed are
-    removed.
+    Examples:
+        acp-harness list
+        acp-harness list --scenario-dir my-scenarios --json
     """
-    if bugs and not every:
-        return _hunt_bugs(names or [], library, directory)
-    if bugs or every == bool(names):
-        raise CallerError("Name the drills to run, or give --all or --bugs. `acp-harness faults` shows what there is.")
-    if resume and directory is None:
-        raise CallerError("--resume goes on in the directory of an earlier run. Name it with --dir.")
-    scenarios = [find_scenario(name, library) for name in names or ()] or load_library(find_library(library))
+    scenarios = load_scenarios(scenario_directory(scenario_dir))
+    rows = ((scenario.name, re.split(r"(?<=\.) ", scenario.description)[0]) for scenario in scenarios)
+    return CommandResult(scenarios, table("", ("scenario", "description"), rows))
+
+
+def list_fault_kinds() -> CommandResult:
+    """List the fault kinds that a scenario can inject, with their keys and defaults.
+
+    Examples:
+        acp-harness faults
+    """
+    kinds: list[dict[str, Any]] = [
+        {
+            "kind": name,
+            "description": " ".join((kind.__doc__ or "").split("\n\n")[0].split()),
+            "settings": kind.settings(),
+            "requires": kind.requires,
+        }
+        for name, kind in FAULT_KINDS.items()
+    ]
+    rows = [
+        (
+            kind["kind"],
+            [key if default is None else f"{key} = {default}" for key, default in kind["settings"].items()],
+            kind["description"],
+        )
+        for kind in kinds
+    ]
+    return CommandResult(kinds, table("", ("kind", "keys", "description"), rows))
+
+
+def run(
+    names: Annotated[
+        list[str] | None, typer.Argument(help="Scenario names or paths of scenario files.", metavar="SCENARIO...")
+    ] = None,
+    run_all: Annotated[bool, typer.Option("--all", help="Run every scenario that `acp-harness list` shows.")] = False,
+    nodes: Annotated[int | None, "Number of nodes. Default: the scenario's cluster size."] = None,
+    seed: Annotated[int | None, typer.Option(help="Random seed. Default: the scenario's seed.", min=0)] = None,
+    bug: Annotated[str | None, "Name of a seeded bug to plant in every node, to test the harness itself."] = None,
+    bugs: Annotated[bool, "Check that each seeded bug makes its scenario fail. Arguments are then bug names."] = False,
+    runs: Annotated[int, typer.Option(help="Number of runs of each scenario, with consecutive seeds.", min=1)] = 1,
+    resume: Annotated[bool, "Skip the runs that have already finished in --output-dir."] = False,
+    output_dir: OutputDirOption = None,
+    keep_cluster: KeepClusterOption = False,
+    report: ReportOption = None,
+    scenario_dir: ScenarioDirOption = None,
+    allow_not_run: AllowNotRunOption = False,
+) -> CommandResult:
+    """Run a fault scenario on a temporary cluster and check safety and liveness.
+
+    The harness starts local nodes, applies client load, injects and heals the scenario's faults, and runs its checks.
+    The exit code is 0 for PASSED, 7 for FAILED and 4 for NOT RUN. NOT RUN means that a fault had no observable effect
+    or a check had no data, so the run proves nothing.
+
+    Examples:
+        acp-harness run coordinator-killed
+        acp-harness run my-scenario.toml --nodes 7 --output-dir runs/first
+        acp-harness run --all --report report.html
+    """
+    if bugs and run_all:
+        raise CallerError("--bugs and --all are mutually exclusive. --bugs without arguments tests every seeded bug.")
+    if bugs:
+        return _run_seeded_bugs(names or [], scenario_dir, output_dir)
+    if run_all == bool(names):
+        raise CallerError("Specify either scenarios or --all. `acp-harness list` shows the built-in scenarios.")
+    if resume and output_dir is None:
+        raise CallerError("--resume requires --output-dir with the directory of the interrupted runs.")
+    if names:
+        scenarios = [find_scenario(name, scenario_dir) for name in names]
+    else:
+        scenarios = load_scenarios(scenario_directory(scenario_dir))
     plans = [
         plan_run(
             scenario if nodes is None else with_nodes(scenario, nodes),
-            (scenario.seed if seed is None else seed) + run,
+            (scenario.seed if seed is None else seed) + repetition,
             bug,
         )
         for scenario in scenarios
-        for run in range(runs)
+        for repetition in range(runs)
     ]
-    return _run_all(plans, directory, keep=keep, report=report, allow_not_run=allow_not_run, resume=resume)
+    return _run_plans(plans, output_dir, keep=keep_cluster, report=report, allow_not_run=allow_not_run, resume=resume)
 
 
-def _hunt_bugs(names: Sequence[str], library: Path | None, directory: Path | None) -> Answer:
-    """Each planted bug has to make its drill fail. Exit code 7 when one stays unnoticed."""
-    unknown = [name for name in names if name not in DRILLS]
+def _run_seeded_bugs(names: Sequence[str], scenario_dir: Path | None, output_dir: Path | None) -> CommandResult:
+    """Run each seeded bug's scenario with the bug planted. The exit code is 7 if the expected check does not fail."""
+    unknown = [name for name in names if name not in SCENARIO_BUGS]
     if unknown:
-        raise CallerError(f"There is no drill for a bug {unknown[0]!r:.60}. Bugs are {', '.join(DRILLS)}.")
+        raise CallerError(f"No scenario tests the seeded bug {unknown[0]!r:.60}. Use {', '.join(SCENARIO_BUGS)}.")
     results = {}
     rows = []
     missed = []
-    with tempfile.TemporaryDirectory(prefix="acp-faults-") as place:
-        for name in names or DRILLS:
-            drill, check = DRILLS[name]
-            plan = plan_run(find_scenario(drill, library), None, name)
-            results[name] = result = _run_one(plan, (directory or Path(place)) / name, f"{name}: {drill}", keep=False)
-            if not any(found.name == check and found.verdict is Verdict.FAILED for found in result.checks):
+    with tempfile.TemporaryDirectory(prefix="acp-harness-") as temporary_dir:
+        for name in names or SCENARIO_BUGS:
+            scenario, expected_check = SCENARIO_BUGS[name]
+            plan = plan_run(find_scenario(scenario, scenario_dir), None, name)
+            result = _run_plan(plan, (output_dir or Path(temporary_dir)) / name, f"{name}: {scenario}", keep=False)
+            results[name] = result
+            if not any(check.name == expected_check and check.status is Status.FAILED for check in result.checks):
                 missed.append(name)
-            caught_by = (result.reasons or ("NOTHING",))[0]
-            rows.append((name, find_bug(name).what, result.name, f"{result.seconds:.0f} s", caught_by))
-    return Answer(
+            violation = (result.reasons or ("NOT DETECTED",))[0]
+            rows.append((name, find_bug(name).what, result.name, f"{result.seconds:.0f} s", violation))
+    return CommandResult(
         results,
-        table("Planted bugs", ("bug", "what", "drill", ">took", "caught by"), rows),
-        said=f"not caught: {', '.join(missed) or 'none'}",
+        table("Seeded bugs", ("bug", "description", "scenario", ">time", "detected by"), rows),
+        messages=f"not detected: {', '.join(missed) or 'none'}",
         code=ExitCode.VERIFICATION if missed else ExitCode.OK,
     )
 
 
 def replay(
-    run: Annotated[Path, typer.Argument(help="Directory of an earlier run.", metavar="RUN_DIR")],
-    directory: DirectoryOption = None,
-    keep: KeepOption = False,
+    run_dir: Annotated[Path, typer.Argument(help="Directory of an earlier run.", metavar="RUN_DIR")],
+    output_dir: OutputDirOption = None,
+    keep_cluster: KeepClusterOption = False,
     report: ReportOption = None,
     allow_not_run: AllowNotRunOption = False,
-) -> Answer:
-    """Run an earlier run again: the same scenario, seed and schedule, on a new cluster.
+) -> CommandResult:
+    """Repeat an earlier run with the same scenario, seed and fault schedule.
 
-    Processes and networks never run twice in the same way; what was drawn is the same.
+    The run uses a new cluster. The timing of real processes varies, so the result can differ.
+
+    Examples:
+        acp-harness replay runs/first --output-dir runs/second
     """
-    return _run_all([read_plan(run)], directory, keep=keep, report=report, allow_not_run=allow_not_run)
+    return _run_plans([read_plan(run_dir)], output_dir, keep=keep_cluster, report=report, allow_not_run=allow_not_run)
 
 
 def report(
-    run: Annotated[Path, typer.Argument(help="Directory of a run, or of several.", metavar="RUN_DIR")],
+    run_dir: Annotated[Path, typer.Argument(help="Directory of a run, or of several runs.", metavar="RUN_DIR")],
     report: ReportOption = None,
-) -> Answer:
-    """Show what a run came to, and write its report (default: report.html in the directory)."""
-    several = [] if (run / RESULT_FILE).is_file() else [path.parent for path in sorted(run.glob(f"*/{RESULT_FILE}"))]
-    views = [load_run(directory) for directory in several or [run]]
-    target = report or run / "report.html"
-    write_page(target, views)
-    found = _summary([view.result for view in views], said=[f"Report: {target}"])
-    found.code = ExitCode.OK  # it was only asked what there is
-    return found
+) -> CommandResult:
+    """Show the result of a finished run and write its HTML report.
+
+    The report is written to RUN_DIR/report.html by default. The exit code is 0 regardless of the run's result.
+
+    Examples:
+        acp-harness report runs/first
+        acp-harness report runs --report all-runs.html
+    """
+    nested_results = [] if (run_dir / RESULT_FILE).is_file() else sorted(run_dir.glob(f"*/{RESULT_FILE}"))
+    views = [load_run(path.parent) for path in nested_results] or [load_run(run_dir)]
+    report_file = report or run_dir / "report.html"
+    write_report(report_file, views)
+    summary = _summarize([view.result for view in views], messages=[f"Report: {report_file}"])
+    summary.code = ExitCode.OK
+    return summary
 
 
-def _run_all(
+def _run_plans(
     plans: Sequence[RunPlan],
-    directory: Path | None,
+    output_dir: Path | None,
     *,
     keep: bool,
     report: Path | None,
     allow_not_run: bool,
     resume: bool = False,
-) -> Answer:
-    base = directory or Path(tempfile.mkdtemp(prefix="acp-faults-"))
+) -> CommandResult:
+    """Execute plans sequentially, write their reports, and return the summary."""
+    base = output_dir or Path(tempfile.mkdtemp(prefix="acp-harness-"))
     results: list[RunResult] = []
     views: list[RunView] = []
     try:
@@ -185,84 +222,87 @@ def _run_all(
             if resume and _has_finished(plan, run_dir):
                 results.append(read_result(run_dir))
                 continue
-            result = _run_one(plan, run_dir, f"[{number}/{len(plans)}] {plan.scenario.name}", keep=keep)
+            result = _run_plan(plan, run_dir, f"[{number}/{len(plans)}] {plan.scenario.name}", keep=keep)
             results.append(result)
             views = [*(views if report else []), load_run(run_dir)]
-            write_page(run_dir / "report.html", views[-1:])
+            write_report(run_dir / "report.html", views[-1:])
             if report is not None:
-                write_page(report, views)
-            if directory is None and not keep and result.verdict is Verdict.PASSED:
+                write_report(report, views)
+            if output_dir is None and not keep and result.status is Status.PASSED:
                 shutil.rmtree(run_dir, ignore_errors=True)
     finally:
-        if directory is None:
+        if output_dir is None:
             with suppress(OSError):
-                base.rmdir()  # unless something is kept in it
-    return _summary(results, said=[f"Files: {base}"] if base.exists() else [], allow_not_run=allow_not_run)
+                base.rmdir()  # Fails, as intended, if a run's files were kept.
+    return _summarize(results, messages=[f"Files: {base}"] if base.exists() else [], allow_not_run=allow_not_run)
 
 
-def _run_one(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunResult:
-    """Run a plan in a new directory: a line for each event, and at a terminal one below them that says how things are."""
+def _run_plan(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunResult:
+    """Execute one plan in a new directory, printing each event and, on a terminal, a live status line."""
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
-        raise OperatorError(f"{directory} exists and is not an empty directory. Choose another one with --dir.")
-    if plan.scenario.cluster.namespaces and APART not in os.environ:
-        return until_stopped(run_apart(plan, directory, keep=keep))
+        raise OperatorError(f"{directory} exists and is not an empty directory. Choose a different --output-dir.")
+    if plan.scenario.cluster.namespaces and IN_NAMESPACE_VARIABLE not in os.environ:
+        return until_stopped(execute_in_namespace(plan, directory, keep=keep))
     note(title)
-    with working(title) as live:
+    with working(title) as status_line:
 
-        def tell(text: str, *, passing: bool = False) -> None:
-            if passing:
-                live.update(styled(f"{title}: {text}"))
+        def progress(text: str, *, transient: bool = False) -> None:
+            if transient:
+                status_line.update(styled(f"{title}: {text}"))
             else:
                 note(text)
 
-        result = until_stopped(carry_out(plan, directory, tell, keep=keep))
-    note(f"{title}: {result.verdict.value.upper()} ({result.seconds:.1f} s)", *(f"  {why}" for why in result.reasons))
+        result = until_stopped(execute_plan(plan, directory, progress, keep=keep))
+    note(f"{title}: {result.status.upper()} ({result.seconds:.1f} s)", *(f"  {reason}" for reason in result.reasons))
     return result
 
 
-def _summary(results: Sequence[RunResult], *, said: Sequence[str] = (), allow_not_run: bool = False) -> Answer:
-    """One line a run, and what is to be said about those that did not pass. The exit code is that of the worst."""
-    verdict = total_verdict(results)
-    hits = _hits(results)
+def _summarize(
+    results: Sequence[RunResult], *, messages: Sequence[str] = (), allow_not_run: bool = False
+) -> CommandResult:
+    """Return a table of the runs, the problems of those that did not pass, and the exit code of the worst run."""
+    status = overall_status(results)
+    injections = _count_injections(results)
     seconds = sum(result.seconds for result in results)
-    counts = Counter(result.verdict.value for result in results)
+    counts = Counter(result.status for result in results)
     codes = {
-        Verdict.PASSED: ExitCode.OK,
-        Verdict.FAILED: ExitCode.VERIFICATION,
-        Verdict.NOT_RUN: ExitCode.OK if allow_not_run else ExitCode.CONFLICT,
+        Status.PASSED: ExitCode.OK,
+        Status.FAILED: ExitCode.VERIFICATION,
+        Status.NOT_RUN: ExitCode.OK if allow_not_run else ExitCode.CONFLICT,
     }
-    return Answer(
-        {"verdict": verdict, "seconds": round(seconds, 3), "hits": hits, "runs": results},
-        table("", COLUMNS, map(row_of, results)),
+    return CommandResult(
+        {"status": status, "seconds": round(seconds, 3), "injections": injections, "runs": results},
+        table("", COLUMNS, map(summary_row, results)),
         *(f"{result.name}: {line}" for result in results for line in _problems(result)),
-        f"{', '.join(f'{count} {word}' for word, count in counts.items())} in {seconds:.0f} s",
-        f"faults seen, by voters hit: {', '.join(f'{count} {kind}' for kind, count in hits.items())}",
-        said=said,
-        code=codes[verdict],
+        f"{', '.join(f'{count} {label}' for label, count in counts.items())} in {seconds:.0f} s",
+        f"nodes affected: {', '.join(f'{count} by {kind}' for kind, count in injections.items()) or 'none'}",
+        messages=messages,
+        code=codes[status],
     )
 
 
 def _problems(result: RunResult) -> list[str]:
-    violations = [f"{one.name} ({one.promise}): {what}" for one in result.checks for what in one.violations]
-    return violations or [f"{result.verdict.value.upper()}: {reason}" for reason in result.reasons]
+    """Return a run's violations, or the reasons for its status if it has no violations."""
+    violations = [f"{check.name}: {violation}" for check in result.checks for violation in check.violations]
+    return violations or [f"{result.status.upper()}: {reason}" for reason in result.reasons]
 
 
-def _hits(results: Sequence[RunResult]) -> dict[str, int]:
-    """How many voters each kind of fault has hit in all these runs, and how many of them as coordinators."""
-    hits: Counter[str] = Counter()
+def _count_injections(results: Sequence[RunResult]) -> dict[str, int]:
+    """Count the nodes that each fault kind affected across all runs, with a separate count for coordinators."""
+    counts: Counter[str] = Counter()
     for log in (log for result in results for log in result.faults if log.took_effect):
         fault = log.fault
-        hits[fault.kind] += len(log.voters)
-        hits[f"{fault.kind} of the coordinator"] += bool({"coordinator", "all"} & set(fault.targets))
-    return {kind: count for kind, count in sorted(hits.items()) if count}
+        counts[fault.kind] += len(log.voters)
+        counts[f"{fault.kind} (coordinator)"] += bool({"coordinator", "all"} & set(fault.targets))
+    return {kind: count for kind, count in sorted(counts.items()) if count}
 
 
 def _has_finished(plan: RunPlan, directory: Path) -> bool:
-    """Whether the directory holds the result of this very run. What broke off in the middle is removed."""
+    """Return whether the directory has the result of this plan, and delete the directory if the run was interrupted."""
     if not directory.exists():
         return False
     if read_plan(directory) != plan:
-        raise OperatorError(f"{directory} is of another run. Choose another directory with --dir.")
+        raise OperatorError(f"{directory} belongs to a different scenario, seed or size. Choose a new --output-dir.")
     if (directory / RESULT_FILE).is_file():
         return True
     shutil.rmtree(directory)

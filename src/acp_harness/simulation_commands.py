@@ -1,6 +1,4 @@
-"""`acp-harness simulate|enumerate|fuzz`: whole clusters under every fault there is, and with everything that one voter can
-say; decoders fed with what they have to refuse.
-"""
+"""The commands that need no node processes: `simulate`, `enumerate`, `strategies` and `fuzz`."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ import typer
 
 from acp_harness.bugs import BUGS, hunt
 from acp_harness.fuzzing.mutation import MAX_INPUT_BYTES
-from acp_harness.fuzzing.runner import judge, run_range
+from acp_harness.fuzzing.runner import run_input, run_range
 from acp_harness.fuzzing.targets import TARGETS
 from acp_harness.simulation.enumeration import enumerate_all
 from acp_harness.simulation.runner import RunsSummary
@@ -24,68 +22,79 @@ from acp_harness.simulation.scenario import draw
 from acp_harness.simulation.strategies import matching, run_strategies
 from acp_harness.simulation.twins import run_all
 from acp_harness.simulation.world import run
-from replication.cli.certificate import joined, read_lines
 from replication.cli.main import ExitCode
-from replication.cli.output import Answer, note, pairs, table
+from replication.cli.output import CommandResult, note, pairs, table
+from replication.cli.verify import join_chunks, read_lines
 
-WorkersOption = Annotated[int, typer.Option(help="Processes.", min=1, max=64)]
+WorkersOption = Annotated[int, typer.Option(help="Number of worker processes.", min=1, max=64)]
 
 
 def simulate(
-    seeds: Annotated[int, typer.Option(help="How many random scenarios.", min=1)] = 1_000,
-    start: Annotated[int, typer.Option("--from", help="The first seed.", min=0)] = 0,
-    n: Annotated[str, typer.Option("--n", help="Sizes of the clusters, as N or LOW..HIGH.")] = "1..31",
-    seed: Annotated[int | None, "Replay this seed and show what happened."] = None,
-    twins: Annotated[bool, "Run all canonical scenarios of four voters and a twin instead."] = False,
-    bugs: Annotated[bool, "Plant one bug after the other instead: each has to be caught."] = False,
+    seeds: Annotated[int, typer.Option(help="Number of random scenarios to simulate.", min=1)] = 1_000,
+    first_seed: Annotated[int, typer.Option(help="Seed of the first scenario.", min=0)] = 0,
+    nodes: Annotated[str, typer.Option(help="Cluster size, or a range of sizes.", metavar="N|LOW..HIGH")] = "1..31",
+    seed: Annotated[int | None, "Seed of a single scenario to replay with a full event trace."] = None,
+    twins: Annotated[
+        bool, "Run the exhaustive Twins scenarios, in which two nodes share one of four voters' keys."
+    ] = False,
+    bugs: Annotated[bool, "Check that the simulator detects each seeded bug."] = False,
     workers: WorkersOption = 2,
-) -> Answer:
-    """Run simulated clusters with faulty voters, networks, disks and clocks; check that nothing breaks.
+) -> CommandResult:
+    """Run deterministic simulations of clusters with Byzantine voters and faulty networks, disks and clocks.
 
-    Each seed draws a scenario. While it has faults, safety is checked; then a quorum is healed and must make
-    progress. Exit code 1 when a seed fails (replay it with --seed), when a twins scenario fails, or when a
-    planted bug is not caught.
+    Each seed generates one scenario. Safety is checked while faults are active. A quorum is then healed and must make
+    progress. The exit code is 1 if a scenario fails or a seeded bug is not detected. Replay a failure with --seed.
+
+    Examples:
+        acp-harness simulate --seeds 100 --nodes 4..7
+        acp-harness simulate --seed 4711
     """
     if bugs:
-        return _hunt_bugs(workers)
-    lowest, highest = _sizes(n)
+        return _run_seeded_bugs(workers)
+    lowest, highest = _parse_sizes(nodes)
     if seed is not None:
         return _replay(seed, lowest, highest)
     began = time.monotonic()
     total = RunsSummary()
-    everything = range(start, start + seeds)
-    for part in run_all(workers) if twins else run_seeds(everything, workers=workers, lowest=lowest, highest=highest):
+    seed_range = range(first_seed, first_seed + seeds)
+    for part in run_all(workers) if twins else run_seeds(seed_range, workers=workers, lowest=lowest, highest=highest):
         total.add(part)
-        note(*(f"{which}: {detail}" for which, detail in part.failures.items()))
+        note(*(f"{scenario_name}: {detail}" for scenario_name, detail in part.failures.items()))
     code = ExitCode.INTERNAL if total.failures else ExitCode.OK
     rows = sorted(total.seen.items())
-    return _answer(total, began, "Faults that took place", ("fault", ">times"), rows, code)
+    return _summarize(total, began, "Injected faults", ("fault", ">count"), rows, code)
 
 
-def _answer(
+def _summarize(
     total: RunsSummary, began: float, title: str, columns: Sequence[str], rows: Iterable[Sequence[object]], code: int
-) -> Answer:
-    """What many runs came to."""
+) -> CommandResult:
+    """Return the table and totals for a batch of simulations or fuzzing runs."""
     seconds = round(time.monotonic() - began, 1)
     runs = total.runs.total()
     facts: dict[str, float] = {"runs": runs, "failed": len(total.failures), **total.totals, **total.highest}
-    rate = {"runs a second": round(runs / max(seconds, 0.1)), "seconds": seconds}
-    return Answer({**vars(total), "seconds": seconds}, table(title, columns, rows), pairs(facts | rate), code=code)
+    rate = {"runs per second": round(runs / max(seconds, 0.1)), "seconds": seconds}
+    return CommandResult(
+        {**vars(total), "seconds": seconds}, table(title, columns, rows), pairs(facts | rate), code=code
+    )
 
 
-def _sizes(text: str) -> tuple[int, int]:
+def _parse_sizes(text: str) -> tuple[int, int]:
+    """Parse "N" or "LOW..HIGH" into the smallest and largest cluster size."""
     low, _, high = text.partition("..")
     try:
-        lowest, highest = int(low), int(high or low)
+        lowest = int(low)
+        highest = int(high or low)
     except ValueError:
         lowest = 0
         highest = 0
     if not 1 <= lowest <= highest <= 100:
-        raise typer.BadParameter(f"{text!r} is not a size or a range of sizes from 1 to 100, such as 4..31")
+        raise typer.BadParameter(
+            f"{text!r} is not a valid cluster size. Use a number or a range from 1 to 100, such as 4..31."
+        )
     return lowest, highest
 
 
-def _replay(seed: int, lowest: int, highest: int) -> Answer:
+def _replay(seed: int, lowest: int, highest: int) -> CommandResult:
     scenario = draw(seed, lowest=lowest, highest=highest)
     result = run(scenario, readable=True)
     document = {
@@ -96,94 +105,124 @@ def _replay(seed: int, lowest: int, highest: int) -> Answer:
         "fired": result.fired,
     }
     end = f"seed {seed}: height {result.height}, {result.events} events, trace {result.digest}"
-    return Answer(
+    return CommandResult(
         document,
         *scenario.describe().split("\n"),
         *result.lines,
-        said=(*(f"VIOLATION {violation}" for violation in result.violations), end),
+        messages=(*(f"VIOLATION {violation}" for violation in result.violations), end),
         code=ExitCode.INTERNAL if result.failed else ExitCode.OK,
     )
 
 
-def _hunt_bugs(workers: int) -> Answer:
-    with ThreadPoolExecutor(workers) as pool:  # each is looked for in a process of its own
-        found = dict(zip(BUGS, pool.map(hunt, BUGS), strict=True))
+def _run_seeded_bugs(workers: int) -> CommandResult:
+    """Search for each seeded bug with the simulator. The exit code is 1 if a bug is not detected."""
+    with ThreadPoolExecutor(workers) as pool:  # Each thread only waits for a child process.
+        detections = dict(zip(BUGS, pool.map(hunt, BUGS), strict=True))
     rows = [
         (
             bug.name,
             bug.what,
             bug.family,
-            *((one.scenarios, f"{one.seconds:.2f}", one.rule) if one else ("", "", "NOT CAUGHT")),
+            *(
+                (detection.scenarios, f"{detection.seconds:.2f}", detection.rule)
+                if detection
+                else ("", "", "NOT DETECTED")
+            ),
         )
-        for bug, one in found.items()
+        for bug, detection in detections.items()
     ]
-    missed = [bug.name for bug, caught in found.items() if caught is None]
-    times = [caught.seconds for caught in found.values() if caught is not None]
-    return Answer(
-        {bug.name: caught for bug, caught in found.items()},
-        table("Planted bugs", ("bug", "what", "family", ">scenarios", ">seconds", "caught by"), rows),
-        said=f"{len(times)} of {len(BUGS)} caught, median {statistics.median(times or [0]):.2f} s; "
-        f"not caught: {', '.join(missed) or 'none'}",
+    missed = [bug.name for bug, caught in detections.items() if caught is None]
+    times = [caught.seconds for caught in detections.values() if caught is not None]
+    return CommandResult(
+        {bug.name: caught for bug, caught in detections.items()},
+        table("Seeded bugs", ("bug", "description", "family", ">scenarios", ">seconds", "detected by"), rows),
+        messages=(
+            f"{len(times)} of {len(BUGS)} detected, median {statistics.median(times or [0]):.2f} s; not detected: "
+            f"{', '.join(missed) or 'none'}"
+        ),
         code=ExitCode.INTERNAL if missed else ExitCode.OK,
     )
 
 
 def enumerate_cases(
-    wanted: Annotated[
-        str, typer.Argument(metavar="CASE", help="A row, what the names of some begin with, or one case of a row.")
+    selection: Annotated[
+        str,
+        typer.Argument(
+            metavar="CASE", help="Name or name prefix of the groups to run, or a single case. Default: all groups."
+        ),
     ] = "",
     workers: WorkersOption = 2,
-) -> Answer:
-    """Have one voter of four say every kind of thing in every way, in every place; the others must not mind.
+) -> CommandResult:
+    """Simulate a Byzantine voter that sends every variation of every message type.
 
-    Each row is one kind of message or record, with every part of it changed in every way that its type allows. At least
-    half of the decisions must be made that are made with a silent voter, and all must be well afterwards and after a
-    restart. Exit code 1 when something is wrong; the case that shows it is named, and can be given as CASE.
+    Each group of cases covers one message or command type, with every field changed in every way that its type allows.
+    The four-voter cluster must make at least half as many decisions as it does with a silent voter, and must be healthy
+    after the attack and after a restart. The exit code is 1 if a group fails. Pass the reported case as CASE to repeat
+    it.
+
+    Examples:
+        acp-harness enumerate --workers 4
     """
     began = time.monotonic()
-    found = []
-    for verdict in enumerate_all(wanted, workers):
-        found.append(verdict)
-        if verdict.problem:
-            note(f"{verdict.guilty}: {verdict.problem}")
-    found.sort(key=lambda verdict: verdict.row)
+    results = []
+    for result in enumerate_all(selection, workers):
+        results.append(result)
+        if result.problem:
+            note(f"{result.guilty}: {result.problem}")
+    results.sort(key=lambda result: result.row)
     rows = [
         (
-            verdict.row,
-            f"{verdict.tried} of {verdict.cases}",
+            result.row,
+            f"{result.tried} of {result.cases}",
             " ".join(
-                f"{100 * now // max(before, 1)}" for now, before in zip(verdict.decided, verdict.usual, strict=True)
+                f"{100 * decided // max(baseline, 1)}"
+                for decided, baseline in zip(result.decided, result.usual, strict=True)
             ),
-            verdict.grown_bytes // 1024,
-            f"{verdict.dearest_us / 1000:.1f}",
-            verdict.dearest_bytes,
-            verdict.problem and "WRONG",
+            result.grown_bytes // 1024,
+            f"{result.dearest_us / 1000:.1f}",
+            result.dearest_bytes,
+            result.problem and "FAILED",
         )
-        for verdict in found
+        for result in results
     ]
-    columns = ("who says what", ">tried", ">decisions, %", ">record, KiB", ">dearest, ms", ">bytes", "")
-    wrong = [verdict for verdict in found if verdict.problem]
-    tried = sum(verdict.tried for verdict in found)
-    return Answer(
-        found,
-        table("Decisions are those under attack, when it is over, and after a restart", columns, rows),
-        said=f"{tried} cases in {len(found)} rows, {time.monotonic() - began:.0f} s; {len(wrong)} rows are wrong",
-        code=ExitCode.INTERNAL if wrong else ExitCode.OK,
+    columns = ("group", ">cases", ">decisions, %", ">audit log, KiB", ">slowest message, ms", ">its size, bytes", "")
+    failed = [result for result in results if result.problem]
+    tried = sum(result.tried for result in results)
+    return CommandResult(
+        results,
+        table(
+            "Decisions relative to the baseline: during the attack, after the attack, and after a restart",
+            columns,
+            rows,
+        ),
+        messages=(
+            f"{tried} cases in {len(results)} groups, {time.monotonic() - began:.0f} s; {len(failed)} groups failed"
+        ),
+        code=ExitCode.INTERNAL if failed else ExitCode.OK,
     )
 
 
 def try_strategies(
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="The beginning of the strategies' names.")] = "",
-    only_list: Annotated[bool, typer.Option("--list", help="Print the names, and run nothing.")] = False,
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", help="Name prefix of the strategies to run. Default: all strategies.")
+    ] = "",
+    only_list: Annotated[
+        bool, typer.Option("--list", help="List the matching strategies without running them.")
+    ] = False,
     workers: WorkersOption = 2,
-) -> Answer:
-    """Run faulty voters that keep up one strategy, and check that decisions and the status list survive it.
+) -> CommandResult:
+    """Simulate Byzantine voters that follow a persistent strategy, and check liveness.
 
-    Exit code 1 if a strategy breaks an invariant. Example: acp-harness strategies "coordinator of 4, bundle proposed"
+    Proposals must still be decided and the status list must stay fresh. The exit code is 1 if a strategy prevents
+    either.
+
+    Examples:
+        acp-harness strategies --list
+        acp-harness strategies "coordinator of 4, bundle proposed"
     """
     names = matching(prefix)
     if only_list:
-        return Answer(names, *names)
+        return CommandResult(names, *names)
     began = time.monotonic()
     results = []
     for result in run_strategies(names, workers):
@@ -200,59 +239,74 @@ def try_strategies(
         "oldest status list": f"{oldest.oldest_list_ms} ms ({oldest.name})",
         "seconds": round(time.monotonic() - began),
     }
-    return Answer(results, pairs(facts), code=ExitCode.INTERNAL if failures else ExitCode.OK)
+    return CommandResult(results, pairs(facts), code=ExitCode.INTERNAL if failures else ExitCode.OK)
 
 
 def fuzz(
-    executions: Annotated[int, typer.Option(help="How many inputs.", min=1)] = 200_000,
-    seed: Annotated[int, typer.Option(help="The first seed; each input has its own.", min=0)] = 0,
-    target: Annotated[str | None, typer.Option(help="Only this decoder.", metavar="NAME")] = None,
+    executions: Annotated[int, typer.Option(help="Number of inputs to generate.", min=1)] = 200_000,
+    seed: Annotated[
+        int, typer.Option(help="Seed of the first input. Each further input uses the next seed.", min=0)
+    ] = 0,
+    target: Annotated[
+        str | None, typer.Option(help="Name of the decoder to fuzz. Default: all decoders.", metavar="NAME")
+    ] = None,
     workers: WorkersOption = 1,
-    directory: Annotated[Path, typer.Option("--dir", help="Where inputs that fail are kept.")] = Path("fuzz-failures"),
-    resume: Annotated[Path | None, "Note the progress in this file, and go on from it after an interruption."] = None,
-    replay: Annotated[Path | None, "Feed this file to the target instead."] = None,
-) -> Answer:
-    """Feed every decoder with edited and with random inputs. Each may refuse with its documented error only,
-    and what it accepts must survive being written and read again.
+    output_dir: Annotated[Path, typer.Option(help="Directory in which to save failing inputs.")] = Path(
+        "fuzz-failures"
+    ),
+    resume: Annotated[
+        Path | None, "Checkpoint file that records progress, so that an interrupted run can continue."
+    ] = None,
+    replay: Annotated[Path | None, "Saved input file to run instead of generated inputs. Requires --target."] = None,
+) -> CommandResult:
+    """Fuzz the decoders of untrusted input with mutated and random data.
 
-    The same seed gives the same input. Exit code 7 when an input fails; it is kept as a file.
+    A decoder may raise only its documented errors, and every value that it accepts must survive encoding and decoding.
+    The same seed always generates the same input. The exit code is 7 if an input fails; the input is saved to a file.
+
+    Examples:
+        acp-harness fuzz --executions 20000
+        acp-harness fuzz --target message --replay fuzz-failures/message-17.input
     """
     if target not in (None, *TARGETS):
-        raise typer.BadParameter(f"{target!r} is none of {', '.join(TARGETS)}", param_hint="--target")
+        raise typer.BadParameter(f"unknown target {target!r}; use one of {', '.join(TARGETS)}", param_hint="--target")
     if replay is not None:
-        return _feed(target, replay)
+        return _replay_input(target, replay)
     began = time.monotonic()
     end = seed + executions
     total = RunsSummary()
-    first = _resumed(resume, seed, end)
-    for upcoming, part in run_range(first, end - first, only=target, workers=workers):
+    first = _first_seed(resume, seed, end)
+    for next_seed, part in run_range(first, end - first, only=target, workers=workers):
         for kind in part.failures.keys() - total.failures.keys():
             failure = part.failures[kind]
             note(f"{failure.target}: {failure.detail}")
-            note(f"  again: acp-harness fuzz --target {failure.target} --replay {failure.save(directory)}")
+            note(f"  to reproduce: acp-harness fuzz --target {failure.target} --replay {failure.save(output_dir)}")
         total.add(part)
         if resume is not None:
-            resume.write_text(f"{upcoming}\n", encoding="ascii")
+            resume.write_text(f"{next_seed}\n", encoding="ascii")
     if resume is not None and not total.failures:
         resume.unlink(missing_ok=True)
-    rows = [(name, TARGETS[name].what, count, total.seen[name]) for name, count in sorted(total.runs.items())]
+    rows = [(name, TARGETS[name].description, count, total.seen[name]) for name, count in sorted(total.runs.items())]
     code = ExitCode.VERIFICATION if total.failures else ExitCode.OK
-    return _answer(total, began, "Decoders", ("target", "reads", ">executions", ">accepted"), rows, code)
+    return _summarize(total, began, "Decoders", ("target", "input", ">executions", ">accepted"), rows, code)
 
 
-def _resumed(file: Path | None, seed: int, end: int) -> int:
-    """The seed to begin with. A note of another range is not gone on with."""
+def _first_seed(file: Path | None, seed: int, end: int) -> int:
+    """Return the seed in the checkpoint file, or `seed` if there is no checkpoint within the requested range."""
     text = file.read_text(encoding="utf-8").strip() if file is not None and file.exists() else ""
     if not text.isascii() or not text.isdigit() or not seed <= int(text) < end:
         return seed
-    note(f"going on from seed {text}")
+    note(f"resuming from seed {text}")
     return int(text)
 
 
-def _feed(target: str | None, file: Path) -> Answer:
+def _replay_input(target: str | None, file: Path) -> CommandResult:
+    """Run one saved input through a decoder."""
     if target is None:
-        raise typer.BadParameter("name the decoder with --target", param_hint="--replay")
-    accepted, wrong = judge(TARGETS[target], joined(read_lines(file), MAX_INPUT_BYTES))
-    came_to = wrong[1] if wrong else f"{'accepted' if accepted else 'refused'}, as it should be"
-    code = ExitCode.VERIFICATION if wrong else ExitCode.OK
-    return Answer({"target": target, "accepted": accepted, "problem": wrong}, said=f"{target}: {came_to}", code=code)
+        raise typer.BadParameter("--target is required to select the decoder", param_hint="--replay")
+    accepted, failure = run_input(TARGETS[target], join_chunks(read_lines(file), MAX_INPUT_BYTES))
+    outcome = failure[1] if failure else f"input {'accepted' if accepted else 'rejected'} without a violation"
+    code = ExitCode.VERIFICATION if failure else ExitCode.OK
+    return CommandResult(
+        {"target": target, "accepted": accepted, "problem": failure}, messages=f"{target}: {outcome}", code=code
+    )

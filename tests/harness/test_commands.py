@@ -1,4 +1,4 @@
-"""`acp-harness faults|run|replay|report` without a cluster: what is listed, what is refused, the exit codes."""
+"""Tests of the fault scenario commands' output, errors and exit codes, without starting a cluster."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from typing import Any
 import pytest
 
 from acp_harness.__main__ import COMMANDS, main
-from acp_harness.faults.outcome import CheckResult, RunPlan, RunResult, Verdict
-from acp_harness.faults.runner import Tell, read_plan, result_of, write_plan
+from acp_harness.faults.outcome import CheckResult, RunPlan, RunResult, Status
+from acp_harness.faults.runner import ProgressCallback, read_plan, save_result, write_plan
 from replication.cli.main import ExitCode
 
 SCENARIO = """
 name = "small"
 group = "process"
-summary = "Something small."
+description = "Something small."
 [workload]
-seconds = 2
+duration_seconds = 2
 [[faults]]
 kind = "kill"
 target = "minority"
 """
-BROKEN = CheckResult("nothing is lost", "A4", Verdict.FAILED, "1 write", ("node-1 has lost it",))
+BROKEN = CheckResult("durability", "No write is lost.", Status.FAILED, "1 write", ("node-1 is missing prop-0001",))
 
 
 @pytest.fixture
@@ -35,21 +35,23 @@ def scenario(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def runs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[RunPlan, Path]]:
-    """Every run that is started, none of which needs a cluster. The scenario's seed says how it ends."""
+    """Replace plan execution with a stub, and return the list of started runs. The seed selects each run's status."""
     started: list[tuple[RunPlan, Path]] = []
-    ends = {1: Verdict.PASSED, 2: Verdict.FAILED, 3: Verdict.NOT_RUN}
+    status_by_seed = {1: Status.PASSED, 2: Status.FAILED, 3: Status.NOT_RUN}
 
-    async def carry_out(plan: RunPlan, directory: Path, tell: Tell, *, keep: bool = False) -> RunResult:
+    async def execute_plan(
+        plan: RunPlan, directory: Path, progress: ProgressCallback, *, keep: bool = False
+    ) -> RunResult:
         started.append((plan, directory))
         write_plan(plan, directory)
-        tell("3 decisions", passing=True)
-        tell("  0.10 s  kill begins: node-1")
-        verdict = ends[plan.seed]
-        reasons = [] if verdict is Verdict.PASSED else ["a reason"]
-        checks = (BROKEN,) if verdict is Verdict.FAILED else ()
-        return result_of(plan, directory, verdict, reasons, checks=checks, figures={"decisions": 3}, seconds=1.0)
+        progress("3 decisions", transient=True)
+        progress("  0.10 s  kill injected: node-1")
+        status = status_by_seed[plan.seed]
+        reasons = [] if status is Status.PASSED else ["a reason"]
+        checks = (BROKEN,) if status is Status.FAILED else ()
+        return save_result(plan, directory, status, reasons, checks=checks, metrics={"decisions": 3}, seconds=1.0)
 
-    monkeypatch.setattr("acp_harness.scenario_commands.carry_out", carry_out)
+    monkeypatch.setattr("acp_harness.scenario_commands.execute_plan", execute_plan)
     return started
 
 
@@ -57,45 +59,45 @@ def document(capsys: pytest.CaptureFixture[str]) -> Any:
     return json.loads(capsys.readouterr().out)
 
 
-def test_the_ready_drills_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["faults"]) == ExitCode.OK
+def test_list_command_shows_built_in_scenarios(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["list"]) == ExitCode.OK
     assert "coordinator-killed" in capsys.readouterr().out
-    assert main(["faults", "--json"]) == ExitCode.OK
+    assert main(["list", "--json"]) == ExitCode.OK
     listed = document(capsys)
     assert {"name": "storage-full", "group": "storage"}.items() <= next(
         item for item in listed if item["name"] == "storage-full"
     ).items()
 
 
-def test_the_kinds_of_faults_are_listed_with_their_settings(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["faults", "--kinds"]) == ExitCode.OK
+def test_faults_command_shows_kinds_with_their_keys(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["faults"]) == ExitCode.OK
     assert "shape = isolate" in capsys.readouterr().out
-    assert main(["faults", "--kinds", "--json"]) == ExitCode.OK
+    assert main(["faults", "--json"]) == ExitCode.OK
     kinds = {item["kind"]: item for item in document(capsys)}
-    assert kinds["partition"]["settings"] == {"direction": "both", "shape": "isolate", "how": "stall"}
-    assert kinds["cable"]["needs"] == "namespaces"
+    assert kinds["partition"]["settings"] == {"direction": "both", "shape": "isolate", "mode": "stall"}
+    assert kinds["link-down"]["requires"] == "namespaces"
     assert kinds["censor"]["settings"] == {"authors": None}
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "fragment"),
     [
-        (["drill"], ExitCode.USAGE, "or give --all"),
-        (["drill", "small", "--all"], ExitCode.USAGE, "or give --all"),
-        (["drill", "coordinator-kiled"], ExitCode.OPERATOR, 'did you mean "coordinator-killed"'),
-        (["drill", "nothing.toml"], ExitCode.OPERATOR, "cannot be read"),
-        (["drill", "coordinator-killed", "--nodes", "99"], ExitCode.OPERATOR, "Choose 1 to 31"),
-        (["drill", "process-mistakes", "--nodes", "3"], ExitCode.OPERATOR, "neither a voter of 3"),
-        (["faults", "--library", "nowhere"], ExitCode.OPERATOR, "is not a directory"),
-        (["replay", "nowhere"], ExitCode.OPERATOR, "directory of an earlier run"),
-        (["report", "nowhere"], ExitCode.OPERATOR, "directory of a run that has finished"),
+        (["run"], ExitCode.USAGE, "either scenarios or --all"),
+        (["run", "small", "--all"], ExitCode.USAGE, "either scenarios or --all"),
+        (["run", "coordinator-kiled"], ExitCode.OPERATOR, 'did you mean "coordinator-killed"'),
+        (["run", "nothing.toml"], ExitCode.OPERATOR, "cannot be read"),
+        (["run", "coordinator-killed", "--nodes", "99"], ExitCode.OPERATOR, "Choose 1 to 31"),
+        (["run", "process-operator-errors", "--nodes", "3"], ExitCode.OPERATOR, "unknown target 'node-4'"),
+        (["list", "--scenario-dir", "nowhere"], ExitCode.OPERATOR, "is not a directory"),
+        (["replay", "nowhere"], ExitCode.OPERATOR, "Cannot read the run plan"),
+        (["report", "nowhere"], ExitCode.OPERATOR, "Cannot read the run result"),
     ],
 )
-def test_what_cannot_be_done_is_said(
-    capsys: pytest.CaptureFixture[str], arguments: list[str], code: ExitCode, words: str
+def test_command_with_invalid_arguments_reports_error_and_exit_code(
+    capsys: pytest.CaptureFixture[str], arguments: list[str], code: ExitCode, fragment: str
 ) -> None:
     assert main([*arguments]) == code
-    assert words in " ".join(capsys.readouterr().err.split())
+    assert fragment in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.parametrize(
@@ -108,7 +110,7 @@ def test_what_cannot_be_done_is_said(
         ("2", ["--allow-not-run"], ExitCode.VERIFICATION),
     ],
 )
-def test_the_exit_code_tells_the_verdict(
+def test_run_command_exit_code_reflects_run_status(
     scenario: Path,
     runs: list[tuple[RunPlan, Path]],
     tmp_path: Path,
@@ -116,98 +118,100 @@ def test_the_exit_code_tells_the_verdict(
     more: list[str],
     code: ExitCode,
 ) -> None:
-    arguments = ["drill", str(scenario), "--seed", seed, "--dir", str(tmp_path / "run"), *more]
+    arguments = ["run", str(scenario), "--seed", seed, "--output-dir", str(tmp_path / "run"), *more]
     assert main(arguments) == code
     assert len(runs) == 1
 
 
-def test_a_run_is_reported_to_approvers_and_programs(
+def test_run_command_reports_violation_as_text_html_and_json(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     page = tmp_path / "page.html"
     directory = tmp_path / "run"
-    run = ["drill", str(scenario), "--seed", "2", "--nodes", "7", "--report", str(page)]
-    main([*run, "--dir", str(directory)])
-    shown = capsys.readouterr()
-    assert "node-1 has lost it" in shown.out
-    assert "0.10 s  kill begins: node-1" in shown.err
-    assert "node-1 has lost it" in page.read_text()
+    run = ["run", str(scenario), "--seed", "2", "--nodes", "7", "--report", str(page)]
+    main([*run, "--output-dir", str(directory)])
+    captured = capsys.readouterr()
+    assert "node-1 is missing prop-0001" in captured.out
+    assert "0.10 s  kill injected: node-1" in captured.err
+    assert "node-1 is missing prop-0001" in page.read_text()
     assert (directory / "report.html").exists()
     assert main(["report", str(directory), "--json"]) == ExitCode.OK
-    told = document(capsys)
-    assert (told["verdict"], told["runs"][0]["plan"]["scenario"]["cluster"]["nodes"]) == ("failed", 7)
+    summary = document(capsys)
+    assert (summary["status"], summary["runs"][0]["plan"]["scenario"]["cluster"]["nodes"]) == ("failed", 7)
 
 
-def test_files_of_a_run_that_passed_are_removed_and_others_stay(
+def test_run_command_deletes_temporary_files_only_after_passing_run(
     scenario: Path, runs: list[tuple[RunPlan, Path]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    main(["drill", str(scenario), "--seed", "1"])
+    main(["run", str(scenario), "--seed", "1"])
     assert not runs[0][1].exists()
-    main(["drill", str(scenario), "--seed", "2"])
+    main(["run", str(scenario), "--seed", "2"])
     assert (runs[1][1] / "result.json").exists()
-    main(["drill", str(scenario), "--seed", "1", "--keep"])
+    main(["run", str(scenario), "--seed", "1", "--keep-cluster"])
     assert (runs[2][1] / "result.json").exists()
 
 
-def test_a_directory_that_holds_something_is_not_touched(
+def test_run_command_with_nonempty_output_directory_starts_no_run(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["drill", str(scenario), "--dir", str(tmp_path)]) == ExitCode.OPERATOR
+    assert main(["run", str(scenario), "--output-dir", str(tmp_path)]) == ExitCode.OPERATOR
     assert "is not an empty directory" in capsys.readouterr().err
     assert runs == []
 
 
-def test_several_runs_go_into_directories_of_their_own(
+def test_run_command_with_several_scenarios_uses_one_directory_each(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     names = [str(scenario), "coordinator-killed"]
-    assert main(["drill", *names, "--dir", str(tmp_path / "all"), "--seed", "1", "--json"]) == ExitCode.OK
+    assert main(["run", *names, "--output-dir", str(tmp_path / "all"), "--seed", "1", "--json"]) == ExitCode.OK
     assert [directory.name for _, directory in runs] == ["01-small", "02-coordinator-killed"]
     names = [run["plan"]["scenario"]["name"] for run in document(capsys)["runs"]]
     assert names == ["small", "coordinator-killed"]
     assert main(["report", str(tmp_path / "all")]) == ExitCode.OK
-    assert "2 drills" in (tmp_path / "all" / "report.html").read_text()
+    assert "2 fault scenario runs" in (tmp_path / "all" / "report.html").read_text()
 
 
-def test_many_runs_go_on_where_they_broke_off(
+def test_run_command_with_resume_repeats_only_unfinished_runs(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    many = ["drill", str(scenario), "--runs", "3", "--dir", str(tmp_path / "soak"), "--json"]
+    many = ["run", str(scenario), "--runs", "3", "--output-dir", str(tmp_path / "soak"), "--json"]
     assert main(many) == ExitCode.VERIFICATION
     assert [plan.seed for plan, _ in runs] == [1, 2, 3]
     (runs[1][1] / "result.json").unlink()
     capsys.readouterr()
     assert main([*many, "--resume"]) == ExitCode.VERIFICATION
-    assert [plan.seed for plan, _ in runs[3:]] == [2], "only what had not finished"
-    assert [run["verdict"] for run in document(capsys)["runs"]] == ["passed", "failed", "not run"]
+    assert [plan.seed for plan, _ in runs[3:]] == [2], "only the unfinished run is repeated"
+    assert [run["status"] for run in document(capsys)["runs"]] == ["passed", "failed", "not run"]
     assert main([*many, "--resume", "--nodes", "7"]) == ExitCode.OPERATOR
-    assert "is of another run" in capsys.readouterr().err
-    assert main(["drill", str(scenario), "--resume"]) == ExitCode.USAGE
+    assert "belongs to a different scenario" in capsys.readouterr().err
+    assert main(["run", str(scenario), "--resume"]) == ExitCode.USAGE
     assert len(runs) == 4
 
 
-def test_a_replay_has_the_same_scenario_seed_and_schedule(
+def test_replay_command_reuses_scenario_seed_and_schedule(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path
 ) -> None:
-    main(["drill", str(scenario), "--seed", "2", "--nodes", "7", "--dir", str(tmp_path / "first")])
-    main(["replay", str(tmp_path / "first"), "--dir", str(tmp_path / "second")])
+    main(["run", str(scenario), "--seed", "2", "--nodes", "7", "--output-dir", str(tmp_path / "first")])
+    main(["replay", str(tmp_path / "first"), "--output-dir", str(tmp_path / "second")])
     (first, _), (second, _) = runs
     assert second == first
     assert read_plan(tmp_path / "second") == first
 
 
-def test_a_plan_that_was_tampered_with_is_refused(
+def test_replay_command_with_corrupt_plan_fails(
     scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    main(["drill", str(scenario), "--seed", "1", "--dir", str(tmp_path / "run")])
+    main(["run", str(scenario), "--seed", "1", "--output-dir", str(tmp_path / "run")])
     (tmp_path / "run" / "run.json").write_text("{}")
     assert main(["replay", str(tmp_path / "run")]) == ExitCode.OPERATOR
-    assert "is not the plan of a run" in capsys.readouterr().err
+    assert "is not a valid run plan" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("verb", [verb for rows in COMMANDS.values() for verb in rows])
-def test_every_verb_has_help_and_json(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([verb, "--help"]) == ExitCode.OK
+@pytest.mark.parametrize("command", [command for rows in COMMANDS.values() for command in rows])
+def test_command_help_shows_json_option_and_examples(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([command, "--help"]) == ExitCode.OK
     captured = capsys.readouterr()
-    assert ("--json" in captured.out, captured.err) == (True, "")
+    assert "--json" in captured.out
+    assert f"acp-harness {command}" in captured.out.partition("Examples:")[2]
+    assert captured.err == ""

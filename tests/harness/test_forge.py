@@ -1,4 +1,4 @@
-"""The adversary that enumerates reads off the types what there is to say: nobody has to think of a new kind."""
+"""Tests that the message forger derives its variations from type definitions, so that it covers new message types."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec import Meta, Raw
 from acp_harness.simulation.enumeration import WAYS, Offers, Sends
 from acp_harness.simulation.forge import Forger, kind_of, kinds
 from acp_harness.simulation.signatures import FastKey
-from replication._util.codec import Form, Name, decode, encode, name_of
+from replication._util.codec import Name, TaggedStruct, decode, encode, type_tag
 from replication.ordering.application import Body
 from replication.ordering.messages import MESSAGES, Message, read_message
 from replication.schema.records import Prepare, Proposal, Propose, SaltedDigest, Signed, SignedBatch
@@ -20,14 +20,14 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 CLUSTER = "ab" * 32
 
 
-class Gossip(Form, frozen=True, tag="gossip"):
-    """A message that nobody has thought of yet."""
+class Gossip(TaggedStruct, frozen=True, tag="gossip"):
+    """A message type that the forger has no specific code for."""
 
     statement: Signed[Propose]
-    rumours: Annotated[tuple[Signed[Prepare], ...], Meta(max_length=500)] = ()
+    rumors: Annotated[tuple[Signed[Prepare], ...], Meta(max_length=500)] = ()
     about: Name = "m0"
     tone: str = ""
-    more: Raw = Raw(b"{}")  # it cannot be changed
+    more: Raw = Raw(b"{}")  # immutable, so it is safe as a default
     seen: Signed[Prepare] | None = None
 
 
@@ -35,22 +35,24 @@ class Gossip(Form, frozen=True, tag="gossip"):
 def forger() -> Forger:
     key = FastKey("m1")
     heard = Signed.by("m0", FastKey("m0"), Prepare(CLUSTER, 3, 6, 17, "cd" * 32))
-    made = Forger("m1", key, ("m0", "m1", "m2", "m3"))
-    made.hear(heard)
-    return made
+    instance = Forger("m1", key, ("m0", "m1", "m2", "m3"))
+    instance.hear(heard)
+    return instance
 
 
-def test_a_new_kind_is_said_in_every_way_on_the_day_it_is_written(forger: Forger) -> None:
+def test_forger_generates_valid_variations_of_new_message_type(forger: Forger) -> None:
     kind = kinds(Message | Gossip)["gossip"]
-    made = forger.make(kind)
-    assert decode(encode(made), Gossip) == made
-    assert made.statement.signer == "m1"
-    assert made.statement.verifies(FastKey("m1").public_key)
-    record = made.statement.record
-    assert (record.cluster, record.epoch, record.view, record.height) == (CLUSTER, 3, 6, 17), "what is at issue now"
-    changes = forger.changes(kind, made)
+    message = forger.make(kind)
+    assert decode(encode(message), Gossip) == message
+    assert message.statement.signer == "m1"
+    assert message.statement.verifies(FastKey("m1").public_key)
+    record = message.statement.record
+    assert (record.cluster, record.epoch, record.view, record.height) == (CLUSTER, 3, 6, 17), (
+        "the statement refers to the current epoch, view and height"
+    )
+    changes = forger.changes(kind, message)
     assert {
-        "statement.view at its next turn", "statement.block another", "rumours filled, each another view",
+        "statement.view at its next turn", "statement.block another", "rumors filled, each another view",
         "about another's", "tone long", "more nested", "more of exponents", "seen left out",
     } <= changes.keys()  # fmt: skip
     for name, make in (item for item in changes.items() if not item[0].endswith(("deep", "overfull"))):
@@ -58,49 +60,49 @@ def test_a_new_kind_is_said_in_every_way_on_the_day_it_is_written(forger: Forger
         assert decode(encode(changed), Gossip) == changed, name
 
 
-def test_what_was_changed_is_signed_again(forger: Forger) -> None:
-    made = forger.make(Gossip)
-    later = forger.changes(Gossip, made)["statement.view at its next turn"]()
-    assert later.statement.record.view == 9, "the next that m1 coordinates"
+def test_forger_signs_modified_statement_again(forger: Forger) -> None:
+    message = forger.make(Gossip)
+    later = forger.changes(Gossip, message)["statement.view at its next turn"]()
+    assert later.statement.record.view == 9, "the next view that m1 coordinates"
     assert later.statement.verifies(FastKey("m1").public_key)
 
 
-def test_things_are_filled_as_far_as_there_is_room(forger: Forger) -> None:
+def test_forger_fills_list_up_to_size_limit(forger: Forger) -> None:
     forger.room = 20_000
-    made = forger.make(Gossip)
-    many = forger.changes(Gossip, made)["rumours filled, each another view"]()
-    assert len({rumour.record.view for rumour in many.rumours}) == len(many.rumours) > 10
+    message = forger.make(Gossip)
+    many = forger.changes(Gossip, message)["rumors filled, each another view"]()
+    assert len({rumor.record.view for rumor in many.rumors}) == len(many.rumors) > 10
     assert 15_000 < len(encode(many)) < 25_000
 
 
-def test_items_stay_below_the_root_that_is_signed(forger: Forger) -> None:
+def test_forged_batch_matches_its_signed_merkle_root(forger: Forger) -> None:
     proposal = Proposal("m0", "r1", "quarantine", "agent", SaltedDigest("ab" * 32, 80), 0, 0, 1)
     forger.hear(SignedBatch.by("m0", FastKey("m0"), CLUSTER, 3, (proposal,)))
-    made = forger.make(SignedBatch)
-    assert (made.signer, made.proposals[0].proposer, made.is_rooted) == ("m1", "m1", True)
-    assert made.proposals[0].request_id != "r1"
-    dear = forger.changes(SignedBatch, made)["proposals.evidence of exponents"]()
-    assert dear.is_rooted
-    assert [len(line) for line in forger.attachments(dear)] == [dear.proposals[0].evidence.length]
-    assert dear.statement.verifies(FastKey("m1").public_key)
+    message = forger.make(SignedBatch)
+    assert (message.signer, message.proposals[0].proposer, message.matches_root) == ("m1", "m1", True)
+    assert message.proposals[0].request_id != "r1"
+    expensive = forger.changes(SignedBatch, message)["proposals.evidence of exponents"]()
+    assert expensive.matches_root
+    assert [len(line) for line in forger.attachments(expensive)] == [expensive.proposals[0].evidence.length]
+    assert expensive.statement.verifies(FastKey("m1").public_key)
 
 
-def test_every_kind_of_message_and_command_is_among_them() -> None:
+def test_enumeration_covers_every_message_and_command_type() -> None:
     def names(of: Any) -> set[str]:
         return {name.split()[0] for name in of}
 
-    assert names(Sends.kinds) == {name_of(kind) for kind in MESSAGES}
+    assert names(Sends.kinds) == {type_tag(kind) for kind in MESSAGES}
     assert Offers.kinds.keys() == kinds(Body).keys()
     assert len(WAYS) >= 8
 
 
-def test_every_kind_of_message_can_be_read(forger: Forger) -> None:
+def test_forged_message_of_every_type_can_be_decoded(forger: Forger) -> None:
     for kind in Sends.kinds.values():
-        made = forger.make(kind)
-        assert read_message(encode(made)) == made
+        message = forger.make(kind)
+        assert read_message(encode(message)) == message
 
 
-def test_kinds_are_named_as_their_values(forger: Forger) -> None:
+def test_kind_of_forged_signed_message_matches_its_type_name(forger: Forger) -> None:
     for name, kind in kinds(Message).items():
         if "signed" in name:
             assert kind_of(forger.make(kind)) == name

@@ -1,4 +1,4 @@
-"""The fuzzing itself: repeatable, able to fail, complete; and what it has found."""
+"""Tests that the fuzzer is deterministic, covers every target and detects failures, and regressions that it found."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ import msgspec
 import pytest
 
 from acp_harness.__main__ import main
-from acp_harness.faults.scenario import ScenarioError, parse_scenario
+from acp_harness.faults.errors import ScenarioError
+from acp_harness.faults.scenario import parse_scenario
 from acp_harness.fuzzing import runner
-from acp_harness.fuzzing.runner import judge, run_range, run_seed, schedule
-from acp_harness.fuzzing.targets import TARGETS, Target, input_of
+from acp_harness.fuzzing.runner import run_input, run_range, run_seed, schedule
+from acp_harness.fuzzing.targets import TARGETS, Target, generate_input
 from acp_harness.simulation.runner import RunsSummary
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.toml import ConfigError
@@ -26,27 +27,27 @@ from replication.policy.engine import PolicyError, parse_cel_policy
 
 DIGEST = """
 from hashlib import sha256
-from acp_harness.fuzzing.targets import TARGETS, input_of
-print(sha256(b"".join(input_of(name, seed) for name in TARGETS for seed in range(20))).hexdigest())
+from acp_harness.fuzzing.targets import TARGETS, generate_input
+print(sha256(b"".join(generate_input(name, seed) for name in TARGETS for seed in range(20))).hexdigest())
 """
 
 
-def test_the_corpus_is_accepted() -> None:
-    """Else it tests little."""
+def test_every_target_accepts_its_unmodified_corpus() -> None:
+    """Mutations of invalid inputs would exercise little of a decoder."""
     with fast_signatures():
         for target in TARGETS.values():
             for text in target.inputs:
                 target.read(text)
 
 
-def test_a_seed_names_the_same_input_in_every_process() -> None:
-    here = sha256(b"".join(input_of(name, seed) for name in TARGETS for seed in range(20))).hexdigest()
+def test_seed_generates_same_input_in_every_process() -> None:
+    here = sha256(b"".join(generate_input(name, seed) for name in TARGETS for seed in range(20))).hexdigest()
     environment = {**os.environ, "PYTHONHASHSEED": "4711"}
     there = subprocess.run([sys.executable, "-c", DIGEST], capture_output=True, text=True, check=True, env=environment)
     assert there.stdout.strip() == here
 
 
-def test_a_range_is_the_sum_of_its_parts_and_reaches_every_target() -> None:
+def test_split_seed_range_matches_whole_range_and_covers_every_target() -> None:
     whole = RunsSummary()
     parts = RunsSummary()
     for _, part in run_range(0, len(schedule())):
@@ -57,7 +58,7 @@ def test_a_range_is_the_sum_of_its_parts_and_reaches_every_target() -> None:
         for _, part in done:
             parts.add(part)
     assert (parts.runs, parts.seen) == (whole.runs, whole.seen)
-    assert whole.runs == {target.name: target.share for target in TARGETS.values()}
+    assert whole.runs == {target.name: target.weight for target in TARGETS.values()}
     assert not whole.failures
 
 
@@ -74,21 +75,23 @@ def burning(text: bytes) -> None:
         hash(number)
 
 
-def test_what_counts_as_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    def target(read: object, *refusals: type[Exception]) -> Target:
-        return Target("t", "", read, refusals, 1, list)  # type: ignore[arg-type]
+def test_run_input_reports_unexpected_exception_and_slow_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
+    def target(read: object, *expected_errors: type[Exception]) -> Target:
+        return Target("t", "", read, expected_errors, 1, list)  # type: ignore[arg-type]
 
-    assert judge(target(refusing, PeerError), b"") == (False, None)
-    assert judge(target(refusing, ValueError), b"")[1] == ("PeerError in refusing", "PeerError: no")
-    assert judge(target(broken, PeerError), b"")[1] == ("KeyError in broken", "KeyError: 'oops'")
+    assert run_input(target(refusing, PeerError), b"") == (False, None)
+    assert run_input(target(refusing, ValueError), b"")[1] == ("PeerError in refusing", "PeerError: no")
+    assert run_input(target(broken, PeerError), b"")[1] == ("KeyError in broken", "KeyError: 'oops'")
     monkeypatch.setattr(runner, "MAX_SECONDS", 0.001)
-    _, slow = judge(target(burning), b"1234")
+    _, slow = run_input(target(burning), b"1234")
     assert slow is not None
     assert slow[0] == "too slow"
 
 
-def test_a_missing_check_is_found_kept_and_replayed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A decoder that takes what has a second form: the fuzzer finds it, and the file shows it again."""
+def test_fuzzer_detects_saves_and_replays_input_for_lenient_decoder(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The patched decoder accepts non-canonical JSON."""
 
     def careless(raw: bytes, kind: type) -> object:
         return msgspec.json.decode(raw, type=kind)
@@ -99,14 +102,14 @@ def test_a_missing_check_is_found_kept_and_replayed(monkeypatch: pytest.MonkeyPa
         run_seed("message", seed, summary)
     failure = next(iter(summary.failures.values()))
     path = failure.save(tmp_path)
-    assert path.read_bytes() == input_of("message", failure.seed)
+    assert path.read_bytes() == generate_input("message", failure.seed)
     again = ["fuzz", "--target", "message", "--replay", str(path)]
     assert main(again) == 7
     monkeypatch.undo()
     assert main(again) == 0
 
 
-def test_an_interrupted_run_is_gone_on_with(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_fuzz_command_with_checkpoint_resumes_at_saved_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     note = tmp_path / "progress"
     note.write_text("450\n", encoding="ascii")
     command = ["fuzz", "--executions", "500", "--target", "request", "--resume", str(note), "--json"]
@@ -116,11 +119,11 @@ def test_an_interrupted_run_is_gone_on_with(tmp_path: Path, capsys: pytest.Captu
     assert main(["fuzz", "--target", "nothing"]) == 2
 
 
-# ------------------------------------------------------------------------------------------------- what was found by it
+# ------------------------------------------------------------------------------------- regressions found by the fuzzer
 
 
 @pytest.mark.parametrize("number", ["9" * 5_000, "0x" + "f" * 4_000, str(2**63)], ids=["decimal", "hex", "2**63"])
-def test_numbers_of_thousands_of_digits_are_refused_in_all_toml_files(number: str) -> None:
+def test_toml_parsers_reject_oversized_integers(number: str) -> None:
     with pytest.raises(ConfigError, match="not valid TOML"):
         parse_config(f'id = "a"\nlisten = "a:1"\n[timing]\nrepeat_ms = {number}\n', "config.toml")
     with pytest.raises(PolicyError, match="not valid TOML"):

@@ -1,6 +1,4 @@
-"""Carrying out a schedule: a fault lasts until it has shown, comes after those before it, and a slow machine
-is not the cluster's fault.
-"""
+"""Tests of the fault injector's timing: durations, extensions, ordering and pauses of the machine."""
 
 from __future__ import annotations
 
@@ -14,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from acp_harness.faults import injector
-from acp_harness.faults.cluster import ClusterUnderTest, Standing
+from acp_harness.faults.cluster import ClusterState, ClusterUnderTest
 from acp_harness.faults.fault import Fault
-from acp_harness.faults.injector import Imposer
+from acp_harness.faults.injector import FaultInjector
 from acp_harness.faults.namespaces import Namespaces
 from acp_harness.faults.proxy import Links
 from acp_harness.faults.scenario import FaultLog
@@ -24,192 +22,205 @@ from acp_harness.faults.scenario import FaultLog
 VOTERS = ("node-1", "node-2", "node-3", "node-4")
 GENESIS: Any = SimpleNamespace(epoch=SimpleNamespace(ids=VOTERS))
 NODES: Any = {voter: SimpleNamespace(voter=voter, exits=[]) for voter in VOTERS}
-SOON_MS = 10_000
-"""Sooner than any patience here, also on a machine that stands still now and then."""
+UPPER_BOUND_MS = 10_000
+"""A limit that is below every timeout in these tests, but generous enough for a busy machine."""
 
 
-class Prompt(Fault):
-    """Shows `shows_after` seconds after it began, and takes `ends_after` to be healed."""
+class StubFault(Fault):
+    """A fault that takes effect after `effect_delay_seconds` and needs `heal_seconds` to heal."""
 
-    shows_after: float = 0.0
-    ends_after: float = 0.0
+    effect_delay_seconds: float = 0.0
+    heal_seconds: float = 0.0
 
-    async def begin(self) -> None:
-        self.shows_ms = self.site.now_ms() + self.shows_after * 1000
+    async def inject(self) -> None:
+        self.effect_ms = self.cluster.now_ms() + self.effect_delay_seconds * 1000
 
     async def observe(self) -> None:
-        if self.site.now_ms() >= self.shows_ms:
-            self.effect("it shows")
+        if self.cluster.now_ms() >= self.effect_ms:
+            self.record_effect("took effect")
 
-    async def end(self) -> None:
-        await asyncio.sleep(self.ends_after)
-
-
-class Tardy(Prompt):
-    """Another kind."""
+    async def heal(self) -> None:
+        await asyncio.sleep(self.heal_seconds)
 
 
-class Restarting(Prompt):
-    """A third one."""
+class SlowToShow(StubFault):
+    """A separate fault kind, used for faults that take effect late."""
 
 
-PROMPT = Prompt(target="coordinator")
-TARDY = Tardy(shows_after=0.6)
-NEVER = Prompt(shows_after=1000.0)
-RESTARTING = Restarting(ends_after=0.5)
-PLANNED = FaultLog(1, PROMPT, 0, 200)
+class SlowToHeal(StubFault):
+    """A separate fault kind, used for faults that heal slowly."""
 
 
-class StandInSite(ClusterUnderTest):
-    """A site without a cluster, whose standing is what a test says."""
+IMMEDIATE = StubFault(target="coordinator")
+SLOW_TO_SHOW = SlowToShow(effect_delay_seconds=0.6)
+NEVER_SHOWS = StubFault(effect_delay_seconds=1000.0)
+SLOW_TO_HEAL = SlowToHeal(heal_seconds=0.5)
+PLANNED = FaultLog(1, IMMEDIATE, 0, 200)
 
-    now: Callable[[float], Standing] = staticmethod(lambda _now_ms: Standing("node-1"))
 
-    async def standing(self) -> Standing:
+class StubCluster(ClusterUnderTest):
+    """A cluster without nodes, whose state is supplied by the test."""
+
+    now: Callable[[float], ClusterState] = staticmethod(lambda _now_ms: ClusterState("node-1"))
+
+    async def current_state(self) -> ClusterState:
         return self.now(self.now_ms())
 
 
-def stand_in(directory: Path, **more: Any) -> StandInSite:
-    return StandInSite(directory, GENESIS, NODES, cast("Any", None), Links({}, 1), Namespaces(()), **more)
+def stub_cluster(directory: Path, **options: Any) -> StubCluster:
+    return StubCluster(directory, GENESIS, NODES, cast("Any", None), Links({}, 1), Namespaces(()), **options)
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(injector, "EFFECT_SECONDS", 30.0)
     monkeypatch.setattr(injector, "OBSERVE_SECONDS", 0.02)
 
 
-def impose(tmp_path: Path, *schedule: FaultLog, seconds: float = 0.0, **more: Any) -> list[FaultLog]:
-    """Carry out a schedule; `seconds` is when the time is up."""
+def run_schedule(tmp_path: Path, *schedule: FaultLog, seconds: float = 0.0, **options: Any) -> list[FaultLog]:
+    """Execute a schedule on a stub cluster, ending the fault phase after `seconds`."""
 
     async def main() -> list[FaultLog]:
-        site = stand_in(tmp_path, **more.pop("site", {}))
-        if "now" in more:
-            site.now = more.pop("now")
-        imposer = Imposer([replace(log, effects=[], unmet=[]) for log in schedule], site, 1, **more)
-        imposer.start()
+        cluster = stub_cluster(tmp_path, **options.pop("cluster", {}))
+        if "now" in options:
+            cluster.now = options.pop("now")
+        injector = FaultInjector(
+            [replace(log, effects=[], node_violations=[]) for log in schedule], cluster, 1, **options
+        )
+        injector.start()
         await asyncio.sleep(seconds)
         async with asyncio.timeout(60):
-            await imposer.heal()
-        await imposer.close()
-        return list(imposer.logs)
+            await injector.heal()
+        await injector.close()
+        return list(injector.logs)
 
     return asyncio.run(main())
 
 
-def lasted(log: FaultLog) -> float:
+def duration_ms(log: FaultLog) -> float:
     assert log.began_ms is not None
     assert log.ended_ms is not None
     return log.ended_ms - log.began_ms
 
 
-def test_a_fault_lasts_as_long_as_planned_also_when_the_time_is_up_before(tmp_path: Path) -> None:
-    (log,) = impose(tmp_path, PLANNED)
+def test_fault_runs_for_full_duration_after_fault_phase_ends(tmp_path: Path) -> None:
+    (log,) = run_schedule(tmp_path, PLANNED)
     assert log.took_effect
-    assert 200 <= lasted(log) < SOON_MS
+    assert 200 <= duration_ms(log) < UPPER_BOUND_MS
 
 
-def test_a_fault_lasts_on_until_it_shows(tmp_path: Path) -> None:
-    (log,) = impose(tmp_path, replace(PLANNED, fault=TARDY))
+def test_fault_with_late_effect_is_extended(tmp_path: Path) -> None:
+    (log,) = run_schedule(tmp_path, replace(PLANNED, fault=SLOW_TO_SHOW))
     assert log.took_effect
-    assert 600 <= lasted(log) < SOON_MS
+    assert 600 <= duration_ms(log) < UPPER_BOUND_MS
 
 
-def test_one_that_never_shows_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_without_effect_ends_after_extension_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(injector, "EFFECT_SECONDS", 0.3)
-    (log,) = impose(tmp_path, replace(PLANNED, fault=NEVER))
+    (log,) = run_schedule(tmp_path, replace(PLANNED, fault=NEVER_SHOWS))
     assert not log.took_effect
-    assert 500 <= lasted(log) < SOON_MS
+    assert 500 <= duration_ms(log) < UPPER_BOUND_MS
 
 
-def test_one_without_an_end_lasts_until_the_time_is_up(tmp_path: Path) -> None:
-    (log,) = impose(tmp_path, replace(PLANNED, end_ms=None), seconds=0.4)
-    assert 300 <= lasted(log) < SOON_MS
+def test_fault_without_duration_lasts_until_fault_phase_ends(tmp_path: Path) -> None:
+    (log,) = run_schedule(tmp_path, replace(PLANNED, end_ms=None), seconds=0.4)
+    assert 300 <= duration_ms(log) < UPPER_BOUND_MS
 
 
-def test_one_without_an_end_outlasts_all_others(tmp_path: Path) -> None:
-    one, two = impose(tmp_path, replace(PLANNED, end_ms=None), replace(PLANNED, number=2, fault=RESTARTING))
-    assert (one.ended_ms or 0) >= (two.ended_ms or 0) >= 600
+def test_fault_without_duration_is_healed_after_timed_faults(tmp_path: Path) -> None:
+    open_ended, timed = run_schedule(
+        tmp_path, replace(PLANNED, end_ms=None), replace(PLANNED, number=2, fault=SLOW_TO_HEAL)
+    )
+    assert (open_ended.ended_ms or 0) >= (timed.ended_ms or 0) >= 600
 
 
-def test_a_fault_comes_when_those_that_were_to_end_before_are_healed(tmp_path: Path) -> None:
-    first = replace(PLANNED, fault=RESTARTING)
-    beside = replace(PLANNED, number=2, start_ms=100, end_ms=900)
-    after = replace(PLANNED, number=3, start_ms=200, end_ms=400)
-    one, two, three = impose(tmp_path, first, beside, after)
-    assert two.began_ms is not None
-    assert one.ended_ms is not None
-    assert three.began_ms is not None
-    assert two.began_ms < one.ended_ms <= three.began_ms
-    assert lasted(three) >= 200
+def test_fault_waits_until_earlier_faults_are_healed(tmp_path: Path) -> None:
+    first = replace(PLANNED, fault=SLOW_TO_HEAL)
+    overlapping = replace(PLANNED, number=2, start_ms=100, end_ms=900)
+    later = replace(PLANNED, number=3, start_ms=200, end_ms=400)
+    first_log, overlapping_log, later_log = run_schedule(tmp_path, first, overlapping, later)
+    assert overlapping_log.began_ms is not None
+    assert first_log.ended_ms is not None
+    assert later_log.began_ms is not None
+    assert overlapping_log.began_ms < first_log.ended_ms <= later_log.began_ms
+    assert duration_ms(later_log) >= 200
 
 
-def test_so_many_drawn_faults_are_there_at_a_time(tmp_path: Path) -> None:
-    drawn = [
-        replace(PLANNED, number=1, fault=RESTARTING, end_ms=50, drawn=True),
-        replace(PLANNED, number=2, fault=TARDY, start_ms=50, end_ms=100, drawn=True),
-        replace(PLANNED, number=3, fault=PROMPT, start_ms=100, end_ms=150, drawn=True),
+def test_random_faults_respect_max_concurrent(tmp_path: Path) -> None:
+    schedule = [
+        replace(PLANNED, number=1, fault=SLOW_TO_HEAL, end_ms=50, is_random=True),
+        replace(PLANNED, number=2, fault=SLOW_TO_SHOW, start_ms=50, end_ms=100, is_random=True),
+        replace(PLANNED, number=3, fault=IMMEDIATE, start_ms=100, end_ms=150, is_random=True),
     ]
-    one, two, three = impose(tmp_path, *drawn, seconds=0.3, at_once=2)
-    assert (one.ended_ms or 0) > (two.began_ms or 0)
-    assert (three.began_ms or 0) >= (one.ended_ms or 0)
+    first, second, third = run_schedule(tmp_path, *schedule, seconds=0.3, max_concurrent=2)
+    assert (first.ended_ms or 0) > (second.began_ms or 0)
+    assert (third.began_ms or 0) >= (first.ended_ms or 0)
 
 
-def test_when_the_time_is_up_drawn_faults_of_a_kind_that_was_seen_are_left_out(tmp_path: Path) -> None:
-    drawn = [
-        replace(PLANNED, number=1, fault=RESTARTING, end_ms=50, drawn=True),
-        replace(PLANNED, number=2, fault=RESTARTING, start_ms=50, end_ms=100, drawn=True),
-        replace(PLANNED, number=3, fault=PROMPT, start_ms=100, end_ms=150, drawn=True),
+def test_random_fault_of_already_effective_kind_is_skipped_after_fault_phase(tmp_path: Path) -> None:
+    schedule = [
+        replace(PLANNED, number=1, fault=SLOW_TO_HEAL, end_ms=50, is_random=True),
+        replace(PLANNED, number=2, fault=SLOW_TO_HEAL, start_ms=50, end_ms=100, is_random=True),
+        replace(PLANNED, number=3, fault=IMMEDIATE, start_ms=100, end_ms=150, is_random=True),
     ]
-    one, two, three = impose(tmp_path, *drawn, seconds=0.2)
-    assert (one.took_effect, two.took_effect, three.took_effect) == (True, False, True)
-    assert two.problem == "the time was up before it began"
+    first, second, third = run_schedule(tmp_path, *schedule, seconds=0.2)
+    assert (first.took_effect, second.took_effect, third.took_effect) == (True, False, True)
+    assert second.problem == "skipped because the fault phase had ended"
 
 
 @pytest.mark.parametrize(
-    ("standings", "pace", "lasts"),
+    ("states", "slowdown", "min_end_ms"),
     [
-        ({0: Standing("node-1"), 500: Standing("node-2", (0, 1), 7), 700: Standing("node-2", (0, 1), 8)}, 50.0, 700),
-        ({0: Standing("node-1"), 100: Standing("node-2", (0, 1), 7), 600: Standing("node-2", (0, 1), 8)}, 50.0, 600),
-        ({0: Standing("node-1"), 500: Standing("node-2", (0, 1), 7)}, 2.0, 1_000),  # nothing comes of it
-        ({0: Standing("node-1")}, 2.0, 1_000),
+        (
+            {0: ClusterState("node-1"), 500: ClusterState("node-2", (0, 1), 7), 700: ClusterState("node-2", (0, 1), 8)},
+            50.0,
+            700,
+        ),
+        (
+            {0: ClusterState("node-1"), 100: ClusterState("node-2", (0, 1), 7), 600: ClusterState("node-2", (0, 1), 8)},
+            50.0,
+            600,
+        ),
+        # The new coordinator commits nothing.
+        ({0: ClusterState("node-1"), 500: ClusterState("node-2", (0, 1), 7)}, 2.0, 1_000),
+        ({0: ClusterState("node-1")}, 2.0, 1_000),
     ],
 )
-def test_one_that_is_to_replace_the_coordinator_lasts_on_until_then(
-    standings: dict[int, Standing], pace: float, lasts: int, tmp_path: Path
+def test_fault_with_until_view_change_lasts_until_new_coordinator_commits(
+    states: dict[int, ClusterState], slowdown: float, min_end_ms: int, tmp_path: Path
 ) -> None:
-    """But not longer than planned, stretched as the bounds are."""
-    planned = replace(PLANNED, end_ms=500, fault=Prompt(target="coordinator", until_replaced=True))
-    (log,) = impose(tmp_path, planned, now=Standings(standings).next, site={"pace": pace})
-    assert lasts <= (log.ended_ms or 0) < SOON_MS
+    """The extension is limited to the planned duration, scaled by the slowdown."""
+    planned = replace(PLANNED, end_ms=500, fault=StubFault(target="coordinator", until_view_change=True))
+    (log,) = run_schedule(tmp_path, planned, now=StateSequence(states).next, cluster={"slowdown": slowdown})
+    assert min_end_ms <= (log.ended_ms or 0) < UPPER_BOUND_MS
 
 
-class Standings:
-    """One after another, each at its time or later: whoever asks late has missed none of them."""
+class StateSequence:
+    """Cluster states that become current in order, each at its time or later, so that a late caller skips no state."""
 
-    def __init__(self, due: dict[int, Standing]) -> None:
+    def __init__(self, due: dict[int, ClusterState]) -> None:
         self._due = sorted(due.items(), key=lambda item: item[0])
 
-    def next(self, now_ms: float) -> Standing:
-        _, standing = self._due[0]
+    def next(self, now_ms: float) -> ClusterState:
+        _, current_state = self._due[0]
         if len(self._due) > 1 and now_ms >= self._due[1][0]:
             del self._due[0]
-        return standing
+        return current_state
 
 
-def test_time_in_which_the_machine_stood_still_does_not_count(tmp_path: Path) -> None:
+def test_active_time_excludes_machine_pauses(tmp_path: Path) -> None:
     async def main() -> tuple[float, float]:
-        site = stand_in(tmp_path)
+        cluster = stub_cluster(tmp_path)
         await asyncio.sleep(0.4)
-        site.note_wait(100)
-        site.note_wait(site.now_ms() - 50)  # a little late is everybody
-        return site.now_ms(), site.awake_ms()
+        cluster.record_wakeup(100)
+        cluster.record_wakeup(cluster.now_ms() - 50)  # A short delay is not a pause.
+        return cluster.now_ms(), cluster.active_ms()
 
-    now_ms, awake_ms = asyncio.run(main())
-    assert awake_ms <= 150 < 400 <= now_ms
+    now_ms, active_ms = asyncio.run(main())
+    assert active_ms <= 150 < 400 <= now_ms
 
 
-def test_a_fault_knows_those_that_were_to_end_before() -> None:
+def test_ends_before_is_true_only_for_fault_scheduled_to_end_earlier() -> None:
     later = replace(PLANNED, number=2, start_ms=200, end_ms=200)
     assert PLANNED.ends_before(later)
     assert not later.ends_before(later)

@@ -1,4 +1,4 @@
-"""What is changed in a node's process: that it is the right place, acts only when armed, and leaves a trace."""
+"""Tests of the hooks in an instrumented node process: where they act, when they act, and what they log."""
 
 from __future__ import annotations
 
@@ -13,28 +13,39 @@ from pathlib import Path
 import pytest
 from tests.support.ledger_builder import LedgerBuilder
 
-from acp_harness.faults.instrumented_node import Control, InsideDirectory
-from acp_harness.faults.node_faults import _SQLITE, Clock, Crash, DiskError, InsideFault, Late, SlowDisk, Withholding
+from acp_harness.faults.control import ControlDirectory, FaultControl
+from acp_harness.faults.instrumented_node import decode_faults
+from acp_harness.faults.node_faults import (
+    _SQLITE_ERRORS,
+    ClockSkew,
+    Crash,
+    DelayOutgoing,
+    DiskError,
+    DropOutgoing,
+    InProcessFault,
+    SlowDisk,
+)
 
 
-def test_what_is_armed_is_seen_inside_and_what_happens_there_outside(tmp_path: Path) -> None:
-    directory = InsideDirectory(tmp_path / "node-1")
-    control = Control(directory.path)
+def test_control_channel_passes_armed_faults_to_node_and_effects_to_harness(tmp_path: Path) -> None:
+    directory = ControlDirectory(tmp_path / "node-1")
+    control = FaultControl(directory.path, decode_faults)
     assert control.armed == []
-    directory.arm("silent 1", Withholding(messages=("offer",)))
-    directory.arm("late 2", Late())
-    time.sleep(0.02)  # it looks now and then
+    directory.arm("silent 1", DropOutgoing(messages=("offer",)))
+    directory.arm("late 2", DelayOutgoing())
+    time.sleep(0.02)  # longer than the polling interval
     silent, late = control.armed
-    assert (silent, late) == (Withholding(messages=("offer",)), Late())
+    assert isinstance(silent, InProcessFault)
+    assert (silent, late) == (DropOutgoing(messages=("offer",)), DelayOutgoing())
     for number in range(500):
-        silent.tell(f"did not speak {number}")
-    assert directory.effects("silent 1")[0] == "did not speak 0"
-    assert len(directory.effects("silent 1")) == 100, "they are bounded"
+        silent.report_effect(f"dropped message {number}")
+    assert directory.effects("silent 1")[0] == "dropped message 0"
+    assert len(directory.effects("silent 1")) == 100, "the number of logged effects is limited"
     assert directory.effects("late 2") == []
     directory.disarm("silent 1")
     time.sleep(0.02)
     assert control.armed == [late]
-    assert control.armed[0] is late, "it keeps count"
+    assert control.armed[0] is late, "an armed fault keeps its state"
 
 
 STORE = """
@@ -46,31 +57,31 @@ from replication.storage.database import Store, Write
 from replication.ordering.safety_rules import SafetyState
 with fast_signatures():
     store = Store.open(control.path / 'ledger.db', parse_genesis((control.path / 'genesis.json').read_bytes()))
-def promise(number):
+def write_state(number):
     began = time.monotonic()
     try:
-        store.write(Write(promises={'signed': encode(SafetyState(number))}))
+        store.write(Write(hard_state={'signed': encode(SafetyState(number))}))
     except Exception as error:
         print(type(error).__name__, error)
     return time.monotonic() - began
 """
 
 
-def run_inside(directory: Path, code: str, *faults: InsideFault) -> subprocess.CompletedProcess[str]:
-    """Run code in a process that is changed as a node under test is; its store has nothing in it yet."""
-    inside = InsideDirectory(directory)
+def run_instrumented(directory: Path, code: str, *faults: InProcessFault) -> subprocess.CompletedProcess[str]:
+    """Run Python code in an instrumented process with the given faults armed."""
+    control_dir = ControlDirectory(directory)
     for fault in faults:
-        inside.arm(fault.kind, fault)
+        control_dir.arm(fault.kind, fault)
     program = (
-        "from pathlib import Path\nfrom acp_harness.faults.instrumented_node import Control, install\n"
-        f"control = Control(Path({str(directory)!r}))\ninstall(control)\n{code}"
+        "from pathlib import Path\nfrom acp_harness.faults.instrumented_node import install\n"
+        f"control = install(Path({str(directory)!r}))\n{code}"
     )
     return subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
 
 
 @pytest.fixture
 def store(tmp_path: Path, fast_signatures: None) -> Path:
-    """A directory with a new store."""
+    """Return a directory that contains a new, empty store."""
     from replication.storage.database import Store
 
     genesis = LedgerBuilder().genesis
@@ -79,50 +90,52 @@ def store(tmp_path: Path, fast_signatures: None) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize(("point", "kept"), [("before-promise", 1), ("torn-promise", 1), ("after-promise", 2)])
-def test_a_crash_at_a_point_is_a_kill_that_was_written_down(store: Path, point: str, kept: int) -> None:
-    fault = Crash(point=point, passes=2)  # type: ignore[arg-type]  # one of its words
-    done = run_inside(store, STORE + "promise(1)\npromise(2)\nprint('survived')", fault)
-    assert done.returncode == -signal.SIGKILL, done.stderr
-    assert "survived" not in done.stdout
-    assert InsideDirectory(store).effects("crash") == [f"SIGKILL: {point}"]
-    again = run_inside(store, STORE + "print(store.promise('signed').decode())")
+@pytest.mark.parametrize(
+    ("point", "kept"), [("before-safety-write", 1), ("during-safety-write", 1), ("after-safety-write", 2)]
+)
+def test_crash_fault_kills_process_at_point_and_logs_effect(store: Path, point: str, kept: int) -> None:
+    fault = Crash(point=point, occurrence=2)  # type: ignore[arg-type]  # the parameter is a valid literal
+    process = run_instrumented(store, STORE + "write_state(1)\nwrite_state(2)\nprint('survived')", fault)
+    assert process.returncode == -signal.SIGKILL, process.stderr
+    assert "survived" not in process.stdout
+    assert ControlDirectory(store).effects("crash") == [f"SIGKILL: {point}"]
+    again = run_instrumented(store, STORE + "print(store.hard_state('signed').decode())")
     assert json.loads(again.stdout)["epoch"] == kept, again.stderr
 
 
-@pytest.mark.parametrize(("error", "words"), [("EIO", "disk I/O error"), ("ENOSPC", "database or disk is full")])
-def test_a_failing_disk_stops_the_store(store: Path, error: str, words: str) -> None:
-    fault = DiskError(operation="write", error=error)  # type: ignore[arg-type]  # one of its words
-    done = run_inside(store, STORE + "promise(1)\npromise(2)", fault)
-    first, second = done.stdout.splitlines()
+@pytest.mark.parametrize(("error", "fragment"), [("EIO", "disk I/O error"), ("ENOSPC", "database or disk is full")])
+def test_disk_error_fault_makes_store_unusable(store: Path, error: str, fragment: str) -> None:
+    fault = DiskError(operation="write", error=error)  # type: ignore[arg-type]  # the parameter is a valid literal
+    process = run_instrumented(store, STORE + "write_state(1)\nwrite_state(2)", fault)
+    first, second = process.stdout.splitlines()
     assert first.startswith("StoreError")
-    assert words in first
+    assert fragment in first
     assert "not usable any more" in second
-    assert InsideDirectory(store).effects("disk-error") == [f"{error} on write"]
+    assert ControlDirectory(store).effects("disk-error") == [f"{error} on write"]
 
 
-def test_a_slow_disk_takes_its_time_and_nothing_happens_unarmed(store: Path) -> None:
-    assert float(run_inside(store, STORE + "print(promise(1))", SlowDisk(sync_ms=300.0)).stdout) >= 0.3
-    assert InsideDirectory(store).effects("slow-disk")
-    assert run_inside(store, STORE + "promise(1)\nprint('survived')").stdout == "survived\n"
+def test_slow_disk_fault_delays_write_and_unarmed_write_succeeds(store: Path) -> None:
+    assert float(run_instrumented(store, STORE + "print(write_state(1))", SlowDisk(sync_ms=300.0)).stdout) >= 0.3
+    assert ControlDirectory(store).effects("slow-disk")
+    assert run_instrumented(store, STORE + "write_state(1)\nprint('survived')").stdout == "survived\n"
 
 
 @pytest.mark.parametrize(("jump", "low", "high"), [(3600.0, 3590, 3800), (-60.0, -70, 60)])
-def test_a_wrong_clock_is_off_while_it_is_armed(tmp_path: Path, jump: float, low: float, high: float) -> None:
+def test_clock_skew_fault_shifts_clock_only_while_armed(tmp_path: Path, jump: float, low: float, high: float) -> None:
     program = (
         "import time\nprint(time.time())\n"
         "from replication.node.driver import NodeClock\nprint(NodeClock()() / 1000)\n"
         "(control.path / 'armed.json').write_text('{}')\ntime.sleep(0.02)\nprint(time.time_ns() / 1e9)"
     )
     now = time.time()
-    done = run_inside(tmp_path, program, Clock(jump_seconds=jump))
-    wrong, node, right = (float(word) - now for word in done.stdout.split())
+    process = run_instrumented(tmp_path, program, ClockSkew(jump_seconds=jump))
+    wrong, node, right = (float(word) - now for word in process.stdout.split())
     assert low < wrong < high
     assert low < node < high
     assert -1 < right < 120
-    assert InsideDirectory(tmp_path).effects("clock")
+    assert ControlDirectory(tmp_path).effects("clock-skew")
 
 
-def test_the_errors_are_those_of_sqlite() -> None:
-    """The store tells a disk that refuses from damage by these numbers."""
-    assert {code for code, _ in _SQLITE.values()} == {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL}
+def test_disk_error_fault_uses_sqlite_error_codes() -> None:
+    """The store uses these codes to distinguish a failing disk from a corrupt database."""
+    assert {code for code, _ in _SQLITE_ERRORS.values()} == {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL}

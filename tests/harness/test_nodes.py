@@ -1,6 +1,4 @@
-"""Processes under test: held by several faults at once, paused, noticed when they end. A shell stands in for
-a node.
-"""
+"""Tests of process control with overlapping faults, using a shell command in place of a node."""
 
 from __future__ import annotations
 
@@ -11,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from acp_harness.faults.cluster import pace_of
-from acp_harness.faults.instrumented_node import InsideDirectory
+from acp_harness.faults.cluster import measure_slowdown
+from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.nodes import Claim, NodeUnderTest
-from acp_harness.faults.scenario import Bounds
+from acp_harness.faults.settings import Expectations
 
 SOON = 20.0
 
@@ -26,18 +24,18 @@ def node_dir(tmp_path: Path) -> Path:
     return path
 
 
-class Stand:
+class ShellNode:
     """A node whose process is a shell command."""
 
     def __init__(self, node_dir: Path, script: str = "exec sleep 1000") -> None:
         self.node = NodeUnderTest(
-            "node-1", node_dir, ["sh", "-c", script, "sh", str(node_dir)], InsideDirectory(node_dir / "inside")
+            "node-1", node_dir, ["sh", "-c", script, "sh", str(node_dir)], ControlDirectory(node_dir / "control_dir")
         )
 
 
 @pytest.fixture
-def stand(node_dir: Path) -> Iterator[Stand]:
-    made = Stand(node_dir)
+def stand(node_dir: Path) -> Iterator[ShellNode]:
+    made = ShellNode(node_dir)
     yield made
     made.node.signal(signal.SIGCONT)
     made.node.kill_now()
@@ -51,27 +49,27 @@ def run(work: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-def test_a_node_is_held_by_the_last_who_wants_it_down(stand: Stand) -> None:
+def test_node_stays_down_until_last_fault_releases_it(stand: ShellNode) -> None:
     async def work() -> None:
         node = stand.node
         node.start()
         assert node.pid is not None
-        assert await node.hold("one") is not None
-        assert await node.hold("two") is None  # it was down already
+        assert await node.keep_down("one") is not None
+        assert await node.keep_down("two") is None  # The node was already down.
         node.release("one")
         assert node.pid is None
         node.release("two")
         assert node.pid is not None
-        assert [(end.how, end.expected) for end in node.exits] == [("SIGKILL", True)]
+        assert [(end.cause, end.expected) for end in node.exits] == [("SIGKILL", True)]
 
     run(work)
 
 
-def test_an_end_that_nobody_wanted_is_reported_as_such(node_dir: Path) -> None:
+def test_exit_without_claim_is_recorded_as_unexpected(node_dir: Path) -> None:
     async def work() -> None:
-        stand = Stand(node_dir, "echo what went wrong; exit 9")
+        stand = ShellNode(node_dir, "echo what went wrong; exit 9")
         stand.node.start()
-        assert await stand.node.wait_gone(SOON)
+        assert await stand.node.wait_for_exit(SOON)
         (ended,) = stand.node.exits
         assert (ended.code, ended.expected) == (9, False)
         assert str(ended) == "exit code 9: what went wrong"
@@ -79,21 +77,23 @@ def test_an_end_that_nobody_wanted_is_reported_as_such(node_dir: Path) -> None:
     run(work)
 
 
-def test_an_end_that_was_allowed_is_not_held_against_it(node_dir: Path) -> None:
+def test_exit_allowed_by_fault_is_recorded_as_expected(node_dir: Path) -> None:
     async def work() -> None:
-        stand = Stand(node_dir, "exit 9")
-        stand.node.allow_end("fault")
-        assert await stand.node.wait_gone(SOON)
+        stand = ShellNode(node_dir, "exit 9")
+        stand.node.allow_exit("fault")
+        assert await stand.node.wait_for_exit(SOON)
         assert stand.node.exits[-1].expected
         stand.node.release("fault")
         assert not stand.node.is_claimed(*Claim)
-        assert await stand.node.wait_gone(SOON)
-        assert [ended.expected for ended in stand.node.exits] == [True, False], "it was started again"
+        assert await stand.node.wait_for_exit(SOON)
+        assert [ended.expected for ended in stand.node.exits] == [True, False], (
+            "releasing the claim restarted the process"
+        )
 
     run(work)
 
 
-def test_a_paused_node_goes_on_when_nobody_wants_it_paused_any_more(stand: Stand) -> None:
+def test_paused_node_resumes_when_last_fault_releases_it(stand: ShellNode) -> None:
     async def work() -> None:
         node = stand.node
         assert not node.pause("early")
@@ -109,23 +109,23 @@ def test_a_paused_node_goes_on_when_nobody_wants_it_paused_any_more(stand: Stand
     run(work)
 
 
-def test_a_paused_node_can_be_stopped_in_good_order(node_dir: Path) -> None:
+def test_paused_node_exits_cleanly_on_sigterm(node_dir: Path) -> None:
     async def work() -> None:
-        stand = Stand(node_dir, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.02; done")
+        stand = ShellNode(node_dir, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.02; done")
         node = stand.node
         node.start()
         await until(lambda: "ready" in node.node_dir.log.read_text())
         node.pause("fault")
         await until(lambda: node.state_letter() == "T")
-        ended = await node.hold("the end", signal.SIGTERM)
+        ended = await node.keep_down("the end", signal.SIGTERM)
         assert node.pid is None
         assert ended is not None
-        assert ended.is_orderly
+        assert ended.is_clean
 
     run(work)
 
 
-def test_memory_and_state_are_those_of_the_process(stand: Stand) -> None:
+def test_memory_and_state_are_reported_only_for_running_process(stand: ShellNode) -> None:
     assert stand.node.memory_kib() is None
     assert stand.node.state_letter() == ""
     stand.node.start()
@@ -141,7 +141,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "nodes", "cores", "pace"),
+    ("seconds", "nodes", "cores", "slowdown"),
     [
         (3.0, 4, 2, 1.0),
         (4.5, 4, 2, 1.0),
@@ -151,8 +151,8 @@ async def until(condition: Callable[[], bool]) -> None:
         (999.0, 4, 2, 10.0),
     ],
 )
-def test_a_busy_machine_gets_more_time(seconds: float, nodes: int, cores: int, pace: float) -> None:
-    assert pace_of(seconds, nodes, cores) == pytest.approx(pace)
-    bounds = Bounds(recover_seconds=5.0, stall_seconds=2.0).stretched(pace)
-    assert (bounds.recover_seconds, bounds.stall_seconds) == (5.0 * pace, 2.0 * pace)
-    assert Bounds().stretched(3.0).stall_seconds is None
+def test_slow_cluster_startup_scales_time_limits(seconds: float, nodes: int, cores: int, slowdown: float) -> None:
+    assert measure_slowdown(seconds, nodes, cores) == pytest.approx(slowdown)
+    expect = Expectations(recovery_seconds=5.0, max_stall_seconds=2.0).scaled(slowdown)
+    assert (expect.recovery_seconds, expect.max_stall_seconds) == (5.0 * slowdown, 2.0 * slowdown)
+    assert Expectations().scaled(3.0).max_stall_seconds is None

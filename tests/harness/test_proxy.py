@@ -1,4 +1,4 @@
-"""The proxy: bytes pass unchanged and in order, late, slowly, in bursts or not at all, as it was told."""
+"""Tests that the link proxy delays, limits, stalls and resets connections without modifying or reordering bytes."""
 
 from __future__ import annotations
 
@@ -11,15 +11,14 @@ import pytest
 
 from acp_harness.faults.proxy import Impairment, LinkProxy, combine
 
-SOON = 20.0
-A_WHILE = 0.15
-"""Long enough to see that nothing comes; a test that is wrong about this passes too easily, never falsely
-fails.
+TIMEOUT_SECONDS = 20.0
+QUIET_SECONDS = 0.15
+"""The time to wait when asserting that no data arrives. A short wait can cause a false pass, but not a false failure.
 """
 
 
 class Echo:
-    """A server that sends back what it gets, and counts."""
+    """An echo server that counts its connections."""
 
     def __init__(self) -> None:
         self.received = b""
@@ -77,29 +76,29 @@ async def dial(proxy: LinkProxy) -> tuple[asyncio.StreamReader, asyncio.StreamWr
 
 
 async def ping(connection: tuple[asyncio.StreamReader, asyncio.StreamWriter], data: bytes) -> float:
-    """Send and await the echo; how long it took."""
+    """Send data, wait for its echo, and return the round-trip time in seconds."""
     reader, writer = connection
     began = time.monotonic()
     writer.write(data)
-    assert await asyncio.wait_for(reader.readexactly(len(data)), SOON) == data
+    assert await asyncio.wait_for(reader.readexactly(len(data)), TIMEOUT_SECONDS) == data
     return time.monotonic() - began
 
 
-async def silent(connection: tuple[asyncio.StreamReader, asyncio.StreamWriter], data: bytes) -> None:
-    """Send, and see that nothing comes back for a while."""
+async def assert_no_echo(connection: tuple[asyncio.StreamReader, asyncio.StreamWriter], data: bytes) -> None:
+    """Send data and assert that no echo arrives within `QUIET_SECONDS`."""
     reader, writer = connection
     writer.write(data)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(reader.read(1), A_WHILE)
+        await asyncio.wait_for(reader.read(1), QUIET_SECONDS)
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(SOON):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while not condition():
             await asyncio.sleep(0.01)
 
 
-def test_without_an_impairment_all_bytes_pass() -> None:
+def test_proxy_without_impairment_forwards_all_bytes() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
         data = bytes(range(256)) * 4_000
@@ -111,42 +110,42 @@ def test_without_an_impairment_all_bytes_pass() -> None:
     run(work)
 
 
-def test_the_end_of_a_connection_passes() -> None:
+def test_proxy_forwards_end_of_stream() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         reader, writer = await dial(proxy)
         writer.write(b"last words")
         writer.write_eof()
-        assert await asyncio.wait_for(reader.read(), SOON) == b"last words"
+        assert await asyncio.wait_for(reader.read(), TIMEOUT_SECONDS) == b"last words"
 
     run(work)
 
 
 @pytest.mark.parametrize("forward", [True, False])
-def test_a_stalled_direction_holds_its_bytes_and_lets_them_go(forward: bool) -> None:
+def test_stalled_proxy_buffers_bytes_and_delivers_them_when_restored(forward: bool) -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
         await ping(connection, b"before")
-        proxy.impose("x", Impairment(stall_forward=forward, stall_backward=not forward))
-        await silent(connection, b"meanwhile")
+        proxy.impair("x", Impairment(stall_forward=forward, stall_backward=not forward))
+        await assert_no_echo(connection, b"meanwhile")
         await until(lambda: proxy.counts["stalled bytes"] >= len(b"meanwhile"))
         assert (echo.received == b"before") is forward
         assert proxy.waiting_bytes == len(b"meanwhile")
-        proxy.lift("x")
-        assert await asyncio.wait_for(connection[0].readexactly(9), SOON) == b"meanwhile"
+        proxy.restore("x")
+        assert await asyncio.wait_for(connection[0].readexactly(9), TIMEOUT_SECONDS) == b"meanwhile"
         assert echo.received == b"beforemeanwhile"
 
     run(work)
 
 
-def test_a_stall_bounds_what_it_takes_in() -> None:
+def test_stalled_proxy_limits_its_buffer() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         reader, writer = await dial(proxy)
-        proxy.impose("x", Impairment(stall_forward=True))
+        proxy.impair("x", Impairment(stall_forward=True))
         writer.write(bytes(20_000_000))
         await until(lambda: proxy.waiting_bytes > 100_000)
-        await asyncio.sleep(A_WHILE)
+        await asyncio.sleep(QUIET_SECONDS)
         assert proxy.waiting_bytes < 1_000_000
-        proxy.lift("x")
+        proxy.restore("x")
         await until(lambda: len(echo.received) > 1_000_000)
         writer.transport.abort()
         assert reader is not None
@@ -154,10 +153,10 @@ def test_a_stall_bounds_what_it_takes_in() -> None:
     run(work)
 
 
-def test_a_clogged_direction_takes_everything_in() -> None:
+def test_clogged_proxy_buffers_megabytes() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         _, writer = await dial(proxy)
-        proxy.impose("x", Impairment(stall_forward=True, clog=True))
+        proxy.impair("x", Impairment(stall_forward=True, clog=True))
         writer.write(bytes(3_000_000))
         await until(lambda: proxy.waiting_bytes == 3_000_000)
         assert echo.received == b""
@@ -166,58 +165,58 @@ def test_a_clogged_direction_takes_everything_in() -> None:
     run(work)
 
 
-def test_delays_keep_the_order() -> None:
+def test_proxy_with_jitter_preserves_byte_order() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
-        proxy.impose("x", Impairment(delay_ms=60, jitter_ms=40))
+        proxy.impair("x", Impairment(delay_ms=60, jitter_ms=40))
         assert await ping(connection, b"x") >= 0.12  # both ways
         for number in range(50):
             connection[1].write(b"%03d" % number)
             await asyncio.sleep(0)
         expected = b"".join(b"%03d" % number for number in range(50))
-        assert await asyncio.wait_for(connection[0].readexactly(150), SOON) == expected
+        assert await asyncio.wait_for(connection[0].readexactly(150), TIMEOUT_SECONDS) == expected
         assert proxy.counts["late chunks"] >= 2
 
     run(work)
 
 
-def test_a_narrow_line_takes_its_time() -> None:
+def test_proxy_with_bandwidth_limit_delays_transfer() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
-        proxy.impose("x", Impairment(bytes_per_second=100_000))
+        proxy.impair("x", Impairment(bytes_per_second=100_000))
         assert await ping(connection, bytes(20_000)) >= 0.38  # 0.2 s each way
 
     run(work)
 
 
-def test_losses_make_some_bytes_late_and_lose_none() -> None:
+def test_proxy_with_packet_loss_delays_bytes_without_dropping_them() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
-        proxy.impose("x", Impairment(loss_share=1.0, loss_pause_ms=50))
+        proxy.impair("x", Impairment(loss_fraction=1.0, retransmit_ms=50))
         assert await ping(connection, b"hello") >= 0.1
         assert proxy.counts["lost chunks"] == 2
 
     run(work)
 
 
-def test_a_refusing_link_breaks_connections_and_takes_no_new_ones() -> None:
+def test_refusing_proxy_resets_existing_and_new_connections() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
         await ping(connection, b"x")
-        proxy.impose("x", Impairment(refuse=True))
+        proxy.impair("x", Impairment(refuse=True))
         with pytest.raises(ConnectionResetError):
-            await asyncio.wait_for(connection[0].readexactly(1), SOON)
+            await asyncio.wait_for(connection[0].readexactly(1), TIMEOUT_SECONDS)
         reader, _ = await dial(proxy)
         with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
-            await asyncio.wait_for(reader.readexactly(1), SOON)
+            await asyncio.wait_for(reader.readexactly(1), TIMEOUT_SECONDS)
         assert (proxy.counts["broken"], proxy.counts["refused"], echo.connections) == (1, 1, 1)
-        proxy.lift("x")
+        proxy.restore("x")
         await ping(await dial(proxy), b"again")
 
     run(work)
 
 
-def test_a_reset_breaks_what_is_open_and_nothing_else() -> None:
+def test_proxy_reset_aborts_open_connections_and_accepts_new_connections() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connections = [await dial(proxy) for _ in range(3)]
         for connection in connections:
@@ -226,60 +225,60 @@ def test_a_reset_breaks_what_is_open_and_nothing_else() -> None:
         assert proxy.counts["broken"] == 3
         for reader, _ in connections:
             with pytest.raises(ConnectionResetError):
-                await asyncio.wait_for(reader.readexactly(1), SOON)
+                await asyncio.wait_for(reader.readexactly(1), TIMEOUT_SECONDS)
         await ping(await dial(proxy), b"again")
 
     run(work)
 
 
-def test_a_forgotten_connection_leads_nowhere_and_neither_end_is_told() -> None:
+def test_stale_connection_discards_bytes_without_notifying_either_end() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         old = await dial(proxy)
         older = await dial(proxy)
         for connection in (old, older):
             await ping(connection, b"x")
-        proxy.forget()
-        await silent(old, b"anybody there?")
+        proxy.make_stale()
+        await assert_no_echo(old, b"anybody there?")
         older[1].transport.abort()
         await ping(await dial(proxy), b"again")
         assert (proxy.counts["forgotten"], proxy.counts["swallowed bytes"]) == (2, len(b"anybody there?"))
-        assert echo.open == 3, "it has not heard of the break"
+        assert echo.open == 3, "the server must not see the reset"
 
     run(work)
 
 
-def test_a_target_that_is_down_is_unreachable() -> None:
+def test_proxy_with_unreachable_target_resets_connection() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         proxy.upstream = ("127.0.0.1", 1)
         reader, _ = await dial(proxy)
         with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
-            await asyncio.wait_for(reader.readexactly(1), SOON)
+            await asyncio.wait_for(reader.readexactly(1), TIMEOUT_SECONDS)
         assert proxy.counts["unreachable"] == 1
 
     run(work)
 
 
-def test_through_a_partition_not_even_the_break_of_a_connection_is_heard() -> None:
+def test_stalled_proxy_delays_connection_reset_until_restored() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
         await ping(connection, b"x")
-        proxy.impose("x", Impairment(stall_forward=True, stall_backward=True))
+        proxy.impair("x", Impairment(stall_forward=True, stall_backward=True))
         proxy.upstream = ("127.0.0.1", 1)
-        late = await dial(proxy)  # its way on is refused, but that is not heard here
-        await silent(late, b"anybody there?")
-        proxy.lift("x")
+        late = await dial(proxy)  # The target refuses, but the stall hides the reset.
+        await assert_no_echo(late, b"anybody there?")
+        proxy.restore("x")
         with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
-            await asyncio.wait_for(late[0].readexactly(1), SOON)
+            await asyncio.wait_for(late[0].readexactly(1), TIMEOUT_SECONDS)
         await ping(connection, b"still open")
 
     run(work)
 
 
-def test_impairments_add_up() -> None:
+def test_combine_sums_delays_and_keeps_worst_limits() -> None:
     both = combine(
         [
             Impairment(delay_ms=10, jitter_ms=1, bytes_per_second=500, stall_forward=True),
-            Impairment(delay_ms=20, bytes_per_second=300, loss_share=0.5, loss_pause_ms=9, clog=True),
+            Impairment(delay_ms=20, bytes_per_second=300, loss_fraction=0.5, retransmit_ms=9, clog=True),
         ]
     )
     assert both == Impairment(
@@ -287,21 +286,21 @@ def test_impairments_add_up() -> None:
         jitter_ms=1,
         bytes_per_second=300,
         stall_forward=True,
-        loss_share=0.5,
-        loss_pause_ms=9,
+        loss_fraction=0.5,
+        retransmit_ms=9,
         clog=True,
     )
     assert combine([]) == Impairment()
 
 
-def test_one_impairment_is_lifted_and_the_other_stays() -> None:
+def test_removing_one_impairment_keeps_other_impairment() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         connection = await dial(proxy)
-        proxy.impose("one", Impairment(stall_forward=True))
-        proxy.impose("two", Impairment(stall_forward=True))
-        proxy.lift("one")
-        await silent(connection, b"x")
-        proxy.lift("two")
-        assert await asyncio.wait_for(connection[0].readexactly(1), SOON) == b"x"
+        proxy.impair("one", Impairment(stall_forward=True))
+        proxy.impair("two", Impairment(stall_forward=True))
+        proxy.restore("one")
+        await assert_no_echo(connection, b"x")
+        proxy.restore("two")
+        assert await asyncio.wait_for(connection[0].readexactly(1), TIMEOUT_SECONDS) == b"x"
 
     run(work)

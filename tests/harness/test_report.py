@@ -1,4 +1,4 @@
-"""Results, verdicts, and the page: what approvers and programs read after a drill."""
+"""Tests of run evaluation, result files and the HTML report."""
 
 from __future__ import annotations
 
@@ -11,28 +11,29 @@ from msgspec.structs import replace
 from tests.support.html_page import Page
 
 from acp_harness.faults.cluster import Sample
-from acp_harness.faults.fault import Effect, Group
+from acp_harness.faults.fault import Effect
 from acp_harness.faults.outcome import (
     RESULT_FILE,
     CheckResult,
     RunPlan,
     RunResult,
-    Verdict,
-    judge,
+    Status,
+    evaluate_run,
+    overall_status,
     read_result,
-    total_verdict,
     write_file,
     write_lines,
 )
 from acp_harness.faults.process_faults import Kill, Pause
-from acp_harness.faults.report import RunView, load_run, write_page
+from acp_harness.faults.report import RunView, load_run, write_report
 from acp_harness.faults.scenario import FaultLog, FaultScenario
+from acp_harness.faults.settings import Group
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.errors import OperatorError
 
-PASSED = CheckResult("all is one", "A1", Verdict.PASSED, "4 records")
-FAILED = CheckResult("nothing is lost", "A4", Verdict.FAILED, "9 writes", ("node-1 has lost <it>",))
-UNSEEN = CheckResult("certificates verify", "A2", Verdict.NOT_RUN, "0 certificates")
+PASSED = CheckResult("agreement", "All nodes agree.", Status.PASSED, "4 records")
+FAILED = CheckResult("durability", "No write is lost.", Status.FAILED, "9 writes", ("node-1 has lost <it>",))
+UNSEEN = CheckResult("certificate-validity", "Certificates verify.", Status.NOT_RUN, "0 certificates")
 PLANNED = FaultLog(1, Kill(target="coordinator"), 1_000, 3_000)
 EVIL = '<script>alert("x")</script>'
 
@@ -44,72 +45,74 @@ def log(*, effect: bool = True, problem: str = "") -> FaultLog:
 
 
 def plan(*faults: FaultLog) -> RunPlan:
-    return RunPlan(FaultScenario(name="a-drill", group=Group.PROCESS, summary=f"It shows {EVIL}."), 5, faults)
+    return RunPlan(FaultScenario(name="a-scenario", group=Group.PROCESS, description=f"It shows {EVIL}."), 5, faults)
 
 
-def result(verdict: Verdict = Verdict.PASSED, **changes: Any) -> RunResult:
+def result(status: Status = Status.PASSED, **changes: Any) -> RunResult:
     values: dict[str, Any] = {
         "plan": plan(log()),
-        "verdict": verdict,
+        "status": status,
         "reasons": (),
         "checks": (PASSED,),
-        "figures": {"decisions": 12, "latency_p99_ms": 1250.5, "healed_ms": 4000},
+        "metrics": {"decisions": 12, "latency_p99_ms": 1250.5, "healed_ms": 4000},
         "seconds": 9.25,
     }
     return RunResult(**{**values, **changes})
 
 
 @pytest.mark.parametrize(
-    ("checks", "logs", "verdict", "words"),
+    ("checks", "logs", "status", "fragment"),
     [
-        ([PASSED], [log()], Verdict.PASSED, None),
-        ([PASSED], [log(effect=False)], Verdict.NOT_RUN, "fault 1 (kill) had no effect that could be seen"),
-        ([PASSED], [log(problem="no netem here")], Verdict.NOT_RUN, "fault 1 (kill): no netem here"),
-        ([PASSED], [log(), log(effect=False)], Verdict.NOT_RUN, "no effect"),
-        ([PASSED, UNSEEN], [log()], Verdict.NOT_RUN, "nothing to check: certificates verify"),
-        ([PASSED, FAILED], [log()], Verdict.FAILED, "nothing is lost: node-1 has lost <it>"),
-        ([FAILED], [log(effect=False)], Verdict.FAILED, "node-1 has lost"),
+        ([PASSED], [log()], Status.PASSED, None),
+        ([PASSED], [log(effect=False)], Status.NOT_RUN, "fault 1 (kill) had no observable effect"),
+        ([PASSED], [log(problem="no netem here")], Status.NOT_RUN, "fault 1 (kill): no netem here"),
+        ([PASSED], [log(), log(effect=False)], Status.NOT_RUN, "no observable effect"),
+        ([PASSED, UNSEEN], [log()], Status.NOT_RUN, "check certificate-validity had no data"),
+        ([PASSED, FAILED], [log()], Status.FAILED, "durability: node-1 has lost <it>"),
+        ([FAILED], [log(effect=False)], Status.FAILED, "node-1 has lost"),
     ],
 )
-def test_verdicts(checks: list[CheckResult], logs: list[FaultLog], verdict: Verdict, words: str | None) -> None:
-    found, reasons = judge(checks, logs)
-    assert found is verdict
-    assert words is None or any(words in reason for reason in reasons)
-    assert bool(reasons) == (verdict is not Verdict.PASSED)
+def test_evaluate_run_derives_status_and_reasons_from_checks_and_faults(
+    checks: list[CheckResult], logs: list[FaultLog], status: Status, fragment: str | None
+) -> None:
+    actual, reasons = evaluate_run(checks, logs)
+    assert actual is status
+    assert fragment is None or any(fragment in reason for reason in reasons)
+    assert bool(reasons) == (status is not Status.PASSED)
 
 
-def test_a_drawn_fault_is_excused_by_another_one_of_its_kind() -> None:
-    absent = replace(PLANNED, number=2, drawn=True)
-    assert judge([PASSED], [log(), absent])[0] is Verdict.PASSED
-    assert judge([PASSED], [absent])[0] is Verdict.NOT_RUN
-    other = replace(PLANNED, number=3, fault=Pause(), drawn=True)
-    assert judge([PASSED], [log(), other])[0] is Verdict.NOT_RUN
+def test_evaluate_run_accepts_ineffective_random_fault_if_same_kind_took_effect() -> None:
+    absent = replace(PLANNED, number=2, is_random=True)
+    assert evaluate_run([PASSED], [log(), absent])[0] is Status.PASSED
+    assert evaluate_run([PASSED], [absent])[0] is Status.NOT_RUN
+    other = replace(PLANNED, number=3, fault=Pause(), is_random=True)
+    assert evaluate_run([PASSED], [log(), other])[0] is Status.NOT_RUN
     planned = replace(PLANNED, number=4)
-    assert judge([PASSED], [log(), planned])[0] is Verdict.NOT_RUN
+    assert evaluate_run([PASSED], [log(), planned])[0] is Status.NOT_RUN
 
 
-def test_the_worst_run_decides() -> None:
+def test_overall_status_is_worst_run_status() -> None:
     good = result()
-    unseen = result(Verdict.NOT_RUN)
-    bad = result(Verdict.FAILED)
-    assert total_verdict([good, good]) is Verdict.PASSED
-    assert total_verdict([good, unseen]) is Verdict.NOT_RUN
-    assert total_verdict([unseen, bad, good]) is Verdict.FAILED
-    assert total_verdict([]) is Verdict.NOT_RUN
+    unseen = result(Status.NOT_RUN)
+    bad = result(Status.FAILED)
+    assert overall_status([good, good]) is Status.PASSED
+    assert overall_status([good, unseen]) is Status.NOT_RUN
+    assert overall_status([unseen, bad, good]) is Status.FAILED
+    assert overall_status([]) is Status.NOT_RUN
 
 
-def test_a_result_is_read_back_as_it_was_written(tmp_path: Path) -> None:
-    written = result(Verdict.FAILED, checks=(PASSED, FAILED), reasons=("it gave way",))
+def test_result_file_round_trips(tmp_path: Path) -> None:
+    written = result(Status.FAILED, checks=(PASSED, FAILED), reasons=("a check failed",))
     write_file(tmp_path / RESULT_FILE, written)
     assert read_result(tmp_path) == written
 
 
-@pytest.mark.parametrize("text", ["", "[]", "{}", '{"verdict": "fine", "checks": []}'])
-def test_what_is_no_result_is_refused(tmp_path: Path, text: str) -> None:
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"status": "fine", "checks": []}'])
+def test_read_result_with_invalid_or_missing_file_fails(tmp_path: Path, text: str) -> None:
     (tmp_path / "result.json").write_text(text)
-    with pytest.raises(OperatorError, match="is not the result of a run"):
+    with pytest.raises(OperatorError, match="is not a valid run result"):
         read_result(tmp_path)
-    with pytest.raises(OperatorError, match="directory of a run that has finished"):
+    with pytest.raises(OperatorError, match="Cannot read the run result"):
         read_result(tmp_path / "nowhere")
 
 
@@ -124,7 +127,7 @@ HISTORY = (
 )
 
 
-def test_only_what_was_answered_took_a_time() -> None:
+def test_operation_has_latency_and_decision_only_if_successful() -> None:
     assert [item.latency_ms for item in HISTORY] == [50.5, None, None, None]
     assert [item.is_decided for item in HISTORY] == [True, False, False, False]
 
@@ -138,18 +141,18 @@ def view(tmp_path: Path, **changes: Any) -> RunView:
     ]
     write_lines(tmp_path / "samples.jsonl", samples)
     write_file(tmp_path / RESULT_FILE, result(**changes))
-    found = load_run(tmp_path)
-    assert found.operations == list(HISTORY), "it is read back as it was written"
-    return found
+    loaded = load_run(tmp_path)
+    assert loaded.operations == list(HISTORY), "the history must round-trip"
+    return loaded
 
 
 def render(directory: Path, *runs: RunView) -> str:
-    write_page(directory / "page.html", runs)
+    write_report(directory / "page.html", runs)
     return (directory / "page.html").read_text(encoding="utf-8")
 
 
-def test_the_page_shows_the_run_and_needs_nothing_else(tmp_path: Path) -> None:
-    run = view(tmp_path, verdict=Verdict.FAILED, checks=(PASSED, FAILED), reasons=("it gave way",))
+def test_report_shows_run_and_loads_no_external_resources(tmp_path: Path) -> None:
+    run = view(tmp_path, status=Status.FAILED, checks=(PASSED, FAILED), reasons=("a check failed",))
     text = render(tmp_path, run)
     page = Page(text)
     assert page.loads == []
@@ -157,38 +160,38 @@ def test_the_page_shows_the_run_and_needs_nothing_else(tmp_path: Path) -> None:
     assert "http" not in re.sub(r"<title>.*?</title>", "", text).replace("http-equiv", "")
     assert "default-src 'none'" in text
     assert page.tags.count("svg") == 1
-    for words in (
-        "a-drill failed",
+    for fragment in (
+        "a-scenario failed",
         "node-1 has lost <it>",
         "process 7 ended",
         "1.25 s",
-        "it gave way",
+        "a check failed",
         "healed",
-        "A4",
+        "No write is lost.",
     ):
-        assert words in page.text, words
-    assert text.count("&lt;script&gt;") == 3  # summary, error, plan: shown, never run
+        assert fragment in page.text, fragment
+    assert text.count("&lt;script&gt;") == 3  # escaped in the description, the error and the plan
 
 
-def test_a_page_of_several_runs_begins_with_an_overview(tmp_path: Path) -> None:
+def test_report_of_several_runs_has_overview(tmp_path: Path) -> None:
     (tmp_path / "one").mkdir()
     run = view(tmp_path / "one")
     target = tmp_path / "reports" / "all.html"
-    write_page(target, [run, RunView(result(Verdict.NOT_RUN, figures={}, plan=plan()))])
+    write_report(target, [run, RunView(result(Status.NOT_RUN, metrics={}, plan=plan()))])
     page = Page(target.read_text(encoding="utf-8"))
-    assert "2 drills" in page.text
+    assert "2 fault scenario runs" in page.text
     assert "1 passed" in page.text
     assert "1 not run" in page.text
-    assert page.tags.count("svg") == 1  # the other one has nothing to draw
+    assert page.tags.count("svg") == 1  # The second run has no operations to chart.
 
 
-def test_a_fault_that_was_not_there_is_said_to_be_absent(tmp_path: Path) -> None:
+def test_report_marks_fault_without_effect(tmp_path: Path) -> None:
     text = render(tmp_path, view(tmp_path, plan=plan(log(effect=False))))
     assert 'class="fault absent"' in text
-    assert "it had no effect that could be seen" in text
+    assert "no observable effect" in text
 
 
-def test_a_page_that_cannot_be_written_is_an_error_of_the_operator(tmp_path: Path) -> None:
+def test_write_report_to_unwritable_path_raises_operator_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(OperatorError, match="could not be written"):
-        write_page(tmp_path / "file" / "report.html", [RunView(result())])
+        write_report(tmp_path / "file" / "report.html", [RunView(result())])

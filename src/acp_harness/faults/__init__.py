@@ -1,14 +1,14 @@
-"""Drills on real clusters: node processes, broken on purpose under load, and judged from outside.
+"""Fault scenarios: inject faults into a cluster of real node processes under load, and check the results.
 
-A drill is a *scenario* (`scenario`, a TOML file): a cluster, a workload, faults, and what has to hold. `drill` makes
-the cluster, runs the workload through the public client, imposes each fault and watches whether it took effect, heals
-everything, and then has the `checks` look at what clients were told, at every node's exported record and at every
-statement that left a node.
+A scenario is a TOML file that describes a cluster, a workload, faults and expectations. The runner starts the cluster,
+drives the workload through the public client, injects each fault, confirms that it took effect, and heals it. The
+checks then examine the client history, each node's exported audit log and every statement that a node sent. A run in
+which a fault had no observable effect is NOT RUN instead of PASSED. Production nodes contain none of this code.
 
-* `fault` and the modules `*_faults`: one class for each kind of fault. `imposing`: each at its time.
-* `cluster`, `nodes`, `proxy`, `namespaces`: the cluster and the ways to break it. `inside`, `lies`: the same from
-  inside of a node.
-* `workload`: load, and what clients were told. `outcome`, `page`: the verdict, and how approvers read it.
-
-A run passes only if every fault took effect: otherwise it is NOT RUN. A production node knows nothing of all this.
+* `scenario`, `settings`: the scenario file format and the fault schedule.
+* `fault`, `process_faults`, `network_faults`, `storage_faults`, `node_faults`: one class for each fault kind.
+* `runner`, `injector`, `workload`: the execution of a scenario.
+* `cluster`, `nodes`, `proxy`, `namespaces`: the cluster under test, its processes and its network.
+* `instrumented_node`, `control`, `hooks`, `byzantine`: fault injection inside a node process.
+* `checks`, `outcome`, `report`: the checks, the result files and the HTML report.
 """

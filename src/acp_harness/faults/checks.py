@@ -1,8 +1,8 @@
-"""The checks: what must hold after every drill, judged from outside.
+"""The properties that every fault scenario must preserve, checked from outside the nodes.
 
-They see what clients were told, what every node exported, what every node said, and what the drill did. They trust the
-nodes in nothing: exports and certificates are verified by the independent judge (`replication.verify`). Each is tested
-against runs with planted lies.
+The checks examine the client history, each node's exported audit log, the statements that each node sent, and the
+injected faults. They do not trust the nodes: `replication.verify` verifies all exports and decision certificates. Each
+check is tested against run data with deliberate violations.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from functools import cached_property, wraps
 from itertools import combinations, pairwise
 from typing import Any, Final, TypeAlias
 
-from acp_harness.faults.outcome import SHOWN_VIOLATIONS, CheckResult, Verdict
-from acp_harness.faults.scenario import Bounds
+from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
+from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
 from acp_harness.simulation.checkers import Spoken
 from replication._util.codec import decode
+from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
 from replication.schema.records import (
-    Cast,
+    CommittedBallot,
     Entry,
     Equivocation,
     Header,
@@ -31,19 +32,19 @@ from replication.schema.records import (
     Signed,
     Tally,
 )
-from replication.verify import VerificationError, verify_certificate, verify_export
+from replication.verify import verify_certificate, verify_export
 from replication.verify.export import ExportedBlock
 
 
 @dataclass(frozen=True)
-class ExportedRecord:
-    """One node's exported record. `lines` are what the judge reads; all else follows from them."""
+class AuditLogExport:
+    """One node's exported audit log. All properties are derived from `lines`."""
 
     lines: tuple[bytes, ...] = ()
 
     @cached_property
     def blocks(self) -> list[ExportedBlock]:
-        """The blocks. Raises MalformedError for lines that are no export."""
+        """The exported blocks. Reading this property raises MalformedError if a line is not a block."""
         return [decode(line.removesuffix(b"\n"), ExportedBlock) for line in self.lines[1:]]
 
     @cached_property
@@ -56,10 +57,10 @@ class ExportedRecord:
 
     @cached_property
     def proposals(self) -> dict[str, Proposal]:
-        found = (
+        items = (
             (entry.proposal_id, entry.data.item) for entry in self.entries if isinstance(entry.data, InclusionProof)
         )
-        return {name: item for name, item in found if isinstance(item, Proposal)}
+        return {name: item for name, item in items if isinstance(item, Proposal)}
 
     @cached_property
     def decisions(self) -> dict[str, str]:
@@ -67,11 +68,11 @@ class ExportedRecord:
 
     @cached_property
     def votes(self) -> list[tuple[str, str, str]]:
-        """Proposal, voter and value of each vote that counted, in order: a later one replaces the first."""
+        """The (proposal ID, voter, value) of each counted vote, in order. A later vote replaces an earlier vote."""
         return [
             (name, entry.actor_id, vote.value)
             for entry in self.entries
-            if isinstance(entry.data, Cast)
+            if isinstance(entry.data, CommittedBallot)
             for vote, name in zip(entry.data.ballot.votes, entry.data.proposals, strict=True)
             if name
         ]
@@ -81,380 +82,425 @@ class ExportedRecord:
         return Counter(entry.proposal_id for entry in self.entries if entry.event_type == "execute")
 
     def count(self, event_type: str) -> int:
+        """Return the number of audit entries with the given event type."""
         return sum(entry.event_type == event_type for entry in self.entries)
 
 
 @dataclass(frozen=True)
-class Material:
-    """A finished run.
+class RunData:
+    """The data of a finished run that the checks examine. Times are in milliseconds since the workload started.
 
-    `records` are the exports of the voters that answered at the end; `missing` says of the others why there is none.
-    `healed_ms` is when the last fault was over, `end_ms` when all nodes had one record again, None if they never had.
-    `lags` are times, as beginning and end, in which the machine itself stood still. `culprits` are the voters that the
-    scenario made contradict themselves, `robbed` those whose record it took away or set back. `said` are the statements
-    that left each node, None where it ran without the wrapper. `certificates` were fetched at the end, by proposal and
-    node. `unexpected_ends` are processes that ended by themselves, `unmet` what nodes failed to do about the faults
-    that hit them.
+    Attributes:
+        genesis: The cluster's genesis file.
+        operations: The client history.
+        exports: The audit log export of each node that responded after the run, by voter ID.
+        expect: The scenario's expectations, scaled by the machine's slowdown.
+        healed_ms: The time at which the last fault ended.
+        end_ms: The time at which the audit logs had converged, or None if they did not converge.
+        host_pauses: The start and end of each pause of the whole machine.
+        missing: The error for each export or decision certificate that could not be fetched.
+        byzantine_voters: The voters that a fault allowed to sign conflicting statements.
+        data_loss_voters: The voters whose audit log a fault deleted or rolled back.
+        sent_statements: The signed statements that each node sent, or None for a node without instrumentation.
+        certificates: The decision certificates fetched after the run, by proposal ID and node.
+        unexpected_exits: A description of each node exit that no fault caused or allowed.
+        node_violations: A description of each required reaction to a fault that a node did not show.
     """
 
     genesis: Genesis
     operations: Sequence[Operation]
-    records: Mapping[str, ExportedRecord]
-    bounds: Bounds
+    exports: Mapping[str, AuditLogExport]
+    expect: Expectations
     healed_ms: float
     end_ms: float | None
-    lags: Sequence[tuple[float, float]] = ()
+    host_pauses: Sequence[tuple[float, float]] = ()
     missing: Mapping[str, str] = field(default_factory=dict)
-    culprits: frozenset[str] = frozenset()
-    robbed: frozenset[str] = frozenset()
-    said: Mapping[str, Sequence[bytes] | None] = field(default_factory=dict)
+    byzantine_voters: frozenset[str] = frozenset()
+    data_loss_voters: frozenset[str] = frozenset()
+    sent_statements: Mapping[str, Sequence[bytes] | None] = field(default_factory=dict)
     certificates: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    unexpected_ends: Sequence[str] = ()
-    unmet: Sequence[str] = ()
+    unexpected_exits: Sequence[str] = ()
+    node_violations: Sequence[str] = ()
 
     @cached_property
-    def longest(self) -> ExportedRecord:
-        """The record that goes furthest; an empty one if there is none."""
-        return max(self.records.values(), key=lambda record: len(record.lines), default=ExportedRecord())
+    def longest(self) -> AuditLogExport:
+        """The longest audit log export, or an empty export if no node responded."""
+        return max(self.exports.values(), key=lambda export: len(export.lines), default=AuditLogExport())
 
-    def answered(self, *kinds: str) -> list[Operation]:
+    def successful(self, *kinds: str) -> list[Operation]:
+        """Return the successful operations of the given kinds."""
         return [item for item in self.operations if item.is_ok and item.kind in kinds]
 
 
 Findings: TypeAlias = Generator[str, None, tuple[int, str]]
-"""Yields violations, and returns at how many of what it has looked."""
+"""A generator that yields violations, and returns the number of examined items and a label for that number."""
 
-CHECKS: Final[list[Callable[[Material], CheckResult]]] = []
-"""All of them, in order."""
+Check: TypeAlias = Callable[[RunData], CheckResult]
+
+CHECKS: Final[dict[str, Check]] = {}
+"""All checks by name, in the order in which they run."""
 
 
-def check(name: str, promise: str) -> Callable[[Callable[[Material], Findings]], Callable[[Material], CheckResult]]:
-    """Make a check of what `look`s at a run, under the name of what must hold. One that saw nothing was not run."""
+def check(name: str, description: str) -> Callable[[Callable[[RunData], Findings]], Check]:
+    """Return a decorator that registers a generator of violations as a check.
 
-    def register(look: Callable[[Material], Findings]) -> Callable[[Material], CheckResult]:
-        @wraps(look)
-        def judged(material: Material) -> CheckResult:
-            seen: list[tuple[int, str]] = []
+    A check that examines no items has the status NOT RUN.
 
-            def violations() -> Iterator[str]:
-                seen.append((yield from look(material)))
+    Args:
+        name: The check's stable name in results.
+        description: The property that the check verifies, for the report and the reference.
+    """
 
-            found = tuple(dict.fromkeys(violations()))
-            more = [f"and {len(found) - SHOWN_VIOLATIONS} more"] if len(found) > SHOWN_VIOLATIONS else []
-            (count, what) = seen[0]
-            verdict = Verdict.FAILED if found else Verdict.PASSED if count else Verdict.NOT_RUN
-            return CheckResult(name, promise, verdict, f"{count} {what}", (*found[:SHOWN_VIOLATIONS], *more))
+    def register(find_violations: Callable[[RunData], Findings]) -> Check:
+        @wraps(find_violations)
+        def run_check(run_data: RunData) -> CheckResult:
+            examined: list[tuple[int, str]] = []
 
-        CHECKS.append(judged)
-        return judged
+            def generate() -> Iterator[str]:
+                examined.append((yield from find_violations(run_data)))
+
+            violations = tuple(dict.fromkeys(generate()))
+            if len(violations) > MAX_VIOLATIONS_SHOWN:
+                violations = (*violations[:MAX_VIOLATIONS_SHOWN], f"and {len(violations) - MAX_VIOLATIONS_SHOWN} more")
+            count, label = examined[0]
+            status = Status.FAILED if violations else Status.PASSED if count else Status.NOT_RUN
+            return CheckResult(name, description, status, f"{count} {label}", violations)
+
+        run_check.__doc__ = description
+        CHECKS[name] = run_check
+        return run_check
 
     return register
 
 
-def run_checks(material: Material) -> list[CheckResult]:
-    return [judged(material) for judged in CHECKS]
+def run_checks(run_data: RunData) -> list[CheckResult]:
+    """Run all checks on the data of a finished run."""
+    return [run_check(run_data) for run_check in CHECKS.values()]
 
 
-# ---------------------------------------------------------------------------------------------------------- the records
+# ----------------------------------------------------------------------------------------------------------- audit logs
 
 
-@check("all nodes have one record", "A1 A6")
-def check_forks(material: Material) -> Findings:
-    records = sorted(material.records.items())
-    for (node, record), (other, its) in combinations(records, 2):
-        for one, two in zip(record.headers, its.headers, strict=False):
-            if one != two:
-                yield f"{node} and {other}: height {one.height} is {one.hash[:16]} in one, {two.hash[:16]} in the other"
+@check("agreement", "All nodes have the same block at each height.")
+def check_agreement(run_data: RunData) -> Findings:
+    exports = sorted(run_data.exports.items())
+    for (node, export), (other, other_export) in combinations(exports, 2):
+        for header, other_header in zip(export.headers, other_export.headers, strict=False):
+            if header != other_header:
+                yield (
+                    f"{node} and {other} disagree at height {header.height}: block {header.hash[:16]} versus "
+                    f"{other_header.hash[:16]}"
+                )
                 break
-    return len(records) * (len(records) - 1) // 2, f"pairs of records, up to height {len(material.longest.headers) - 1}"
+    return len(exports) * (
+        len(exports) - 1
+    ) // 2, f"pairs of audit logs, up to height {len(run_data.longest.headers) - 1}"
 
 
-@check("every export verifies offline", "A6")
-def check_exports(material: Material) -> Findings:
-    for node, why in sorted(material.missing.items()):
-        yield f"{node}: no export: {why}"
-    for node, record in sorted(material.records.items()):
+@check("export-validity", "Every node's exported audit log verifies offline.")
+def check_exports(run_data: RunData) -> Findings:
+    for node, problem in sorted(run_data.missing.items()):
+        yield f"{node}: fetch failed: {problem}"
+    for node, export in sorted(run_data.exports.items()):
         try:
-            verify_export(record.lines, material.genesis)
+            verify_export(export.lines, run_data.genesis)
         except VerificationError as error:
             yield f"{node}: {error}"
-    return len(material.records), "exports"
+    return len(run_data.exports), "exports"
 
 
-@check("certificates verify offline and agree with the record", "A2 A3")
-def check_certificates(material: Material) -> Findings:
-    texts = dict(material.certificates)
-    for operation in material.answered("certificate"):
-        name = operation.answer["proposal_id"]
-        answer = operation.answer
-        if answer["problem"]:
-            yield f"{operation.node}: certificate of {name}: {answer['problem']}"
+@check("certificate-validity", "Decision certificates verify offline and match the audit log.")
+def check_certificates(run_data: RunData) -> Findings:
+    texts = dict(run_data.certificates)
+    for operation in run_data.successful("certificate"):
+        name = operation.response["proposal_id"]
+        response = operation.response
+        if response["problem"]:
+            yield f"{operation.node}: certificate of {name}: {response['problem']}"
         else:
-            texts[name, f"{operation.node} in operation {operation.id}"] = answer["text"]
+            texts[name, f"{operation.node} in operation {operation.id}"] = response["text"]
     for (name, node), text in texts.items():
         try:
-            proof = verify_certificate(text, material.genesis)
+            proof = verify_certificate(text, run_data.genesis)
         except VerificationError as error:
             yield f"{node}: certificate of {name}: {error}"
             continue
-        recorded = material.longest.decisions.get(proof.proposal_id)
+        recorded = run_data.longest.decisions.get(proof.proposal_id)
         if recorded != proof.decision or name != proof.proposal_id:
             proven = f"{proof.decision} of {proof.proposal_id}"
-            yield f"{node}: the certificate of {name} proves {proven}, the record says {recorded}"
+            yield f"{node}: the decision certificate for {name} proves {proven}, but the audit log has {recorded}"
     return len(texts), "certificates"
 
 
-# ----------------------------------------------------------------------------------------------- what clients were told
+# -------------------------------------------------------------------------------------------------------- client writes
 
-_FIXED: Final = ("digest", "proposer", "action", "target", "request_id")
-"""What can never change about a proposal once it has an id."""
+_IMMUTABLE_FIELDS: Final = ("digest", "proposer", "action", "target", "request_id")
+"""The fields of a proposal that must never change once the proposal has an ID."""
 
 
-@check("acknowledged writes are in every record", "A4")
-def check_acknowledged(material: Material) -> Findings:
-    acknowledged = material.answered("propose", "vote", "execute")
-    for node, record in sorted(material.records.items()):
-        voted = {(name, voter) for name, voter, _ in record.votes}
+@check("durability", "Every acknowledged proposal, vote and receipt is in every node's audit log.")
+def check_durability(run_data: RunData) -> Findings:
+    acknowledged = run_data.successful("propose", "vote", "execute")
+    for node, export in sorted(run_data.exports.items()):
+        voted = {(name, voter) for name, voter, _ in export.votes}
         for operation in acknowledged:
-            if lack := _lack(operation, record, voted):
-                yield f"{node} has not {lack}, which {operation.process} was told (operation {operation.id})"
-    return len(acknowledged) * len(material.records), "times an acknowledged write was looked for"
+            if missing := _missing_write(operation, export, voted):
+                yield (
+                    f"{node} is missing {missing}, which was acknowledged to {operation.process} (operation "
+                    f"{operation.id})"
+                )
+    return len(acknowledged) * len(run_data.exports), "lookups of acknowledged writes"
 
 
-def _lack(operation: Operation, record: ExportedRecord, voted: set[tuple[str, str]]) -> str:
-    """What was acknowledged and is not in a record; empty if all is there."""
-    name = operation.answer["proposal_id"]
-    decision = operation.answer.get("decision")
+def _missing_write(operation: Operation, export: AuditLogExport, voted: set[tuple[str, str]]) -> str | None:
+    """Return a description of the acknowledged write if the export lacks it, or None if the export contains it."""
+    name = operation.response["proposal_id"]
+    decision = operation.response.get("decision")
     if operation.kind == "vote":
-        return "" if (name, operation.node) in voted else f"the vote of {operation.node} on {name}"
+        return None if (name, operation.node) in voted else f"the vote of {operation.node} on {name}"
     if operation.kind == "execute":
-        return "" if name in record.receipts else f"the execution of {name}"
-    digest = operation.answer["digest"]
-    recorded = record.decisions.get(name)
-    if name not in record.proposals or record.proposals[name].digest != digest:
+        return None if name in export.receipts else f"the execution of {name}"
+    digest = operation.response["digest"]
+    recorded = export.decisions.get(name)
+    if name not in export.proposals or export.proposals[name].digest != digest:
         return f"{name} with digest {digest[:16]}"
-    return "" if decision in ("pending", recorded) else f"decision {decision} of {name} (it has {recorded})"
+    return (
+        None if decision in ("pending", recorded) else f"decision {decision} of {name} (its audit log has {recorded})"
+    )
 
 
-@check("nothing is in the record that was not asked for", "A2")
-def check_phantoms(material: Material) -> Findings:
-    """Nor with another content, nor if it was refused. A voter that lies may propose what it likes: it is a voter."""
-    asked: dict[str, list[Operation]] = defaultdict(list)
-    for operation in material.operations:
+@check("no-phantom-proposals", "Every proposal by a correct voter matches a client request that was not rejected.")
+def check_no_phantom_proposals(run_data: RunData) -> Findings:
+    requests: dict[str, list[Operation]] = defaultdict(list)
+    for operation in run_data.operations:
         if operation.kind == "propose":
-            asked[operation.request["request_id"]].append(operation)
-    for name, proposal in material.longest.proposals.items():
-        operations = asked.get(proposal.request_id, [])
-        if not operations and proposal.proposer not in material.culprits:
-            yield f"{name} is in the record, and nobody asked for it (request id {proposal.request_id})"
-        for what in ("action", "target") if operations else ():
-            found = getattr(proposal, what)
-            wanted = operations[0].request[what]
-            if found != wanted:
-                yield f"{name} has {what} {found!r}, but {wanted!r} was asked for"
+            requests[operation.request["request_id"]].append(operation)
+    for name, proposal in run_data.longest.proposals.items():
+        operations = requests.get(proposal.request_id, [])
+        if not operations and proposal.proposer not in run_data.byzantine_voters:
+            yield f"{name} is in the audit log, but no client requested it (request ID {proposal.request_id})"
+        for field_name in ("action", "target") if operations else ():
+            recorded = getattr(proposal, field_name)
+            requested = operations[0].request[field_name]
+            if recorded != requested:
+                yield f"{name} has {field_name} {recorded!r}, but the client requested {requested!r}"
         if operations and all(operation.outcome is OperationOutcome.REFUSED for operation in operations):
-            yield f"{name} is in the record, and its caller was told that it was refused"
-    return len(material.longest.proposals), "recorded proposals"
+            yield f"{name} is in the audit log, although the request was rejected"
+    return len(run_data.longest.proposals), "recorded proposals"
 
 
-@check("decisions and contents never change", "A1")
-def check_changed(material: Material) -> Findings:
-    record = material.longest
-    votes = {(name, voter): value for name, voter, value in record.votes}
-    told: dict[tuple[str, str], tuple[Any, int]] = {}
-    answers = [item for item in material.operations if item.is_ok and "digest" in item.answer]
-    for operation in answers:
-        answer = operation.answer
-        name = operation.answer["proposal_id"]
-        decision = answer["decision"]
-        recorded = record.decisions.get(name)
-        for what in (*_FIXED, "decision") if decision != "pending" else _FIXED:
-            before, earlier = told.setdefault((name, what), (answer[what], operation.id))
-            if before != answer[what]:
-                yield f"{name}: {what} was {before!r} in operation {earlier}, and {answer[what]!r} in {operation.id}"
+@check("immutability", "A proposal's content, votes and decision never change between responses.")
+def check_immutability(run_data: RunData) -> Findings:
+    export = run_data.longest
+    votes = {(name, voter): value for name, voter, value in export.votes}
+    first_seen: dict[tuple[str, str], tuple[Any, int]] = {}
+    responses = [item for item in run_data.operations if item.is_ok and "digest" in item.response]
+    for operation in responses:
+        response = operation.response
+        name = operation.response["proposal_id"]
+        decision = response["decision"]
+        recorded = export.decisions.get(name)
+        for field_name in (*_IMMUTABLE_FIELDS, "decision") if decision != "pending" else _IMMUTABLE_FIELDS:
+            before, earlier = first_seen.setdefault((name, field_name), (response[field_name], operation.id))
+            if before != response[field_name]:
+                yield (
+                    f"{name}: {field_name} was {before!r} in operation {earlier}, but {response[field_name]!r} in "
+                    f"operation {operation.id}"
+                )
         if decision != "pending" and recorded not in (None, decision):
-            yield f"{name}: {decision} in operation {operation.id}, {recorded} in the record"
-        for voter, value in answer["votes"].items():
+            yield f"{name}: operation {operation.id} returned {decision}, but the audit log has {recorded}"
+        for voter, value in response["votes"].items():
             if votes.get((name, voter), value) != value:
-                yield f"{name}: operation {operation.id} was told that {voter} voted {value}"
-    return len(answers), f"answers about {len({name for name, _ in told})} proposals"
+                yield (
+                    f"{name}: operation {operation.id} returned that {voter} voted {value}, which differs from "
+                    "the audit log"
+                )
+    return len(responses), f"responses about {len({name for name, _ in first_seen})} proposals"
 
 
-@check("no request takes effect twice", "A2")
-def check_doubled(material: Material) -> Findings:
-    record = material.longest
-    made = defaultdict[str, set[str]](set)
-    answered = defaultdict[str, set[str]](set)
-    for name, proposal in record.proposals.items():
-        made[proposal.request_id].add(name)
-    for operation in material.answered("propose"):
-        answered[operation.request["request_id"]].add(operation.answer["proposal_id"])
-    for found, how in ((made, "made {} proposals:"), (answered, "was answered with")):
-        for who, names in found.items():
+@check("idempotency", "A retried request takes effect at most once.")
+def check_idempotency(run_data: RunData) -> Findings:
+    export = run_data.longest
+    created = defaultdict[str, set[str]](set)
+    returned = defaultdict[str, set[str]](set)
+    for name, proposal in export.proposals.items():
+        created[proposal.request_id].add(name)
+    for operation in run_data.successful("propose"):
+        returned[operation.request["request_id"]].add(operation.response["proposal_id"])
+    for proposals_by_request, verb in ((created, "created"), (returned, "returned")):
+        for request_id, names in proposals_by_request.items():
             if len(names) > 1:
-                yield f"request id {who} {how.format(len(names))} {', '.join(sorted(names))}"
-    receipts = ((entry.proposal_id, getattr(entry.data, "record", None)) for entry in record.entries)
-    done = Counter(
+                yield f"request ID {request_id} {verb} {len(names)} proposals: {', '.join(sorted(names))}"
+    receipts = ((entry.proposal_id, getattr(entry.data, "record", None)) for entry in export.entries)
+    executions = Counter(
         name for name, receipt in receipts if isinstance(receipt, Receipt) and receipt.outcome == "succeeded"
     )
-    for name, count in done.items():
+    for name, count in executions.items():
         if count > 1:
-            yield f"execution of {name} is in the record {count} times"
-    requests = [item.request["request_id"] for item in material.operations if item.kind == "propose"]
-    return len(record.entries), f"entries; {len(requests) - len(set(requests))} requests were sent again"
+            yield f"the audit log has {count} successful executions of {name}"
+    requests = [item.request["request_id"] for item in run_data.operations if item.kind == "propose"]
+    return len(export.entries), f"entries; {len(requests) - len(set(requests))} requests were retried"
 
 
-# -------------------------------------------------------------------------------------------------------- what is shown
+# --------------------------------------------------------------------------------------------------------- client reads
 
 
-@check("reads show committed state, and never go back", "A4 A6")
-def check_reads(material: Material) -> Findings:
-    """A node may be behind: reads are of its own record, and a cut-off node's record is old."""
-    heads = material.answered("head")
-    reads = material.answered("read")
-    yield from _uncommitted(heads, reads, material.longest)
-    yield from _backwards([item for item in heads if item.node not in material.robbed])
-    yield from _forgotten([item for item in reads if item.node not in material.robbed])
+@check("read-consistency", "Reads return only committed state, and one node's reads never go backward.")
+def check_reads(run_data: RunData) -> Findings:
+    # Stale reads are allowed: a node serves reads from its own audit log, which lags while it is partitioned.
+    heads = run_data.successful("head")
+    reads = run_data.successful("read")
+    yield from _uncommitted_reads(heads, reads, run_data.longest)
+    yield from _regressed_heads([item for item in heads if item.node not in run_data.data_loss_voters])
+    yield from _regressed_decisions([item for item in reads if item.node not in run_data.data_loss_voters])
     return len(heads) + len(reads), "heads and proposals read"
 
 
-def _uncommitted(heads: list[Operation], reads: list[Operation], record: ExportedRecord) -> Iterator[str]:
-    """Every head, proposal, vote, receipt and decision that was shown must be in the final record."""
-    known = {(header.height, header.hash, header.size, header.head) for header in record.headers}
+def _uncommitted_reads(heads: list[Operation], reads: list[Operation], export: AuditLogExport) -> Iterator[str]:
+    """Yield a violation for each value that a client read but that is not in the final audit log."""
+    known = {(header.height, header.hash, header.size, header.head) for header in export.headers}
     for operation in heads:
-        shown = tuple(operation.answer[name] for name in ("height", "block_hash", "audit_size", "audit_head"))
-        if shown not in known:
-            yield f"{operation.node} (operation {operation.id}) showed a head that is not in the record: {shown}"
-    votes = set(record.votes)
+        head = tuple(operation.response[name] for name in ("height", "block_hash", "audit_size", "audit_head"))
+        if head not in known:
+            yield f"{operation.node} (operation {operation.id}) returned a head that is not in the audit log: {head}"
+    votes = set(export.votes)
     for operation in reads:
-        answer = operation.answer
-        place = f"{operation.node} (operation {operation.id})"
-        name = answer["proposal_id"]
-        if name not in record.proposals or record.proposals[name].digest != answer["digest"]:
-            yield f"{place} showed {name} with a digest that is not in the record"
-        if answer["decision"] != "pending" and name not in record.decisions:
-            yield f"{place} showed {name} as {answer['decision']}, which was never decided"
-        for voter, value in answer["votes"].items():
+        response = operation.response
+        source = f"{operation.node} (operation {operation.id})"
+        name = response["proposal_id"]
+        if name not in export.proposals or export.proposals[name].digest != response["digest"]:
+            yield f"{source} returned {name} with a digest that is not in the audit log"
+        if response["decision"] != "pending" and name not in export.decisions:
+            yield f"{source} returned {name} as {response['decision']}, but the proposal was never decided"
+        for voter, value in response["votes"].items():
             if (name, voter, value) not in votes:
-                yield f"{place} showed a vote of {voter} on {name} that is not in the record"
-        if answer["receipts"] > record.receipts[name]:
-            yield f"{place} showed {answer['receipts']} receipts of {name}, the record has {record.receipts[name]}"
+                yield f"{source} returned a vote of {voter} on {name} that is not in the audit log"
+        if response["receipts"] > export.receipts[name]:
+            yield (
+                f"{source} returned {response['receipts']} receipts for {name}, but the audit log has "
+                f"{export.receipts[name]}"
+            )
 
 
-def _backwards(heads: list[Operation]) -> Iterator[str]:
-    """A head that was asked for after another one had come from the same node must not be shorter."""
+def _regressed_heads(heads: list[Operation]) -> Iterator[str]:
+    """Yield a violation for each audit log head that is shorter than a head that the same node returned earlier."""
     for node in {operation.node for operation in heads}:
-        own = [operation for operation in heads if operation.node == node]
-        ended = deque(sorted(own, key=lambda item: item.end_ms or 0.0))
+        node_reads = [operation for operation in heads if operation.node == node]
+        ended = deque(sorted(node_reads, key=lambda item: item.end_ms or 0.0))
         highest = 0
-        for operation in sorted(own, key=lambda item: item.start_ms):
+        for operation in sorted(node_reads, key=lambda item: item.start_ms):
             while ended and (ended[0].end_ms or 0.0) < operation.start_ms:
-                highest = max(highest, ended.popleft().answer["audit_size"])
-            if (size := operation.answer["audit_size"]) < highest:
-                yield f"{node} showed {size} entries in operation {operation.id}, and {highest} before"
+                highest = max(highest, ended.popleft().response["audit_size"])
+            if (size := operation.response["audit_size"]) < highest:
+                yield (f"{node} returned {size} entries in operation {operation.id}, after returning {highest} earlier")
 
 
-def _forgotten(reads: list[Operation]) -> Iterator[str]:
-    """A decision that a node showed must still be shown by that node later."""
+def _regressed_decisions(reads: list[Operation]) -> Iterator[str]:
+    """Yield a violation for each proposal that a node returned as pending after returning it as decided."""
     shown: dict[tuple[str, str], Operation] = {}
     for operation in sorted(reads, key=lambda item: item.end_ms or 0.0):
         node = operation.node
-        name = operation.answer["proposal_id"]
+        name = operation.response["proposal_id"]
         earlier = shown.get((node, name))
         if operation.is_decided:
             shown.setdefault((node, name), operation)
         elif earlier is not None and (earlier.end_ms or 0.0) < operation.start_ms:
-            yield f"{node} showed {name} as undecided in operation {operation.id}, and decided in {earlier.id}"
+            yield (
+                f"{node} returned {name} as pending in operation {operation.id}, but as decided in operation "
+                f"{earlier.id}"
+            )
 
 
-# ---------------------------------------------------------------------------------------------------- what voters said
+# ---------------------------------------------------------------------------------------------------- signed statements
 
 
-@check("nobody signed two contradicting statements", "A5")
-def check_signatures(material: Material) -> Findings:
+@check("no-equivocation", "No correct voter signs two conflicting statements.")
+def check_no_equivocation(run_data: RunData) -> Findings:
     count = 0
-    innocent = [voter for voter in material.genesis.epoch.ids if voter not in material.culprits]
-    for voter in innocent:
+    correct_voters = [voter for voter in run_data.genesis.epoch.ids if voter not in run_data.byzantine_voters]
+    for voter in correct_voters:
         spoken = Spoken()
         voted = dict[tuple[str, int, int], str]()
-        statements = [decode(line, Signed) for line in material.said.get(voter) or ()]
-        for record in material.records.values():
-            commits = (block.commit for block in record.blocks)
+        statements = [decode(line, Signed) for line in run_data.sent_statements.get(voter) or ()]
+        for export in run_data.exports.values():
+            commits = (block.commit for block in export.blocks)
             cosigned = (statement for commit in commits if commit for statement in commit.statements)
             statements += [statement for statement in cosigned if statement.signer == voter]
-            casts = (entry.data for entry in record.entries if entry.actor_id == voter)
-            for vote in (vote for cast in casts if isinstance(cast, Cast) for vote in cast.ballot.votes):
+            casts = (entry.data for entry in export.entries if entry.actor_id == voter)
+            for vote in (vote for cast in casts if isinstance(cast, CommittedBallot) for vote in cast.ballot.votes):
                 if voted.setdefault(vote.slot, vote.value) != vote.value:
-                    yield f"{voter} votes twice on {vote.proposal[:16]}"
+                    yield f"{voter} cast conflicting votes on {vote.proposal[:16]}"
         for signed in statements:
             for contradiction in spoken.contradictions(signed.record):
                 yield f"{voter} {contradiction}"
         count += len(statements) + len(voted)
-    source = "what left the nodes, and" if any(material.said.values()) else "only"
-    return count, f"statements of {len(innocent)} voters: {source} what is in the records"
+    source = "sent messages and audit logs" if any(run_data.sent_statements.values()) else "audit logs only"
+    return count, f"statements of {len(correct_voters)} voters, from {source}"
 
 
-@check("nobody is blamed without reason", "A8")
-def check_blame(material: Material) -> Findings:
-    bounds = material.bounds
-    entries = material.longest.entries
-    culprits = frozenset[str]() if bounds.innocent else material.culprits
+@check("accountability", "The audit log has the expected equivocation proofs, and none against a correct voter.")
+def check_accountability(run_data: RunData) -> Findings:
+    expect = run_data.expect
+    entries = run_data.longest.entries
+    byzantine_voters = frozenset[str]() if expect.forbid_equivocation_proofs else run_data.byzantine_voters
     accused = [entry.data.accused for entry in entries if isinstance(entry.data, Equivocation)]
     for voter in accused:
-        if voter not in culprits:
-            yield f"the record accuses {voter}, which had done nothing"
-    if len(accused) < bounds.accusations:
-        yield f"the record accuses {len(accused)} voters, and {bounds.accusations} provably lied"
-    return len(entries), f"entries; {len(accused)} accusations, {len(culprits)} voters at fault"
+        if voter not in byzantine_voters:
+            yield f"the audit log has an unexpected equivocation proof against {voter}"
+    if len(accused) < expect.min_equivocation_proofs:
+        yield (
+            f"the audit log has {len(accused)} equivocation proofs; expected at least {expect.min_equivocation_proofs}"
+        )
+    return len(entries), f"entries; {len(accused)} equivocation proofs, {len(byzantine_voters)} Byzantine voters"
 
 
-# ---------------------------------------------------------------------------------------------------- was it of any use
+# ------------------------------------------------------------------------------------------------------------- liveness
 
 
-@check("the cluster goes on, and recovers in time", "A7")
-def check_progress(material: Material) -> Findings:
-    bounds = material.bounds
-    healed_ms = material.healed_ms
-    times = decision_times(material.operations)
-    seconds = bounds.recover_seconds
-    in_time = [time for time in decision_times(material.operations, healed_ms) if time <= healed_ms + seconds * 1000]
-    if len(in_time) < bounds.decisions_after_healing:
-        wanted = f"{bounds.decisions_after_healing} proposals made after the healing"
-        yield f"{len(in_time)} of {wanted} were decided within {seconds:g} s"
-    # The load went on until the decisions were there; the records may take as long again.
-    if material.end_ms is None or material.end_ms > healed_ms + 2 * seconds * 1000:
-        yield f"the nodes did not come to one record within {seconds:g} s"
-    if len(times) < bounds.decisions:
-        yield f"{len(times)} decisions in all, {bounds.decisions} were expected"
-    stall = _longest_stall(times, healed_ms, material.lags) / 1000
-    if bounds.stall_seconds is not None and stall > bounds.stall_seconds:
-        yield f"no decision for {stall:.1f} s while there were faults; {bounds.stall_seconds:g} s are allowed"
-    after = f"the first {(in_time[0] - healed_ms) / 1000:.2f} s after the healing" if in_time else "none"
-    return len(times), f"decisions, {len(in_time)} after the healing, {after}; longest stall before {stall:.1f} s"
+@check("liveness", "The cluster keeps deciding, and recovers within the scenario's time limits.")
+def check_liveness(run_data: RunData) -> Findings:
+    expect = run_data.expect
+    healed_ms = run_data.healed_ms
+    times = decision_times(run_data.operations)
+    seconds = expect.recovery_seconds
+    in_time = [time for time in decision_times(run_data.operations, healed_ms) if time <= healed_ms + seconds * 1000]
+    if len(in_time) < expect.decisions_after_healing:
+        required = f"{expect.decisions_after_healing} required proposals"
+        yield f"only {len(in_time)} of {required} were decided within {seconds:g} s after healing"
+    # The workload ran until the required decisions were made. Convergence gets the same amount of time again.
+    if run_data.end_ms is None or run_data.end_ms > healed_ms + 2 * seconds * 1000:
+        yield f"the nodes' audit logs did not converge within {seconds:g} s after the workload stopped"
+    if len(times) < expect.min_decisions:
+        yield f"the run made {len(times)} decisions; expected at least {expect.min_decisions}"
+    stall = _longest_stall(times, healed_ms, run_data.host_pauses) / 1000
+    if expect.max_stall_seconds is not None and stall > expect.max_stall_seconds:
+        yield f"no decision for {stall:.1f} s during the fault phase; the limit is {expect.max_stall_seconds:g} s"
+    first_decision = f"first after {(in_time[0] - healed_ms) / 1000:.2f} s" if in_time else "none"
+    return len(times), f"decisions, {len(in_time)} after healing ({first_decision}); longest stall {stall:.1f} s"
 
 
-@check("coordinators are replaced when they have to be", "A7")
-def check_views(material: Material) -> Findings:
-    limits = material.bounds.view_changes
-    changes = material.longest.count("coordinator")
+@check("view-changes", "The number of coordinator changes is within the scenario's limits.")
+def check_view_changes(run_data: RunData) -> Findings:
+    limits = run_data.expect.view_changes
+    changes = run_data.longest.count("coordinator")
     if changes < limits[0]:
-        yield f"{changes} coordinators were replaced, at least {limits[0]} had to be"
+        yield f"the coordinator changed {changes} times; expected at least {limits[0]}"
     if len(limits) > 1 and changes > limits[1]:
-        yield f"{changes} coordinators were replaced, at most {limits[1]} may be"
-    return len(material.longest.lines), f"blocks; {changes} view changes"
+        yield f"the coordinator changed {changes} times; expected at most {limits[1]}"
+    return len(run_data.longest.lines), f"blocks; {changes} view changes"
 
 
-@check("processes end only when they have to", "A4 A9")
-def check_processes(material: Material) -> Findings:
-    yield from (*material.unexpected_ends, *material.unmet)
-    return material.genesis.epoch.n, "nodes"
+@check("process-behavior", "Nodes exit only if a fault allows it, and react to each fault as required.")
+def check_processes(run_data: RunData) -> Findings:
+    yield from (*run_data.unexpected_exits, *run_data.node_violations)
+    return run_data.genesis.epoch.n, "nodes"
 
 
-def _longest_stall(times: list[float], until_ms: float, lags: Sequence[tuple[float, float]]) -> float:
-    """The longest time without a decision before `until_ms`, without those in which the machine stood still."""
+def _longest_stall(times: list[float], until_ms: float, host_pauses: Sequence[tuple[float, float]]) -> float:
+    """Return the longest time without a decision before `until_ms`, excluding pauses of the machine."""
     points = [0.0, *(time for time in times if time < until_ms), until_ms]
 
     def awake(before: float, after: float) -> float:
-        return after - before - sum(max(min(end, after) - max(begin, before), 0.0) for begin, end in lags)
+        return after - before - sum(max(min(end, after) - max(begin, before), 0.0) for begin, end in host_pauses)
 
     return max(awake(before, after) for before, after in pairwise(points))

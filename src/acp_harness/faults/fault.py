@@ -1,12 +1,11 @@
-"""What all faults have in common: their settings, a beginning, an end, and the proof that something happened.
+"""The base class of all faults: common settings, life cycle and observed effects.
 
-A fault is a typed record, so scenario files, plans and reports are read and written by its fields. When its time has
-come, `on` makes the copy that does the work, with the nodes that are hit; most say only what they do to one node. *To
-add a kind, write a class in one of the modules of `scenario.FAULTS`.*
+A fault is a typed struct, so its fields define the format of scenario files, plans and results. At the fault's start
+time, `Fault.bind` creates the copy that acts on the target nodes. To add a fault kind, define a subclass in one of the
+`*_faults` modules. The class name in kebab case becomes the `kind`, and the docstrings become the reference.
 
-A fault that has left no `Effect` when it is over was not there: the run then counts as NOT RUN, however green its
-checks are. What it expects of the nodes it hits (that one refuses to start on a damaged file, say) and does not find is
-a violation, like those of checks.
+A fault that records no `Effect` makes the run NOT RUN, even if every check passes. A fault can also require a reaction
+from its target nodes, such as refusing to start on a corrupt file. A missing reaction is a violation and fails the run.
 """
 
 from __future__ import annotations
@@ -15,140 +14,156 @@ import asyncio
 import random
 from copy import copy
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Self
+from typing import Any, ClassVar, Final, Self
 
-from msgspec import Meta, Struct, structs
+from msgspec import Struct, structs
 
+from acp_harness.faults.cluster import ClusterUnderTest
+from acp_harness.faults.nodes import NodeUnderTest
+from acp_harness.faults.settings import Duration, Seconds
 from acp_harness.simulation.attacks import kebab
-from replication.errors import OperatorError
 
-if TYPE_CHECKING:
-    from acp_harness.faults.cluster import ClusterUnderTest
-    from acp_harness.faults.nodes import NodeUnderTest
-    from acp_harness.faults.scenario import FaultLog
-
-DAY: Final = 86_400.0
 MAX_EFFECTS: Final = 200
-"""A fault that flaps for minutes must not fill the report."""
-
-Seconds = Annotated[float, Meta(ge=0, le=DAY)]
-Lasting = Annotated[float, Meta(ge=0.01, le=DAY)]
-Milliseconds = Annotated[float, Meta(ge=0, le=60_000)]
-Share = Annotated[float, Meta(ge=0, le=1)]
+"""The maximum number of effects kept for one fault, so that a repeating fault does not flood the report."""
 
 
-class NotPossibleError(OperatorError, reason="FAULT_NOT_POSSIBLE"):
-    """A fault cannot be imposed on this machine, or on this cluster; the message says why."""
+class Requirement(StrEnum):
+    """A cluster feature that a fault kind depends on."""
 
-
-class Group(StrEnum):
-    """What is at fault: the groups of the catalogue of faults."""
-
-    VOTER = "voter"
-    COORDINATOR = "coordinator"
-    CATCH_UP = "catch-up"
-    NETWORK = "network"
-    PROCESS = "process"
-    STORAGE = "storage"
+    PROXIES = "proxies"
+    """A TCP proxy on every link between nodes. Set up automatically; incompatible with `cluster.namespaces`."""
+    NAMESPACES = "namespaces"
+    """A Linux network namespace for each node. Set `cluster.namespaces = true`."""
+    INSTRUMENTATION = "instrumentation"
+    """Hooks inside the node process. Set up automatically."""
 
 
 class Effect(Struct, frozen=True):
-    """Something that was seen to happen because of a fault, `at_ms` after the start of the load."""
+    """An observed consequence of a fault, with its time in milliseconds since the workload started."""
 
     at_ms: float
     text: str
 
 
-class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_field="kind", tag=kebab):
-    """One fault. `target` are voter ids or selectors such as "coordinator".
+class FaultObservations(Struct, kw_only=True):
+    """The targets of an injected fault and the consequences that the harness observed."""
 
-    It comes `at_seconds` after the start of the load at the earliest: it waits until those that were to end before are
-    over, nodes that have to start again included. It lasts `for_seconds`, and on until it has taken effect; without,
-    until everything is healed; if it is `permanent`, it is never healed. `until_replaced` makes it last on until
-    another voter coordinates, for `for_seconds` stretched like the bounds at most.
-    """
+    voters: tuple[str, ...] = ()
+    """The voters that the fault's targets resolved to."""
+    effects: list[Effect] = []
+    """The observations that prove that the fault took effect."""
+    node_violations: list[str] = []
+    """The required reactions to the fault that the target nodes did not show."""
+
+
+class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_field="kind", tag=kebab):
+    """A fault to inject, with its target nodes and its timing."""
 
     target: str | tuple[str, ...] = "random"
-    at_seconds: Seconds = 0.0
-    for_seconds: Lasting | None = None
-    permanent: bool = False
-    until_replaced: bool = False
+    """The nodes to inject the fault into: a voter ID, a target selector such as `coordinator`, or a list of both."""
+    start_seconds: Seconds = 0.0
+    """The earliest start of the fault, in seconds since the workload started.
 
-    needs: ClassVar[str] = ""
-    """What has to be prepared: "links" (proxies between the nodes), "namespaces" (a network for each), or "inside"."""
-    blames: ClassVar[bool] = False
-    """Whether nodes hit by it may be accused in the record, since they really contradict themselves."""
-    robs: ClassVar[bool] = False
-    """Whether it takes records away or back."""
-    instant: ClassVar[bool] = False
-    """Whether it is over as soon as it is done, and takes no duration."""
+    The fault also waits until all faults that were scheduled to end earlier are healed and their nodes have restarted.
+    """
+    duration_seconds: Duration | None = None
+    """The minimum duration of the fault, in seconds. If omitted, the fault lasts until the end of the fault phase.
+
+    A fault that has not taken effect yet is extended by up to 20 seconds.
+    """
+    permanent: bool = False
+    """Whether the fault is never healed. The target nodes are then exempt from the convergence check."""
+    until_view_change: bool = False
+    """Whether to extend the fault until a new coordinator commits a block. Requires `duration_seconds`.
+
+    The extension ends at the latest `duration_seconds`, scaled by the machine's slowdown, after the fault took effect.
+    """
+
+    requires: ClassVar[Requirement | None] = None
+    """The cluster feature that this fault kind depends on, if any."""
+    may_equivocate: ClassVar[bool] = False
+    """Whether the target nodes may sign conflicting statements, which justifies equivocation proofs against them."""
+    destroys_data: ClassVar[bool] = False
+    """Whether the fault deletes or rolls back the audit log of its target nodes."""
+    is_instantaneous: ClassVar[bool] = False
+    """Whether the fault is a single action that has no duration."""
 
     @property
     def kind(self) -> str:
+        """The name of the fault kind in scenario files."""
         return str(self.__struct_config__.tag)
 
     @property
     def targets(self) -> tuple[str, ...]:
+        """The `target` setting as a tuple."""
         return (self.target,) if isinstance(self.target, str) else self.target
 
     @classmethod
     def settings(cls) -> dict[str, Any]:
-        """What it has beside the settings of all, with their defaults; None for one that must be given."""
-        own = (field for field in structs.fields(cls) if field.name not in Fault.__struct_fields__)
-        return {field.name: None if field.required else field.default for field in own}
+        """Return the keys that are specific to this fault kind with their defaults, or with None if required."""
+        specific = (field for field in structs.fields(cls) if field.name not in Fault.__struct_fields__)
+        return {field.name: None if field.required else field.default for field in specific}
 
-    def on(self, log: FaultLog, site: ClusterUnderTest, draw: random.Random) -> Self:
-        """The fault at work on the voters that `log` names, where it says what is seen."""
-        live = copy(self)
-        live._take_up(log, site, draw)
-        return live
+    def bind(self, number: int, log: FaultObservations, cluster: ClusterUnderTest, rng: random.Random) -> Self:
+        """Return a copy of this fault that acts on `log.voters` in a running cluster and records into `log`."""
+        bound = copy(self)
+        bound._attach(number, log, cluster, rng)
+        return bound
 
-    def _take_up(self, log: FaultLog, site: ClusterUnderTest, draw: random.Random) -> None:
+    def _attach(self, number: int, log: FaultObservations, cluster: ClusterUnderTest, rng: random.Random) -> None:
         self.log = log
-        self.site = site
-        self.draw = draw
-        self.nodes = [site.nodes[voter] for voter in log.voters]
-        self.exits = {node.voter: len(node.exits) for node in self.nodes}
-        self.who = f"{self.kind} {log.number}"
-        """The name in which it keeps nodes down, impairs links, and arms nodes."""
+        self.cluster = cluster
+        self.rng = rng
+        self.nodes = [cluster.nodes[voter] for voter in log.voters]
+        self.exit_counts = {node.voter: len(node.exits) for node in self.nodes}
+        self.fault_id = f"{self.kind} {number}"
+        """The key under which this fault claims node processes, impairs links and is armed in nodes."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether all that was to come of it was seen, so that it need not last on for that."""
+        """Whether all expected effects have been observed, so that the fault needs no extension."""
         return bool(self.log.effects)
 
-    def effect(self, text: str) -> None:
-        """Note what was seen; the same words count once."""
+    def record_effect(self, text: str) -> None:
+        """Record an observed effect of the fault, skipping duplicates."""
         effects = self.log.effects
         if len(effects) < MAX_EFFECTS and all(effect.text != text for effect in effects):
-            effects.append(Effect(self.site.now_ms(), text))
-            self.site.say(f"{self.kind} effect: {text}")
+            effects.append(Effect(self.cluster.now_ms(), text))
+            self.cluster.log_event(f"{self.kind} effect: {text}")
 
-    def violation(self, text: str) -> None:
-        """Note that a node did not do what it has to do about this fault."""
-        if text not in self.log.unmet:
-            self.log.unmet.append(text)
+    def record_violation(self, text: str) -> None:
+        """Record that a node did not react to the fault as required, which fails the run."""
+        if text not in self.log.node_violations:
+            self.log.node_violations.append(text)
 
-    async def begin(self) -> None:
-        """Impose it. Raises NotPossibleError."""
-        await asyncio.gather(*map(self.strike, self.nodes))
+    async def inject(self) -> None:
+        """Inject the fault into all target nodes.
 
-    async def go_on(self) -> None:
-        """What it does again and again while it lasts, until it is cancelled."""
+        Raises:
+            InjectionError: A precondition of the fault is not met.
+        """
+        await asyncio.gather(*map(self.inject_node, self.nodes))
+
+    async def repeat(self) -> None:
+        """Perform the fault's recurring action, if it has any, until the task is cancelled."""
 
     async def observe(self) -> None:
-        """Look whether it shows. Called every now and then while it lasts."""
-        await asyncio.gather(*map(self.look, self.nodes))
+        """Record the fault's visible effects. The injector calls this method periodically."""
+        await asyncio.gather(*map(self.observe_node, self.nodes))
 
-    async def end(self) -> None:
-        """Heal it, and wait until that is done. Raises NotPossibleError."""
-        await asyncio.gather(*map(self.heal, self.nodes))
+    async def heal(self) -> None:
+        """Remove the fault from all target nodes and wait until they have recovered.
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        """Begin at one node."""
+        Raises:
+            InjectionError: The fault could not be removed, or did not have all its intended effects.
+        """
+        await asyncio.gather(*map(self.heal_node, self.nodes))
 
-    async def look(self, node: NodeUnderTest) -> None:
-        """Look at one node whether it shows."""
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        """Inject the fault into one node."""
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        """End at one node."""
+    async def observe_node(self, node: NodeUnderTest) -> None:
+        """Record the fault's visible effects on one node."""
+
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        """Remove the fault from one node."""

@@ -1,4 +1,4 @@
-"""Carries out a schedule: each fault at its time, watched while it lasts, healed at its end."""
+"""Execution of a fault schedule: inject each fault on time, observe it while it lasts, and heal it."""
 
 from __future__ import annotations
 
@@ -7,39 +7,43 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from acp_harness.faults.cluster import ClusterUnderTest, Standing
-from acp_harness.faults.fault import Fault, NotPossibleError
+from acp_harness.faults.cluster import ClusterState, ClusterUnderTest
+from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.fault import Fault
 from acp_harness.faults.scenario import FaultLog, resolve_targets
 
 OBSERVE_SECONDS: Final = 0.2
 
 EFFECT_SECONDS: Final = 20.0
-"""How much longer than planned a fault lasts if nothing, or not all, was seen of it. What is late here is a fault that
-is to come, and nothing that the cluster has to do.
+"""The maximum extension of a fault whose expected effects have not all been observed yet.
+
+This timeout only gives the fault time to trigger. It is not a deadline for the cluster.
 """
 
 
-class Imposer:
-    """The faults of one run; `at_once` of the drawn ones may be there at a time."""
+class FaultInjector:
+    """The executor of one run's fault schedule. At most `max_concurrent` random faults are active at once."""
 
-    def __init__(self, logs: Sequence[FaultLog], site: ClusterUnderTest, seed: int, at_once: int = 1) -> None:
+    def __init__(self, logs: Sequence[FaultLog], cluster: ClusterUnderTest, seed: int, max_concurrent: int = 1) -> None:
         self.logs = logs
         self.active: dict[int, str] = {}
-        self._site = site
+        self._cluster = cluster
         self._seed = seed
-        self._at_once = at_once
+        self._max_concurrent = max_concurrent
         self._time_is_up = False
         self._healing = False
         self._tasks: list[asyncio.Task[None]] = []
         self._first_heights: dict[tuple[int, int], int] = {}
-        """How far the record went when each coordinator was first seen."""
+        """The block height at which each (epoch, view) was first observed."""
 
     def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._impose(log)) for log in self.logs]
+        """Start a task for each scheduled fault."""
+        self._tasks = [asyncio.create_task(self._inject(log)) for log in self.logs]
 
     async def heal(self) -> None:
-        """The time is up: wait until each fault with an end has had its time, then end the others that are
-        not permanent. Raises what a fault raised.
+        """End the fault phase, and re-raise any exception from a fault.
+
+        Faults with a duration finish first. All remaining faults are then healed, except permanent faults.
         """
         self._time_is_up = True
         tasks = zip(self._tasks, self.logs, strict=True)
@@ -48,82 +52,89 @@ class Imposer:
         await asyncio.gather(*self._tasks)
 
     async def close(self) -> None:
-        """Give up on what is still going on; the cluster is being torn down."""
+        """Cancel all remaining faults without healing them, before the cluster is shut down."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def hit(self, what: Callable[[Fault], bool]) -> frozenset[str]:
-        return frozenset(voter for log in self.logs if what(log.fault) for voter in log.voters)
+    def affected_voters(self, predicate: Callable[[Fault], bool]) -> frozenset[str]:
+        """Return the voters targeted by the faults that satisfy `predicate`."""
+        return frozenset(voter for log in self.logs if predicate(log.fault) for voter in log.voters)
 
-    async def _impose(self, log: FaultLog) -> None:
-        site = self._site
+    async def _inject(self, log: FaultLog) -> None:
+        cluster = self._cluster
         kind = log.fault.kind
         await self._wait_for_turn(log)
-        seen = {other.fault.kind for other in self.logs if other.took_effect}
-        if self._time_is_up and log.drawn and kind in seen:
-            log.problem = "the time was up before it began"
+        effective_kinds = {other.fault.kind for other in self.logs if other.took_effect}
+        if self._time_is_up and log.is_random and kind in effective_kinds:
+            log.problem = "skipped because the fault phase had ended"
             return
-        draw = random.Random(f"fault {self._seed} {log.number}")
-        before = await site.standing()
-        log.voters = resolve_targets(log.fault.targets, site.voters, before.coordinator, draw)
-        fault = log.fault.on(log, site, draw)
-        log.began_ms = site.now_ms()
+        rng = random.Random(f"fault {self._seed} {log.number}")
+        before = await cluster.current_state()
+        log.voters = resolve_targets(log.fault.targets, cluster.voters, before.coordinator, rng)
+        fault = log.fault.bind(log.number, log, cluster, rng)
+        log.began_ms = cluster.now_ms()
         self.active[log.number] = f"{kind} {', '.join(log.voters)}"
-        site.say(f"{kind} begins: {', '.join(log.voters)}")
+        cluster.log_event(f"{kind} injected: {', '.join(log.voters)}")
         try:
-            await fault.begin()
-            again = asyncio.create_task(fault.go_on())
-            if not fault.instant:
-                await self._last(fault, log, before)
-            again.cancel()
-            await asyncio.gather(again, return_exceptions=True)
+            await fault.inject()
+            repeater = asyncio.create_task(fault.repeat())
+            if not fault.is_instantaneous:
+                await self._wait_until_over(fault, log, before)
+            repeater.cancel()
+            await asyncio.gather(repeater, return_exceptions=True)
             if not fault.permanent:
-                await fault.end()
-                log.ended_ms = site.now_ms()
-        except NotPossibleError as error:
+                await fault.heal()
+                log.ended_ms = cluster.now_ms()
+        except InjectionError as error:
             log.problem = str(error)
         finally:
             self.active.pop(log.number, None)
-        site.say(f"{kind} {'lasts' if fault.permanent else 'is over'}{log.problem and ': ' + log.problem}")
+        cluster.log_event(
+            f"{kind} {'remains active' if fault.permanent else 'ended'}{log.problem and ': ' + log.problem}"
+        )
 
     async def _wait_for_turn(self, log: FaultLog) -> None:
-        """Wait for its moment, and until those that were to be over by then are: else more voters would be
-        down than the scenario means, where a restart takes long.
-        """
-        await asyncio.sleep(max(log.start_ms - self._site.now_ms(), 0) / 1000)
-        before = [task for task, other in zip(self._tasks, self.logs, strict=True) if other.ends_before(log)]
-        beside = self._at_once - 1 if log.drawn else 0
-        if before[beside:]:
-            await asyncio.wait(before[: len(before) - beside])
+        """Wait for the fault's start time, and for the faults that were scheduled to end before it.
 
-    async def _last(self, fault: Fault, log: FaultLog, before: Standing) -> None:
-        """Watch a fault until its time is over, and on until it has shown and done what it is to do. One without an end
-        lasts until everything is healed.
+        Otherwise a slow restart could leave more nodes down at once than the scenario intends.
         """
-        site = self._site
-        lasts_ms = None if log.end_ms is None else log.end_ms - log.start_ms
-        began_ms = site.awake_ms()
+        await asyncio.sleep(max(log.start_ms - self._cluster.now_ms(), 0) / 1000)
+        predecessors = [task for task, other in zip(self._tasks, self.logs, strict=True) if other.ends_before(log)]
+        allowed_overlap = self._max_concurrent - 1 if log.is_random else 0
+        if predecessors[allowed_overlap:]:
+            await asyncio.wait(predecessors[: len(predecessors) - allowed_overlap])
+
+    async def _wait_until_over(self, fault: Fault, log: FaultLog, before: ClusterState) -> None:
+        """Observe a fault until its duration has passed and its expected effects have occurred.
+
+        A fault without a duration lasts until the end of the fault phase.
+        """
+        cluster = self._cluster
+        duration_ms = None if log.end_ms is None else log.end_ms - log.start_ms
+        began_ms = cluster.active_ms()
         over_ms: float | None = None
-        shown_ms: float | None = None
+        complete_ms: float | None = None
         while True:
             await fault.observe()
-            now_ms = site.awake_ms()
-            if shown_ms is None and fault.is_complete:
-                shown_ms = now_ms
-            if over_ms is None and (self._healing if lasts_ms is None else now_ms >= began_ms + lasts_ms):
+            now_ms = cluster.active_ms()
+            if complete_ms is None and fault.is_complete:
+                complete_ms = now_ms
+            if over_ms is None and (self._healing if duration_ms is None else now_ms >= began_ms + duration_ms):
                 over_ms = now_ms
             if over_ms is not None:
-                if shown_ms is None:
-                    is_over = now_ms >= over_ms + EFFECT_SECONDS * site.pace * 1000
+                if complete_ms is None:
+                    is_over = now_ms >= over_ms + EFFECT_SECONDS * cluster.slowdown * 1000
                 else:
-                    is_late = now_ms >= shown_ms + (lasts_ms or 0) * site.pace
-                    is_over = not fault.until_replaced or is_late or await self._is_replaced(before)
+                    is_late = now_ms >= complete_ms + (duration_ms or 0) * cluster.slowdown
+                    is_over = not fault.until_view_change or is_late or await self._has_new_coordinator(before)
                 if is_over:
                     return
             await asyncio.sleep(OBSERVE_SECONDS)
 
-    async def _is_replaced(self, before: Standing) -> bool:
-        """Whether another voter coordinates than before, and has added to the record."""
-        now = await self._site.standing()
-        return now.place != before.place and now.height > self._first_heights.setdefault(now.place, now.height)
+    async def _has_new_coordinator(self, before: ClusterState) -> bool:
+        """Return whether the view has changed since `before` and the new coordinator has committed a block."""
+        now = await self._cluster.current_state()
+        return now.epoch_view != before.epoch_view and now.height > self._first_heights.setdefault(
+            now.epoch_view, now.height
+        )

@@ -1,7 +1,7 @@
-"""Faults of the network between the nodes, by proxies on every directed link, or by real interfaces.
+"""Network faults between nodes, injected through a TCP proxy on each directed link or through real interfaces.
 
-Clients reach all nodes all the time, unless a fault says otherwise: a client at a cut-off coordinator is the one that
-could be lied to.
+Unless a fault specifies otherwise, clients can still reach every node. This tests that a partitioned coordinator does
+not return uncommitted results to its clients.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from acp_harness.faults.fault import DAY, Fault, Milliseconds, NotPossibleError, Share
+from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.fault import Fault, Requirement
 from acp_harness.faults.nodes import NodeUnderTest
-from acp_harness.faults.process_faults import OPERATOR_EXIT, ProcessFault, run_to_its_end
-from acp_harness.faults.proxy import CLIENTS, Impairment, links_of, shape_cuts
+from acp_harness.faults.process_faults import OPERATOR_EXIT, ProcessFault, run_until_exit
+from acp_harness.faults.proxy import CLIENTS, Impairment, links_touching, partition_links
+from acp_harness.faults.settings import DAY, Milliseconds, UnitFraction
 from replication._util.files import write_private
-from replication.admin.ca import load_authority
+from replication.admin.ca import load_ca
 from replication.api.messages import ClusterStatus
 from replication.crypto.roles import Identity, Role
 
@@ -27,269 +29,305 @@ Period = Annotated[float, Meta(ge=0.02, le=600)]
 Percent = Annotated[float, Meta(ge=0, le=100)]
 Targets = str | tuple[str, ...]
 
-SILENCE = Impairment(stall_forward=True, stall_backward=True)
+FULL_STALL = Impairment(stall_forward=True, stall_backward=True)
 
 
 class LinkFault(Fault):
-    """Something is wrong with some links. Seen by what the proxies count."""
+    """The base class of faults that impair proxied links. The proxies' counters show whether the fault took effect."""
 
-    needs = "links"
+    requires = Requirement.PROXIES
     direction: Direction = "both"
+    """The links to affect: the links that the target nodes open (`outgoing`), accept (`incoming`), or both."""
 
-    def affected(self) -> list[tuple[str, str]]:
-        return links_of(self.site.voters, self.log.voters, self.direction)
+    def affected_links(self) -> list[tuple[str, str]]:
+        """Return the directed links that this fault affects."""
+        return links_touching(self.cluster.voters, self.log.voters, self.direction)
 
     def impairment(self) -> Impairment:
-        """What is wrong with them: what it has settings for."""
-        own = self.settings().keys() & {item.name for item in fields(Impairment)}
-        return Impairment(**{name: getattr(self, name) for name in own})
+        """Return the impairment to apply, built from the fault's settings that `Impairment` also has."""
+        shared = self.settings().keys() & {item.name for item in fields(Impairment)}
+        return Impairment(**{name: getattr(self, name) for name in shared})
 
-    async def begin(self) -> None:
-        self.pairs = self.affected()
+    async def inject(self) -> None:
+        self.pairs = self.affected_links()
         if not self.pairs:
-            raise NotPossibleError("no link is hit: the cluster is too small for this shape")
-        self._before = self.site.links.counts(self.pairs)
-        self.impose()
+            raise InjectionError(f"the {self.kind} fault affects no links; use a larger cluster or a different target")
+        self._before = self.cluster.links.counts(self.pairs)
+        self.impair()
 
-    def impose(self) -> None:
-        self.site.links.impose(self.who, self.pairs, self.impairment())
+    def impair(self) -> None:
+        """Apply the fault to the affected links."""
+        self.cluster.links.impair(self.fault_id, self.pairs, self.impairment())
 
     async def observe(self) -> None:
-        seen = self.site.links.counts(self.pairs) - self._before
-        for what in ("stalled bytes", "swallowed bytes", "refused", "broken", "lost chunks", "late chunks"):
-            if seen[what]:
-                self.effect(f"{what} on {len(self.pairs)} links")
+        counts = self.cluster.links.counts(self.pairs) - self._before
+        for counter in ("stalled bytes", "swallowed bytes", "refused", "broken", "lost chunks", "late chunks"):
+            if counts[counter]:
+                self.record_effect(f"{counter} on {len(self.pairs)} links")
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         await self.observe()
         if self.log.effects:
-            seen = self.site.links.counts(self.pairs) - self._before
-            self.effect(f"in total {', '.join(f'{count} {what}' for what, count in seen.items())}")
-        self.site.links.lift(self.who)
+            counts = self.cluster.links.counts(self.pairs) - self._before
+            self.record_effect(f"in total {', '.join(f'{count} {counter}' for counter, count in counts.items())}")
+        self.cluster.links.restore(self.fault_id)
 
 
 class Partition(LinkFault):
-    """The network falls apart: isolate, halves, ring, bridge or chain; both ways or one way."""
+    """Partitions the network between the nodes."""
 
     shape: Literal["isolate", "halves", "ring", "bridge", "chain"] = "isolate"
-    how: Literal["stall", "refuse"] = "stall"
+    """The topology of the partition.
 
-    def affected(self) -> list[tuple[str, str]]:
-        cuts = shape_cuts(self.shape, self.site.voters, self.log.voters, self.draw)
+    `isolate` separates the target nodes from all other nodes. `halves` splits the cluster into two halves. `bridge`
+    splits the other nodes into two groups that can both reach only the first target node. `ring` and `chain` let each
+    node reach only its neighbors in a random closed or open order.
+    """
+    mode: Literal["stall", "refuse"] = "stall"
+    """The behavior of a cut link: `stall` holds back all bytes, and `refuse` resets connections."""
+
+    def affected_links(self) -> list[tuple[str, str]]:
+        cuts = partition_links(self.shape, self.cluster.voters, self.log.voters, self.rng)
         if self.direction == "both":
             return cuts
         return [pair for pair in cuts if pair[self.direction == "incoming"] in self.log.voters]
 
     def impairment(self) -> Impairment:
-        return Impairment(refuse=True) if self.how == "refuse" else SILENCE
+        return Impairment(refuse=True) if self.mode == "refuse" else FULL_STALL
 
 
-class Flapping(Partition):
-    """A partition that comes and goes."""
+class FlappingPartition(Partition):
+    """Repeatedly creates and heals a network partition."""
 
     period_seconds: Period = 1.0
+    """The length of one cycle of partitioning and healing, in seconds."""
 
-    async def go_on(self) -> None:
+    async def repeat(self) -> None:
         while True:
             await asyncio.sleep(self.period_seconds / 2)
-            self.site.links.lift(self.who)
+            self.cluster.links.restore(self.fault_id)
             await asyncio.sleep(self.period_seconds / 2)
-            self.impose()
-            self.effect("the links were cut, healed and cut again")
+            self.impair()
+            self.record_effect("the links were cut, healed and cut again")
 
 
-class Latency(LinkFault, tag="delay"):
-    """Everything comes late, with jitter."""
+class Latency(LinkFault):
+    """Adds latency to the links. Bytes are never reordered."""
 
     target: Targets = "all"
     delay_ms: Milliseconds = 50.0
+    """The fixed one-way delay, in milliseconds."""
     jitter_ms: Milliseconds = 0.0
+    """The maximum random delay that is added to `delay_ms`, in milliseconds."""
 
 
 class Bandwidth(LinkFault):
-    """A narrow line."""
+    """Limits the bandwidth of the links."""
 
     target: Targets = "all"
     bytes_per_second: Annotated[float, Meta(ge=100)] = 32_000.0
+    """The limit for each direction of each connection, in bytes per second."""
 
 
-class Loss(LinkFault):
-    """Packets get lost: some bytes come a retransmission time-out later, and all behind them."""
+class PacketLoss(LinkFault):
+    """Emulates packet loss under TCP: a lost chunk and all bytes behind it wait for a retransmission."""
 
     target: Targets = "all"
-    loss_share: Share = 0.05
-    loss_pause_ms: Milliseconds = 200.0
+    loss_fraction: UnitFraction = 0.05
+    """The fraction of chunks that are lost, from 0 to 1."""
+    retransmit_ms: Milliseconds = 200.0
+    """The delay until a lost chunk is retransmitted, in milliseconds."""
 
 
 class HalfOpen(LinkFault):
-    """The node's bytes arrive nowhere on any connection, but it gets everything."""
+    """Holds back every byte that the node sends on any connection, while the node still receives normally."""
 
-    def impose(self) -> None:
+    def impair(self) -> None:
         for pair in self.pairs:
-            is_own = pair[0] in self.log.voters
-            self.site.links.impose(self.who, [pair], Impairment(stall_forward=is_own, stall_backward=not is_own))
+            is_outgoing = pair[0] in self.log.voters
+            self.cluster.links.impair(
+                self.fault_id, [pair], Impairment(stall_forward=is_outgoing, stall_backward=not is_outgoing)
+            )
 
 
 class Clog(LinkFault):
-    """Nothing comes through for a while, and then all of it at once."""
+    """Buffers all traffic on the links, and delivers it in one burst when the fault is healed."""
 
     def impairment(self) -> Impairment:
         return Impairment(stall_forward=True, stall_backward=True, clog=True)
 
 
-class Reset(LinkFault):
-    """All connections of the node break with a reset, again and again."""
+class ConnectionReset(LinkFault):
+    """Repeatedly resets all connections between the node and its peers."""
 
     period_seconds: Period = 0.5
+    """The time between resets, in seconds."""
 
-    async def go_on(self) -> None:
+    async def repeat(self) -> None:
         while True:
-            self.site.links.reset(self.pairs)
+            self.cluster.links.reset(self.pairs)
             await asyncio.sleep(self.period_seconds)
 
 
-class Forgotten(LinkFault):
-    """All connections of the node, and of clients to it, lead nowhere from one moment on, as when a firewall is
-    restarted or a laptop wakes up. Nobody closes them, and new ones work: each has to be replaced.
+class StaleConnections(LinkFault):
+    """Silently discards all traffic on the node's existing peer and client connections, as a restarted firewall does.
+
+    New connections work. Nodes and clients must detect and replace every stale connection.
     """
 
-    def affected(self) -> list[tuple[str, str]]:
-        return [*super().affected(), *((CLIENTS, voter) for voter in self.log.voters)]
+    def affected_links(self) -> list[tuple[str, str]]:
+        return [*super().affected_links(), *((CLIENTS, voter) for voter in self.log.voters)]
 
-    def impose(self) -> None:
+    def impair(self) -> None:
         self._connections = {pair: self._count(pair) for pair in self.pairs}
-        self.site.links.forget(self.pairs)
+        self.cluster.links.make_stale(self.pairs)
 
     def _count(self, pair: tuple[str, str]) -> int:
-        return self.site.links.counts([pair])["connections"]
+        return self.cluster.links.counts([pair])["connections"]
 
     @property
-    def _waiting(self) -> list[str]:
-        """The links on which nobody has noticed yet."""
+    def _links_not_reconnected(self) -> list[str]:
+        """The affected links on which no new connection has been opened yet."""
         return [" to ".join(pair) for pair, before in self._connections.items() if self._count(pair) == before]
 
     @property
     def is_complete(self) -> bool:
-        return not self._waiting
+        return not self._links_not_reconnected
 
-    async def end(self) -> None:
-        await super().end()
-        if self._waiting:
-            self.violation(f"connections that lead nowhere are still in use: {', '.join(self._waiting)}")
+    async def heal(self) -> None:
+        await super().heal()
+        if self._links_not_reconnected:
+            self.record_violation(f"stale connections were not replaced: {', '.join(self._links_not_reconnected)}")
 
 
-class Cable(Fault):
-    """The cable is pulled (real interfaces): the kernel of the node notices what a kernel notices."""
+class LinkDown(Fault):
+    """Takes the node's network link down, as if its cable were unplugged."""
 
-    needs = "namespaces"
+    requires = Requirement.NAMESPACES
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        self.site.namespaces.set_cable(node.voter, up=False)
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        self.cluster.namespaces.set_link(node.voter, up=False)
 
-    async def look(self, node: NodeUnderTest) -> None:
-        before = self.site.namespaces.traffic(node.voter)
+    async def observe_node(self, node: NodeUnderTest) -> None:
+        before = self.cluster.namespaces.traffic(node.voter)
         await asyncio.sleep(0.3)
-        if self.site.namespaces.traffic(node.voter) == before:
-            self.effect(f"{node.voter}: no byte passed its interface")
+        if self.cluster.namespaces.traffic(node.voter) == before:
+            self.record_effect(f"{node.voter}: no traffic on its interface")
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        self.site.namespaces.set_cable(node.voter, up=True)
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        self.cluster.namespaces.set_link(node.voter, up=True)
 
 
 class Blackhole(Fault):
-    """Packets between the node and the others vanish (real interfaces), one way or both, and nobody is told."""
+    """Silently drops packets between the node and its peers with a blackhole route."""
 
-    needs = "namespaces"
+    requires = Requirement.NAMESPACES
     direction: Direction = "both"
+    """The packets to drop: packets from the target nodes (`outgoing`), to the target nodes (`incoming`), or both."""
 
     def _set(self, *, lost: bool) -> None:
-        for source, target in links_of(self.site.voters, self.log.voters, self.direction):
-            self.site.namespaces.set_route(source, target, lost=lost)
+        for source, target in links_touching(self.cluster.voters, self.log.voters, self.direction):
+            self.cluster.namespaces.set_route(source, target, lost=lost)
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self._set(lost=True)
 
     async def observe(self) -> None:
-        hit = self.log.voters
-        for status in (await self.site.survey()).values():
-            others = hit if status.node_id not in hit else self.site.voters
-            if lost := [voter for voter in others if _misses(status, voter)]:
-                self.effect(f"{status.node_id} no longer hears {', '.join(lost)}")
+        targets = self.log.voters
+        for status in (await self.cluster.survey()).values():
+            others = targets if status.node_id not in targets else self.cluster.voters
+            if lost := [voter for voter in others if _reports_unreachable(status, voter)]:
+                self.record_effect(f"{status.node_id} cannot reach {', '.join(lost)}")
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         self._set(lost=False)
 
 
-class Packets(Fault):
-    """Packets are late, lost, doubled, reordered or corrupted (real interfaces, the kernel's netem)."""
+class Netem(Fault):
+    """Delays, drops, duplicates, reorders or corrupts the node's outgoing packets with the Linux netem queue.
 
-    needs = "namespaces"
-    delay_ms: Milliseconds = 0.0
-    jitter_ms: Milliseconds = 0.0
-    loss_percent: Percent = 0.0
-    duplicate_percent: Percent = 0.0
-    reorder_percent: Percent = 0.0
-    corrupt_percent: Percent = 0.0
-
-    async def strike(self, node: NodeUnderTest) -> None:
-        shares = {name: getattr(self, f"{name}_percent") for name in ("loss", "duplicate", "reorder", "corrupt")}
-        settings = f"delay {self.delay_ms:g}ms {self.jitter_ms:g}ms" if self.delay_ms or self.jitter_ms else ""
-        settings += "".join(f" {name} {share:g}%" for name, share in shares.items() if share)
-        if not settings:
-            raise NotPossibleError("no setting says what should happen to packets")
-        self.site.namespaces.set_queue(node.voter, settings)
-        self.effect(f"{node.voter}: sends through netem {settings}")
-
-    async def heal(self, node: NodeUnderTest) -> None:
-        self.site.namespaces.set_queue(node.voter, "")
-
-
-class CertificateExpires(ProcessFault):
-    """A node's certificate runs out while it serves; nobody takes its connections any more.
-
-    It is started on one that is valid for a few seconds only. When that has expired, the connections are broken: nobody
-    may accept the node, and its next start has to be refused. Healed by a new certificate.
+    Requires the `tc` program and a kernel with netem. Set at least one key to a nonzero value.
     """
 
-    needs = "links"
-    valid_seconds: Annotated[float, Meta(ge=1, le=3600)] = 6.0
+    requires = Requirement.NAMESPACES
+    delay_ms: Milliseconds = 0.0
+    """The delay of each packet, in milliseconds."""
+    jitter_ms: Milliseconds = 0.0
+    """The random variation of the delay, in milliseconds."""
+    loss_percent: Percent = 0.0
+    """The percentage of packets to drop."""
+    duplicate_percent: Percent = 0.0
+    """The percentage of packets to duplicate."""
+    reorder_percent: Percent = 0.0
+    """The percentage of packets to reorder. Requires `delay_ms`."""
+    corrupt_percent: Percent = 0.0
+    """The percentage of packets to corrupt."""
 
-    async def strike(self, node: NodeUnderTest) -> None:
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        percentages = {name: getattr(self, f"{name}_percent") for name in ("loss", "duplicate", "reorder", "corrupt")}
+        settings = f"delay {self.delay_ms:g}ms {self.jitter_ms:g}ms" if self.delay_ms or self.jitter_ms else ""
+        settings += "".join(f" {name} {percent:g}%" for name, percent in percentages.items() if percent)
+        if not settings:
+            raise InjectionError("the netem fault has no nonzero setting; set a delay or a percentage")
+        self.cluster.namespaces.set_netem(node.voter, settings)
+        self.record_effect(f"{node.voter}: applied netem {settings}")
+
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        self.cluster.namespaces.set_netem(node.voter, "")
+
+
+class CertificateExpiry(ProcessFault):
+    """Lets the node's TLS certificate expire while the node is running.
+
+    The harness restarts the node with a short-lived TLS certificate, and resets its connections after the expiry. Peers
+    must reject the node, and the node must refuse to start again. Healing installs a valid TLS certificate.
+    """
+
+    requires = Requirement.PROXIES
+    valid_seconds: Annotated[float, Meta(ge=1, le=3600)] = 6.0
+    """The lifetime of the short-lived TLS certificate, in seconds. It must cover the node's startup time."""
+
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        self._is_rejected = False
         await self.take_down(node)
-        valid_seconds = self.valid_seconds * self.site.pace  # the start has to fit in
+        valid_seconds = self.valid_seconds * self.cluster.slowdown  # must cover the node's startup
         expiry = time.monotonic() + valid_seconds
-        self._put_certificate(node, valid_seconds)
-        await super().heal(node)
-        await asyncio.sleep(max(expiry + 1.0 - time.monotonic(), 0.0))  # certificates count whole seconds
-        self.site.links.reset(links_of(self.site.voters, [node.voter], "both"))
+        self._install_certificate(node, valid_seconds)
+        await super().heal_node(node)
+        await asyncio.sleep(max(expiry + 1.0 - time.monotonic(), 0.0))  # X.509 times have 1 s resolution.
+        self.cluster.links.reset(links_touching(self.cluster.voters, [node.voter], "both"))
 
     @property
     def is_complete(self) -> bool:
-        return any("no longer hear" in effect.text for effect in self.log.effects)
+        return self._is_rejected
 
     async def observe(self) -> None:
-        answers = await self.site.survey()
+        statuses = (await self.cluster.survey()).values()
         for voter in self.log.voters:
-            if deaf := sorted(status.node_id for status in answers.values() if _misses(status, voter)):
-                self.effect(f"{', '.join(deaf)} no longer hear {voter}, whose certificate has expired")
+            if peers := sorted(status.node_id for status in statuses if _reports_unreachable(status, voter)):
+                self._is_rejected = True
+                self.record_effect(f"{', '.join(peers)} cannot reach {voter}, whose TLS certificate has expired")
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        await node.hold(self.who)
-        refused = await run_to_its_end(node)
-        self.effect(f"{node.voter}: started again, it ended ({refused})")
-        if refused.code != OPERATOR_EXIT or "expired" not in refused.words:
-            self.violation(f"{node.voter}: started on an expired certificate, {refused}")
-        self._put_certificate(node, 3600.0)
-        await super().heal(node)
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        await node.keep_down(self.fault_id)
+        refused = await run_until_exit(node)
+        self.record_effect(f"{node.voter}: exited when restarted with the expired TLS certificate ({refused})")
+        if refused.code != OPERATOR_EXIT or "expired" not in refused.output:
+            self.record_violation(
+                f"{node.voter} must refuse to start with an expired TLS certificate, but the result was {refused}"
+            )
+        self._install_certificate(node, 3600.0)
+        await super().heal_node(node)
 
-    def _put_certificate(self, node: NodeUnderTest, seconds: float) -> None:
-        genesis = self.site.genesis
+    def _install_certificate(self, node: NodeUnderTest, seconds: float) -> None:
+        genesis = self.cluster.genesis
         identity = Identity(genesis.cluster, Role.NODE, node.voter)
         signing_key = genesis.epoch.key(node.voter) or b""
-        certificate, key = load_authority(self.site.directory).issue(identity, seconds / DAY, signing_key)
+        certificate, key = load_ca(self.cluster.directory).issue(identity, seconds / DAY, signing_key)
         node.node_dir.tls_certificate.write_bytes(certificate)
         write_private(node.node_dir.tls_key, key)
 
 
-def _misses(status: ClusterStatus, voter: str) -> bool:
+def _reports_unreachable(status: ClusterStatus, voter: str) -> bool:
+    """Return whether a node's status lists `voter` as unreachable."""
     return any(state.id == voter and not state.reachable for state in status.voters)

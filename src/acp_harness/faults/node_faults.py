@@ -1,7 +1,7 @@
-"""Faults inside of node processes: lies, silence, crashes at the worst moments, wrong clocks and failing disks.
+"""Faults that act inside a node process: Byzantine behavior, dropped messages, crashes, clock skew and disk errors.
 
-One class has both sides: what the drill does about its nodes, and what the fault does in a node's process, where
-`inside.Control` asks it. And there is a second process with a copy of a node's node directory: its twin.
+Each class has two sides. The harness calls the `*_node` methods, and the instrumented node calls the `ArmedFault`
+callbacks on its own copy of the fault. This module also has `Twin`, which runs a second process with a node's identity.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Literal
 
 from msgspec import Meta
 
-from acp_harness.faults.fault import DAY, Fault, Milliseconds, NotPossibleError
-from acp_harness.faults.instrumented_node import Control
+from acp_harness.faults.byzantine import ByzantineNode
+from acp_harness.faults.control import FaultControl
+from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.fault import Fault, Requirement
 from acp_harness.faults.nodes import Exit, NodeUnderTest
-from acp_harness.faults.process_faults import END_SECONDS, ProcessFault
+from acp_harness.faults.process_faults import SHUTDOWN_SECONDS, ProcessFault
+from acp_harness.faults.settings import DAY, Milliseconds
 from acp_harness.simulation.attacks import ATTACKS, command_of
 from acp_harness.simulation.host import Pairs
-from replication._util.codec import name_of
+from replication._util.codec import type_tag
 from replication.admin.addresses import pick_free_ports
 from replication.admin.local_cluster import log_tail, spawn_node
 from replication.node.config import read_config, write_config
@@ -35,148 +38,157 @@ from replication.ordering.messages import Message
 from replication.schema.records import Signed
 
 ALL: Final = "all"
-Kinds = tuple[
+MessageKinds = tuple[
     Literal[
         "all", "proposed", "prepare", "commit", "quorumcertificate", "offer", "agenda", "heartbeat", "suspect",
         "timeoutmessage", "timeoutcertificate", "newviewmessage", "lastsigned", "blockrequest", "block",
     ],
     ...,
 ]  # fmt: skip
-"""Kinds of messages: those of `ordering.messages`, and statements by what they state."""
+"""The message kinds that a fault can select: the names in `ordering.messages`, and the types of signed statements."""
 
 if TYPE_CHECKING:
-    from acp_harness.faults.byzantine import LyingNode
-
     AttackName = str
 else:
     AttackName = Literal[tuple(name for name in ATTACKS if name not in ("twins", "amnesia", "rollback"))]
-"""The attacks of the simulator. Whatever a disk or a second process has to do with is a fault of its own here."""
+"""The simulator's attacks, except those that need a disk or a second process and are separate fault kinds here."""
 
-_SQLITE: Final = {
+_SQLITE_ERRORS: Final = {
     "EIO": (sqlite3.SQLITE_IOERR, "disk I/O error"),
     "ENOSPC": (sqlite3.SQLITE_FULL, "database or disk is full"),
 }
 
 
-class InsideFault(ProcessFault):
-    """Armed in the node's process from the beginning of the fault to its end."""
+class InProcessFault(ProcessFault):
+    """The base class of faults that are armed inside the node process for their duration."""
 
-    needs = "inside"
-    ends: ClassVar[bool] = False
-    """Whether the process may end because of it, and has to."""
+    requires = Requirement.INSTRUMENTATION
+    exits_process: ClassVar[bool] = False
+    """Whether the node process must exit once the fault takes effect."""
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        if self.ends:
-            node.allow_end(self.who)
-        node.inside.arm(self.who, self)
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        if self.exits_process:
+            node.allow_exit(self.fault_id)
+        node.control_dir.arm(self.fault_id, self)
 
-    async def look(self, node: NodeUnderTest) -> None:
-        for text in node.inside.effects(self.who):
-            self.effect(f"{node.voter}: {text}")
-        if self.ends and (ended := self.ended(node)):
-            self.effect(f"{node.voter}: ended ({ended.how})")
+    async def observe_node(self, node: NodeUnderTest) -> None:
+        for text in node.control_dir.effects(self.fault_id):
+            self.record_effect(f"{node.voter}: {text}")
+        if self.exits_process and (ended := self.exit_since_injection(node)):
+            self.record_effect(f"{node.voter}: exited ({ended.cause})")
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        node.inside.disarm(self.who)
-        if self.ends:
-            if node.inside.effects(self.who) and not self.ended(node):
-                await node.wait_gone(END_SECONDS * self.site.pace)
-                if not self.ended(node):
-                    self.violation(f"{node.voter} goes on after {self.kind}, and has to stop")
-            await self.look(node)
-            await super().heal(node)
-        await self.look(node)
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        node.control_dir.disarm(self.fault_id)
+        if self.exits_process:
+            if node.control_dir.effects(self.fault_id) and not self.exit_since_injection(node):
+                await node.wait_for_exit(SHUTDOWN_SECONDS * self.cluster.slowdown)
+                if not self.exit_since_injection(node):
+                    self.record_violation(f"{node.voter} kept running after the {self.kind} fault, but must exit")
+            await self.observe_node(node)
+            await super().heal_node(node)
+        await self.observe_node(node)
 
-    # In the node's process.
+    # The following methods run in the node process.
 
-    def arm(self, control: Control, who: str) -> None:
+    def arm(self, control: FaultControl, fault_id: str) -> None:
+        """Initialize the fault's state when the node first reads it from the control directory."""
         self.control = control
-        self.who = who
+        self.fault_id = fault_id
         self.count = 0
 
-    def tell(self, text: str) -> None:
-        """Write down what is about to happen."""
-        self.control.effect(self.who, text)
+    def report_effect(self, text: str) -> None:
+        """Log an imminent effect in the control directory, where the harness reads it."""
+        self.control.record_effect(self.fault_id, text)
 
     def reached(self, point: str) -> None:
-        """The program is at a named point."""
+        """React to the node reaching a named code point."""
 
     def clock_error_ns(self) -> int:
+        """Return the offset to add to the wall clock, in nanoseconds."""
         return 0
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
-        """What leaves now instead of a message of the node."""
+        """Return the messages to send to a peer in place of the node's message."""
         return (message,)
 
     def ignores(self, sender: str, message: Message) -> bool:
-        """Whether to keep a message from the node."""
+        """Return whether to drop an incoming message before the node processes it."""
         return False
 
     def serve(self, page: Pairs) -> Pairs:
-        """What is given to a peer that fetches."""
+        """Return the blocks to send to a syncing peer in place of the stored blocks."""
         return page
 
 
-class MessageFault(InsideFault):
-    """Concerns some kinds of messages, to or from some voters or all."""
+class MessageFault(InProcessFault):
+    """The base class of faults that affect selected kinds of messages to or from selected peers."""
 
-    messages: Kinds = (ALL,)
-    to: tuple[str, ...] = (ALL,)
+    messages: MessageKinds = (ALL,)
+    """The kinds of protocol messages to affect."""
+    peers: tuple[str, ...] = (ALL,)
+    """The voter IDs of the peers whose messages are affected, or `["all"]`."""
 
-    def concerns(self, message: Message, peer: str, done: str) -> bool:
-        """Whether this is one of them; if so, what is `done` to it is written down."""
+    def matches(self, message: Message, peer: str, action: str) -> bool:
+        """Return whether the fault applies to a message, and if so, report `action` as an effect."""
         kind = kind_of(message)
-        is_meant = (ALL in self.messages or kind in self.messages) and (ALL in self.to or peer in self.to)
-        if is_meant:
-            self.tell(f"{done}: {kind}, {peer}")
-        return is_meant
+        is_match = (ALL in self.messages or kind in self.messages) and (ALL in self.peers or peer in self.peers)
+        if is_match:
+            self.report_effect(f"{action} {kind} message (peer {peer})")
+        return is_match
 
 
-class Withholding(MessageFault, tag="silent"):
-    """The node does not send some kinds of messages, to some voters or to all."""
+class DropOutgoing(MessageFault):
+    """Drops protocol messages that the node sends to its peers."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
-        return () if self.concerns(message, to, "not sent") else (message,)
+        return () if self.matches(message, to, "dropped outgoing") else (message,)
 
 
-class Late(MessageFault):
-    """The node sends some kinds of messages late; its heart beats in time."""
+class DelayOutgoing(MessageFault):
+    """Delays protocol messages that the node sends to its peers. Kinds that are not selected are sent on time."""
 
     delay_ms: Milliseconds = 300.0
+    """The delay of each selected message, in milliseconds."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
-        if not self.concerns(message, to, f"{self.delay_ms:g} ms late"):
+        if not self.matches(message, to, f"delayed by {self.delay_ms:g} ms:"):
             return (message,)
-        asyncio.get_running_loop().call_later(self.delay_ms / 1000, self.control.leave, to, message)
+        asyncio.get_running_loop().call_later(self.delay_ms / 1000, self.control.send, to, message)
         return ()
 
 
-class Deaf(MessageFault):
-    """The node ignores some kinds of messages of some voters, or of all: censorship."""
+class DropIncoming(MessageFault):
+    """Drops protocol messages that the node receives from its peers."""
 
     def ignores(self, sender: str, message: Message) -> bool:
-        return self.concerns(message, sender, "ignored")
+        return self.matches(message, sender, "dropped incoming")
 
 
-class Censoring(InsideFault, tag="censor"):
-    """The node ignores every command of some voters, whoever sends or passes it on."""
+class Censor(InProcessFault):
+    """Makes the node ignore all commands, such as proposals and votes, by the given voters, even if forwarded."""
 
     authors: tuple[str, ...]
+    """The IDs of the voters to censor."""
 
     def ignores(self, sender: str, message: Message) -> bool:
         command = command_of(message)
         if command is None or command.author not in self.authors:
             return False
-        self.tell(f"ignored a command of {command.author}, which {sender} sent")
+        self.report_effect(f"ignored a command by {command.author}, received from {sender}")
         return True
 
 
-class Lying(InsideFault, tag="attack"):
-    """The node lies, in the ways that are named; what it changes it signs with its real key."""
+class Byzantine(InProcessFault):
+    """Makes the node Byzantine: it runs the given attacks and signs the forged messages with its real key.
 
-    blames = True
+    The run is NOT RUN unless every listed attack is executed at least once.
+    """
+
+    may_equivocate = True
     attacks: tuple[AttackName, ...]
+    """The names of the attacks to run. Each attack receives the messages that the previous attack lets through."""
     seed: Annotated[int, Meta(ge=0)] = 1
+    """The seed for the attacks' random choices."""
 
     def _missing(self) -> Sequence[str]:
         seen = [effect.text for effect in self.log.effects]
@@ -186,103 +198,115 @@ class Lying(InsideFault, tag="attack"):
     def is_complete(self) -> bool:
         return not self._missing()
 
-    async def end(self) -> None:
-        await super().end()
-        if missing := self._missing():  # what was to happen and did not makes the run NOT RUN, whatever else happened
-            raise NotPossibleError(f"it never came to: {', '.join(missing)}")
+    async def heal(self) -> None:
+        await super().heal()
+        if missing := self._missing():  # An attack that never ran makes the run NOT RUN.
+            raise InjectionError(f"these attacks were never executed: {', '.join(missing)}")
 
     @cached_property
-    def liar(self) -> LyingNode:
-        from acp_harness.faults.byzantine import LyingNode
-
-        return LyingNode(self)
+    def attacker(self) -> ByzantineNode:
+        """The adapter that runs the attacks. It is created in the node process after the node has started."""
+        return ByzantineNode(self.control, self, self.attacks, self.seed, self.report_effect)
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
-        return self.liar.instead(to, message)
+        return self.attacker.instead(to, message)
 
     def ignores(self, sender: str, message: Message) -> bool:
-        return not self.liar.hears(sender, message)
+        return not self.attacker.hears(sender, message)
 
     def serve(self, page: Pairs) -> Pairs:
-        return self.liar.served(page)
+        return self.attacker.served(page)
 
 
-class Clock(InsideFault):
-    """The host's clock jumps (and jumps back at the end), or runs at another speed."""
+class ClockSkew(InProcessFault):
+    """Shifts the node's wall clock or changes its speed. Healing resets the clock to the correct time."""
 
     jump_seconds: Annotated[float, Meta(ge=-DAY, le=DAY)] = 0.0
+    """The offset to add to the clock, in seconds. A negative value sets the clock back."""
     speed: Annotated[float, Meta(ge=0, le=100)] = 1.0
+    """The clock's speed as a multiple of real time."""
 
-    def arm(self, control: Control, who: str) -> None:
-        super().arm(control, who)
+    def arm(self, control: FaultControl, fault_id: str) -> None:
+        super().arm(control, fault_id)
         self.since_ns = time.monotonic_ns()
 
     def clock_error_ns(self) -> int:
-        self.tell(f"the clock is {self.jump_seconds:+g} s off, at {self.speed:g} times its speed")
+        self.report_effect(f"clock offset {self.jump_seconds:+g} s, speed {self.speed:g}x")
         return int(self.jump_seconds * 1e9 + (time.monotonic_ns() - self.since_ns) * (self.speed - 1.0))
 
 
-class Crash(InsideFault):
-    """SIGKILL at a named point of the program, when it comes there for the n-th time."""
+class Crash(InProcessFault):
+    """Kills the node with SIGKILL at a specific point in its code, and restarts it when the fault is healed."""
 
-    ends = True
+    exits_process = True
     point: Literal[
-        "before-promise", "after-promise", "torn-promise", "before-commit", "after-commit", "before-send",
-        "while-serving-blocks", "while-catching-up",
-    ] = "after-promise"  # fmt: skip
-    passes: Annotated[int, Meta(ge=1, le=10_000)] = 1
+        "before-safety-write", "after-safety-write", "during-safety-write", "before-commit", "after-commit",
+        "before-send", "while-serving-blocks", "while-catching-up",
+    ] = "after-safety-write"  # fmt: skip
+    """The code point at which to crash.
+
+    The `*-safety-write` points surround the write of the safety state, which records what the voter has signed.
+    `during-safety-write` crashes inside the next database transaction, just before the sync. The `*-commit` points
+    surround the write of a committed block.
+    """
+    occurrence: Annotated[int, Meta(ge=1, le=10_000)] = 1
+    """The number of times that the node must reach the point. 1 crashes the node the first time."""
 
     def reached(self, point: str) -> None:
-        self.count += point == ("sync" if self.point == "torn-promise" else self.point)
-        if self.count >= self.passes:
-            self.tell(f"SIGKILL: {self.point}")
+        self.count += point == ("sync" if self.point == "during-safety-write" else self.point)
+        if self.count >= self.occurrence:
+            self.report_effect(f"SIGKILL: {self.point}")
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-class DiskError(InsideFault):
-    """Writes or syncs of the record fail, once or for ever; the node must stop."""
+class DiskError(InProcessFault):
+    """Makes database writes or syncs fail. The node must exit, and is restarted when the fault is healed."""
 
-    ends = True
+    exits_process = True
     operation: Literal["write", "sync"] = "sync"
+    """The database operation that fails."""
     error: Literal["EIO", "ENOSPC"] = "EIO"
+    """The error to report: an I/O error (`EIO`) or a full disk (`ENOSPC`)."""
     times: Annotated[int, Meta(ge=0)] = 1
+    """The number of operations that fail. 0 makes every operation fail."""
 
     def reached(self, point: str) -> None:
         if point == self.operation and not 0 < self.times <= self.count:
             self.count += 1
-            self.tell(f"{self.error} on {point}")
-            code, words = _SQLITE[self.error]
-            error = sqlite3.OperationalError(words)
+            self.report_effect(f"{self.error} on {point}")
+            code, message = _SQLITE_ERRORS[self.error]
+            error = sqlite3.OperationalError(message)
             error.sqlite_errorcode = code
             raise error
 
 
-class SlowDisk(InsideFault):
-    """Every sync takes longer."""
+class SlowDisk(InProcessFault):
+    """Adds a delay to every database sync of the node."""
 
     sync_ms: Milliseconds = 50.0
+    """The additional time for each sync, in milliseconds."""
 
     def reached(self, point: str) -> None:
         if point == "sync":
-            self.tell(f"each sync takes {self.sync_ms:g} ms longer")
+            self.report_effect(f"delayed each sync by {self.sync_ms:g} ms")
             time.sleep(self.sync_ms / 1000)
 
 
 class Twin(Fault):
-    """A second process with a copy of the node's node directory and key, at another port: it may contradict itself."""
+    """Starts a second process with a copy of the node's directory and key, so that the voter may equivocate."""
 
-    blames = True
+    may_equivocate = True
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.children: dict[Path, subprocess.Popen[bytes]] = {}
-        await super().begin()
+        await super().inject()
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        if not node.pause(self.who):
-            raise NotPossibleError(f"{node.voter} does not run")
-        node_dir = self.site.directory / self.who.replace(" ", "-") / node.voter
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        if not node.pause(self.fault_id):
+            raise InjectionError(f"{node.voter} is not running, so its twin cannot be created")
+        node_dir = self.cluster.directory / self.fault_id.replace(" ", "-") / node.voter
         await asyncio.to_thread(shutil.copytree, node.node_dir.path, node_dir)
-        node.release(self.who)
+        node.release(self.fault_id)
         (node_dir / "node.log").unlink(missing_ok=True)
         config = read_config(node_dir / "config.toml")
         (port,) = pick_free_ports(1)
@@ -293,11 +317,11 @@ class Twin(Fault):
         for node_dir, child in self.children.items():
             code = child.poll()
             if code is not None:
-                self.effect(f"the twin of {node_dir.name} ended ({Exit(code, log_tail(node_dir, 1))})")
+                self.record_effect(f"the twin of {node_dir.name} exited ({Exit(code, log_tail(node_dir, 1))})")
             elif "stream is open" in log_tail(node_dir, 50):
-                self.effect(f"the twin of {node_dir.name} (pid {child.pid}) is connected to others")
+                self.record_effect(f"the twin of {node_dir.name} (pid {child.pid}) connected to a peer")
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         for node_dir, child in self.children.items():
             child.kill()
             await asyncio.to_thread(child.wait)
@@ -305,4 +329,5 @@ class Twin(Fault):
 
 
 def kind_of(message: Message) -> str:
-    return name_of(type(message.record if isinstance(message, Signed) else message))
+    """Return the name by which the `messages` setting selects a message."""
+    return type_tag(type(message.record if isinstance(message, Signed) else message))

@@ -1,4 +1,4 @@
-"""What a run came to: the verdict, the checks, the faults with what was seen of them, and the figures."""
+"""The plan and result of a run, and the files that store them."""
 
 from __future__ import annotations
 
@@ -16,45 +16,51 @@ from replication.errors import OperatorError
 T = TypeVar("T", bound=Struct)
 
 RESULT_FILE: Final = "result.json"
-SHOWN_VIOLATIONS: Final = 20
-"""More of one kind say nothing new."""
+MAX_VIOLATIONS_SHOWN: Final = 20
+"""The maximum number of violations that one check reports in full."""
 
 
-class Verdict(StrEnum):
-    """What a check, a drill, or all drills came to."""
+class Status(StrEnum):
+    """The result of a check, a run or a set of runs."""
 
     PASSED = "passed"
+    """Every fault took effect, and no check detected a violation."""
     FAILED = "failed"
+    """At least one check detected a violation."""
     NOT_RUN = "not run"
+    """No violation was detected, but a fault had no observable effect or a check had no data."""
 
 
 class CheckResult(Struct, frozen=True):
-    """What one check found: the `promise` it belongs to, how much it looked at (`detail`), and first `violations`."""
+    """The result of one check."""
 
     name: str
-    promise: str
-    verdict: Verdict
+    description: str
+    """The property that the check verifies."""
+    status: Status
     detail: str
+    """The amount of data that the check examined, such as "4 exports"."""
     violations: tuple[str, ...] = ()
 
 
 class RunPlan(Struct, frozen=True):
-    """A scenario with everything drawn, so that it can be run again. `bug` is planted in every node (`faults.bugs`)."""
+    """A scenario with its seed and fault schedule, which is everything that `acp-harness replay` needs."""
 
     scenario: FaultScenario
     seed: int
     schedule: tuple[FaultLog, ...]
-    bug: str = ""
+    bug: str | None = None
+    """The name of the seeded bug to plant in every node, or None."""
 
 
 class RunResult(Struct, frozen=True, kw_only=True):
-    """A finished run. `reasons` say why the verdict is not PASSED."""
+    """The result of a finished run. `reasons` explains any status other than PASSED."""
 
     plan: RunPlan
-    verdict: Verdict
+    status: Status
     reasons: tuple[str, ...] = ()
     checks: tuple[CheckResult, ...] = ()
-    figures: dict[str, Any] = {}
+    metrics: dict[str, Any] = {}
     seconds: float = 0.0
 
     @property
@@ -67,73 +73,78 @@ class RunResult(Struct, frozen=True, kw_only=True):
 
 
 COLUMNS: Final = (
-    "verdict", "drill", ">seed", ">faults seen", ">decisions", ">p99 ms", ">view changes", ">recovered ms", ">took",
+    "result", "scenario", ">seed", ">faults observed", ">decisions", ">p99 ms", ">view changes", ">recovery ms",
+    ">time",
 )  # fmt: skip
 
 
-def row_of(result: RunResult) -> tuple[object, ...]:
-    figures = ("decisions", "latency_p99_ms", "view_changes", "first_decision_after_healing_ms")
+def summary_row(result: RunResult) -> tuple[object, ...]:
+    """Return the cells of a run's row in the summary table, in the order of `COLUMNS`."""
+    metrics = ("decisions", "latency_p99_ms", "view_changes", "first_decision_after_healing_ms")
     return (
-        *(result.verdict.value, result.name, result.plan.seed),
+        *(result.status.value, result.name, result.plan.seed),
         f"{sum(log.took_effect for log in result.faults)} of {len(result.faults)}",
-        *(result.figures.get(name) for name in figures),
+        *(result.metrics.get(name) for name in metrics),
         f"{result.seconds:.1f} s",
     )
 
 
-def judge(checks: Sequence[CheckResult], faults: Sequence[FaultLog]) -> tuple[Verdict, list[str]]:
-    """The verdict of a run, and why it is not PASSED.
+def evaluate_run(checks: Sequence[CheckResult], faults: Sequence[FaultLog]) -> tuple[Status, list[str]]:
+    """Return the status of a run, and the reasons for any status other than PASSED.
 
-    A violation counts whatever else was the matter. Without one, a fault that was not there, or a check that
-    saw nothing, means that nothing was shown. Of the drawn faults of one kind, one has to have been there:
-    the draw does not know which voters are down already.
+    Any violation makes the run FAILED. Otherwise, a fault without an effect or a check without data makes it NOT RUN. A
+    random fault may target a node that is already down, so one effective fault of each random kind is enough.
     """
-    failed = [check for check in checks if check.verdict is Verdict.FAILED]
+    failed = [check for check in checks if check.status is Status.FAILED]
     if failed:
-        return Verdict.FAILED, [f"{check.name}: {check.violations[0]}" for check in failed]
-    seen = {log.fault.kind for log in faults if log.took_effect}
+        return Status.FAILED, [f"{check.name}: {check.violations[0]}" for check in failed]
+    effective_kinds = {log.fault.kind for log in faults if log.took_effect}
     reasons = []
     for log in faults:
-        if not log.took_effect and not (log.drawn and log.fault.kind in seen):
-            why = f": {log.problem}" if log.problem else " had no effect that could be seen"
-            reasons.append(f"fault {log.number} ({log.fault.kind}){why}")
-    reasons += [f"nothing to check: {check.name}" for check in checks if check.verdict is Verdict.NOT_RUN]
-    return (Verdict.NOT_RUN if reasons else Verdict.PASSED), reasons
+        if not log.took_effect and not (log.is_random and log.fault.kind in effective_kinds):
+            explanation = f": {log.problem}" if log.problem else " had no observable effect"
+            reasons.append(f"fault {log.number} ({log.fault.kind}){explanation}")
+    reasons += [f"check {check.name} had no data to examine" for check in checks if check.status is Status.NOT_RUN]
+    return (Status.NOT_RUN if reasons else Status.PASSED), reasons
 
 
-def total_verdict(results: Sequence[RunResult]) -> Verdict:
-    """The verdict of several runs: that of the worst."""
-    verdicts = {result.verdict for result in results} or {Verdict.NOT_RUN}
-    return next(verdict for verdict in (Verdict.FAILED, Verdict.NOT_RUN, Verdict.PASSED) if verdict in verdicts)
+def overall_status(results: Sequence[RunResult]) -> Status:
+    """Return the worst status of several runs, or NOT RUN if there are no runs."""
+    statuses = {result.status for result in results} or {Status.NOT_RUN}
+    return next(status for status in (Status.FAILED, Status.NOT_RUN, Status.PASSED) if status in statuses)
 
 
 def write_file(path: Path, value: Struct) -> None:
+    """Write a struct to a file as indented JSON."""
     path.write_bytes(msgspec.json.format(msgspec.json.encode(value)) + b"\n")
 
 
-def read_file(path: Path, kind: type[T], what: str, directory: str) -> T:
-    """Read it again; errors say `what` it should be, and in which `directory`. Raises OperatorError."""
+def read_file(path: Path, kind: type[T], description: str) -> T:
+    """Read a JSON file from a run directory, raising OperatorError if it is missing or is not a valid `description`."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except OSError as error:
-        raise OperatorError(f"{path} cannot be read: {error.strerror}. Give the directory of {directory}.") from error
+        raise OperatorError(
+            f"Cannot read the {description} {path}: {error.strerror}. Specify the directory of a finished run."
+        ) from error
     except msgspec.DecodeError as error:
-        raise OperatorError(f"{path} is not {what}: {error}") from error
+        raise OperatorError(f"{path} is not a valid {description}: {error}") from error
 
 
 def read_result(directory: Path) -> RunResult:
-    """The result in a run's directory. Raises OperatorError if there is none that can be read."""
-    return read_file(directory / RESULT_FILE, RunResult, "the result of a run", "a run that has finished")
+    """Read the result from a run directory, raising OperatorError if it is missing or invalid."""
+    return read_file(directory / RESULT_FILE, RunResult, "run result")
 
 
 def write_lines(path: Path, items: Iterable[Struct]) -> None:
+    """Write structs to a file as JSON lines."""
     path.write_bytes(b"".join(msgspec.json.encode(item) + b"\n" for item in items))
 
 
 def read_lines(path: Path, kind: type[T]) -> list[T]:
-    """Read them again; none of a file that is not there. Raises OperatorError."""
+    """Read a file of JSON lines. A missing file gives an empty list, and an invalid file raises OperatorError."""
     try:
         lines = path.read_bytes().splitlines() if path.exists() else []
         return [msgspec.json.decode(line, type=kind) for line in lines]
     except (OSError, msgspec.DecodeError) as error:
-        raise OperatorError(f"{path} is not of a run: {error}") from error
+        raise OperatorError(f"Cannot read the run data in {path}: {error}") from error

@@ -1,4 +1,4 @@
-"""Faults of processes: killed, stopped, started twice, short of files or memory."""
+"""Process faults: kill, pause or restart a node, start a duplicate process, or limit a node's files or memory."""
 
 from __future__ import annotations
 
@@ -9,228 +9,249 @@ import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable
+from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, ClassVar, Final, Literal
+from typing import Annotated, ClassVar, Final
 
 from msgspec import Meta
 
-from acp_harness.faults.fault import Fault, NotPossibleError, Seconds
+from acp_harness.faults.errors import InjectionError
+from acp_harness.faults.fault import Fault
 from acp_harness.faults.nodes import Claim, Exit, NodeUnderTest
+from acp_harness.faults.settings import Seconds
 from replication.admin.local_cluster import ACP
 from replication.api.messages import ClusterStatus
-from replication.client import AsyncClient, RemoteError
+from replication.client import AsyncClient
+from replication.errors import RemoteError
+from replication.node.directory import NodeDirectoryInUseError
 
-UP_SECONDS: Final = 30.0
-"""How long a process may take from its start to its first answer, or to find out that it must not run."""
+STARTUP_SECONDS: Final = 30.0
+"""The time that a starting node has to respond to a request, or to refuse to run."""
 
-END_SECONDS: Final = 15.0
-"""How long a node that has to stop may take to end its calls and close its files."""
+SHUTDOWN_SECONDS: Final = 15.0
+"""The time that a stopping node has to finish its calls and close its files."""
 
 OPERATOR_EXIT: Final = 8
-"""The exit code of `acp` for what an approver has to put right."""
+"""The exit code of `acp` for a problem that the operator must fix."""
 
 
-State = Literal["up", "ended", "taken", "late"]
-"""What has come of a start; another fault may have taken the node down or stopped it."""
+class StartupResult(StrEnum):
+    """The result of waiting for a node to start."""
+
+    UP = "up"
+    EXITED = "exited"
+    PREEMPTED = "preempted"
+    """Another fault stopped or paused the node first."""
+    TIMED_OUT = "timed out"
 
 
 class ProcessFault(Fault):
-    """A fault that may take nodes down, and brings them up again."""
+    """The base class of faults that can stop a node, and that restart the node when they are healed."""
 
-    def ended(self, node: NodeUnderTest) -> Exit | None:
-        """How the process has ended since the fault came, if it has."""
-        node.notice_end()
-        return node.exits[-1] if len(node.exits) > self.exits[node.voter] else None
+    def exit_since_injection(self, node: NodeUnderTest) -> Exit | None:
+        """Return the node's latest exit since this fault was injected, or None if the node has not exited."""
+        node.poll_exit()
+        return node.exits[-1] if len(node.exits) > self.exit_counts[node.voter] else None
 
-    async def take_down(self, node: NodeUnderTest, number: signal.Signals = signal.SIGKILL) -> None:
-        """End the process. One that is asked to stop has to end with 0."""
-        ended = await node.hold(self.who, number)
+    async def take_down(self, node: NodeUnderTest, signal_number: signal.Signals = signal.SIGKILL) -> None:
+        """Stop the node with a signal and keep it down. An unclean exit after SIGTERM is a violation."""
+        ended = await node.keep_down(self.fault_id, signal_number)
         if ended is not None:
-            self.effect(f"{node.voter}: ended ({ended.how})")
-            if number is signal.SIGTERM and not ended.is_orderly:
-                self.violation(f"{node.voter} ended with {ended.how} after SIGTERM, not with 0")
+            self.record_effect(f"{node.voter}: exited ({ended.cause})")
+            if signal_number is signal.SIGTERM and not ended.is_clean:
+                self.record_violation(f"{node.voter} exited with {ended.cause} after SIGTERM; expected exit code 0")
 
-    async def wait_up(self, node: NodeUnderTest, is_well: Callable[[ClusterStatus], bool] = bool) -> State:
-        """Wait until a node that was started answers, and is well."""
-        give_up = time.monotonic() + UP_SECONDS * self.site.pace
-        while time.monotonic() < give_up:
-            node.notice_end()
+    async def wait_for_startup(
+        self, node: NodeUnderTest, is_ready: Callable[[ClusterStatus], bool] = bool
+    ) -> StartupResult:
+        """Wait until a started node responds with a status that satisfies `is_ready`."""
+        deadline = time.monotonic() + STARTUP_SECONDS * self.cluster.slowdown
+        while time.monotonic() < deadline:
+            node.poll_exit()
             if node.is_claimed(Claim.DOWN, Claim.PAUSED):
-                return "taken"
+                return StartupResult.PREEMPTED
             if node.pid is None:
-                return "ended"
-            if (status := await self.site.look(node.voter)) and is_well(status):
-                return "up"
+                return StartupResult.EXITED
+            if (status := await self.cluster.node_status(node.voter)) and is_ready(status):
+                return StartupResult.UP
             await asyncio.sleep(0.05)
-        return "late"
+        return StartupResult.TIMED_OUT
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        """Let the node start again, and wait until it answers. One that does not come up is a violation."""
-        node.release(self.who)
-        state = await self.wait_up(node)
-        if state == "up":
-            self.effect(f"{node.voter}: answers again after its start")
-        elif state == "late":
-            self.violation(f"{node.voter} does not answer, long after its start")
-        elif state == "ended" and not node.is_claimed(Claim.MAY_END):
-            self.violation(f"{node.voter} did not come up again: {node.exits[-1]}")
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        """Restart the node and wait until it responds. A node that fails to start is a violation."""
+        node.release(self.fault_id)
+        state = await self.wait_for_startup(node)
+        if state is StartupResult.UP:
+            self.record_effect(f"{node.voter}: restarted and responding")
+        elif state is StartupResult.TIMED_OUT:
+            self.record_violation(f"{node.voter} did not respond within the startup timeout after its restart")
+        elif state is StartupResult.EXITED and not node.is_claimed(Claim.MAY_EXIT):
+            self.record_violation(f"{node.voter} failed to restart: {node.exits[-1]}")
 
 
 class Kill(ProcessFault):
-    """SIGKILL; started again at the end."""
+    """Kills the node with SIGKILL, and restarts it when the fault is healed."""
 
     @property
     def is_complete(self) -> bool:
-        return True  # what it does, it does at its beginning
+        return True  # The whole effect occurs at injection.
 
-    async def strike(self, node: NodeUnderTest) -> None:
+    async def inject_node(self, node: NodeUnderTest) -> None:
         await self.take_down(node)
 
 
 class Terminate(Kill):
-    """SIGTERM, as in an upgrade; started again at the end."""
+    """Stops the node with SIGTERM, and restarts it when the fault is healed. The node must exit with code 0."""
 
-    async def strike(self, node: NodeUnderTest) -> None:
+    async def inject_node(self, node: NodeUnderTest) -> None:
         await self.take_down(node, signal.SIGTERM)
 
 
 class RollingRestart(ProcessFault):
-    """One node after another is stopped with SIGTERM and started again, each when the one before is back."""
+    """Stops the target nodes with SIGTERM and restarts them, one node at a time, as in an upgrade."""
 
     target: str | tuple[str, ...] = "all"
-    instant = True
+    is_instantaneous = True
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         for node in self.nodes:
             await self.take_down(node, signal.SIGTERM)
-            await self.heal(node)
+            await self.heal_node(node)
 
 
 class Pause(Fault):
-    """SIGSTOP, and SIGCONT at the end: the process comes back and believes that no time has passed."""
+    """Freezes the node with SIGSTOP, and resumes it with SIGCONT when the fault is healed."""
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        node.pause(self.who)
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        node.pause(self.fault_id)
 
-    async def look(self, node: NodeUnderTest) -> None:
+    async def observe_node(self, node: NodeUnderTest) -> None:
         if node.state_letter() == "T":
-            self.effect(f"{node.voter}: stopped, as /proc says")
+            self.record_effect(f"{node.voter}: paused (process state T)")
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        node.release(self.who)
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        node.release(self.fault_id)
 
 
 class CrashLoop(ProcessFault):
-    """SIGKILL again and again, each time a moment after the start."""
+    """Repeatedly kills the node with SIGKILL shortly after each restart."""
 
-    lives_seconds: Seconds = 0.8
+    uptime_seconds: Seconds = 0.8
+    """The average time between a restart and the next kill, in seconds. Each uptime varies by up to 50%."""
 
-    async def strike(self, node: NodeUnderTest) -> None:
+    async def inject_node(self, node: NodeUnderTest) -> None:
         await self.take_down(node)
 
-    async def go_on(self) -> None:
+    async def repeat(self) -> None:
         for crash in range(1, sys.maxsize):
             for node in self.nodes:
-                node.release(self.who)
-            await asyncio.sleep(self.lives_seconds * self.draw.uniform(0.5, 1.5))
-            await asyncio.gather(*(node.hold(self.who) for node in self.nodes))
-            self.effect(f"crash {crash} of {', '.join(self.log.voters)}")
+                node.release(self.fault_id)
+            await asyncio.sleep(self.uptime_seconds * self.rng.uniform(0.5, 1.5))
+            await asyncio.gather(*(node.keep_down(self.fault_id) for node in self.nodes))
+            self.record_effect(f"crash {crash} of {', '.join(self.log.voters)}")
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        await node.hold(self.who)  # it may have been on its way down
-        await super().heal(node)
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        await node.keep_down(self.fault_id)  # The last kill may still be in progress.
+        await super().heal_node(node)
 
 
-class StartTwice(Fault):
-    """A second process on the node directory of a running node; it must refuse to run, and the first one must not notice."""
+class DuplicateProcess(Fault):
+    """Starts a second process on a running node's directory. The second process must refuse to run.
 
-    instant = True
+    The original process must keep running.
+    """
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        first = node.pid
-        if first is None:
-            raise NotPossibleError(f"{node.voter} does not run")
-        second = await run_to_its_end(node)
-        self.effect(f"{node.voter}: a second process was started, and ended ({second})")
-        if second.code != OPERATOR_EXIT or "in use" not in second.words:
-            self.violation(
-                f"{node.voter}: a second process on its node directory ended with {second.how}: {second.words}"
+    is_instantaneous = True
+
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        original_pid = node.pid
+        if original_pid is None:
+            raise InjectionError(f"{node.voter} is not running, so the {self.kind} fault cannot be injected")
+        duplicate = await run_until_exit(node)
+        self.record_effect(f"{node.voter}: a duplicate process exited ({duplicate})")
+        if duplicate.code != OPERATOR_EXIT or NodeDirectoryInUseError.reason not in duplicate.output:
+            self.record_violation(
+                f"{node.voter}: a duplicate process must report that the directory is in use, but exited with "
+                f"{duplicate.cause}: {duplicate.output}"
             )
-        if node.pid != first:
-            self.violation(f"{node.voter}: the first process ended when a second one was started")
+        if node.pid != original_pid:
+            self.record_violation(f"{node.voter}: the original process exited when a duplicate process started")
 
 
 class LimitFault(ProcessFault):
-    """A limit of the kernel, lowered for a running process. It may end because of it, and comes back."""
+    """The base class of faults that lower a resource limit of a running node, which may make the node exit."""
 
     limit: ClassVar[int]
 
     def allowed(self, node: NodeUnderTest) -> int:
-        """How much it may use from now on."""
+        """Return the new soft limit for the node's process."""
         raise NotImplementedError
 
-    async def strike(self, node: NodeUnderTest) -> None:
+    async def inject_node(self, node: NodeUnderTest) -> None:
         if node.pid is None:
-            raise NotPossibleError(f"{node.voter} does not run")
-        node.allow_end(self.who)
+            raise InjectionError(f"{node.voter} is not running, so the {self.kind} fault cannot be injected")
+        node.allow_exit(self.fault_id)
         _, hard = resource.prlimit(node.pid, self.limit)
         resource.prlimit(node.pid, self.limit, (self.allowed(node), hard))
 
-    async def look(self, node: NodeUnderTest) -> None:
-        if ended := self.ended(node):
-            self.effect(f"{node.voter}: ended because of it ({ended})")
+    async def observe_node(self, node: NodeUnderTest) -> None:
+        if ended := self.exit_since_injection(node):
+            self.record_effect(f"{node.voter}: exited under the resource limit ({ended})")
 
-    async def heal(self, node: NodeUnderTest) -> None:
+    async def heal_node(self, node: NodeUnderTest) -> None:
         if node.pid is not None:
             _, hard = resource.prlimit(node.pid, self.limit)
             resource.prlimit(node.pid, self.limit, (hard, hard))
         if node.is_stopping:
-            await node.wait_gone(END_SECONDS * self.site.pace)  # it takes a moment to end its calls
-        await self.look(node)
-        await super().heal(node)
+            # The node needs time to finish its calls.
+            await node.wait_for_exit(SHUTDOWN_SECONDS * self.cluster.slowdown)
+        await self.observe_node(node)
+        await super().heal_node(node)
 
 
-class FewFiles(LimitFault):
-    """No more files and connections can be opened; a node may stop, and must not misbehave."""
+class FileLimit(LimitFault):
+    """Lowers the node's open-file limit so that it cannot open files or accept connections. The node may exit."""
 
     limit = resource.RLIMIT_NOFILE
     spare_files: Annotated[int, Meta(ge=0, le=1024)] = 0
+    """The number of additional file descriptors that the node may still open."""
 
     def allowed(self, node: NodeUnderTest) -> int:
-        # The limit is on the number of a descriptor, and gaps are filled first.
+        # The limit applies to descriptor numbers, and the kernel reuses unused lower numbers first.
         return max(int(item.name) for item in Path(f"/proc/{node.pid}/fd").iterdir()) + 1 + self.spare_files
 
-    async def look(self, node: NodeUnderTest) -> None:
-        await super().look(node)
-        # A connection of its own: those that are open go on.
-        async with AsyncClient(self.site.observer.handle.only(node.voter), rounds=1) as client:
+    async def observe_node(self, node: NodeUnderTest) -> None:
+        await super().observe_node(node)
+        # Use a new connection, because existing connections keep working.
+        async with AsyncClient(self.cluster.observer.config.only(node.voter), rounds=1) as client:
             try:
-                await client.status(timeout_seconds=self.site.patience)
+                await client.status(timeout_seconds=self.cluster.status_timeout_seconds)
             except RemoteError:
-                self.effect(f"{node.voter}: accepts no new connection")
+                self.record_effect(f"{node.voter}: does not accept new connections")
 
 
-class LittleMemory(LimitFault):
-    """The address space may not grow any more; a node may die of it, and comes back at the end."""
+class MemoryLimit(LimitFault):
+    """Limits the node's address space to about its current size. The node may exit."""
 
     limit = resource.RLIMIT_AS
     spare_mib: Annotated[int, Meta(ge=0, le=4096)] = 1
+    """The amount by which the address space may still grow, in MiB."""
 
     def allowed(self, node: NodeUnderTest) -> int:
         used = int(Path(f"/proc/{node.pid}/statm").read_text(encoding="ascii").split()[0]) * resource.getpagesize()
         return used + self.spare_mib * 1024 * 1024
 
 
-async def run_to_its_end(node: NodeUnderTest) -> Exit:
-    """Run a second process on the node directory of a node, as an operator would, until it refuses; else it is killed."""
+async def run_until_exit(node: NodeUnderTest) -> Exit:
+    """Run `acp node run` on the node's directory and return its exit, killing the process after the startup timeout."""
     command = [*ACP, "node", "run", "--node-dir", str(node.node_dir.path)]
     child = await asyncio.create_subprocess_exec(
         *command, stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, start_new_session=True, env=node.env
     )
     try:
-        async with asyncio.timeout(UP_SECONDS * node.pace):
-            _, words = await child.communicate()
-        return Exit(child.returncode, words.decode(errors="replace").strip())
+        async with asyncio.timeout(STARTUP_SECONDS * node.slowdown):
+            _, stderr = await child.communicate()
+        return Exit(child.returncode, stderr.decode(errors="replace").strip())
     except TimeoutError:
         return Exit(None, "")
     finally:

@@ -1,16 +1,15 @@
-"""TCP proxies that make the connections between nodes as bad as a network can be, and the shapes that networks break
-into.
+"""TCP proxies that impair the links between nodes, and the topologies of network partitions.
 
-Node A reaches B through the proxy of the link A -> B, because A's configuration says so (`[peers]`). All that
-A sends to B travels on connections that A opened, so a link cut is A unheard by B; B is still heard by A.
+Node A reaches node B through the proxy for the link A -> B, which is set in the `[peers]` table of A's configuration. A
+sends to B only on connections that A opened, so cutting that link stops A's messages to B but not B's messages to A.
 
-It sees opaque bytes only: TLS is end to end. Whatever it does is what TCP under a bad network does to its
-users: bytes come late, slowly, in bursts, or not at all, and connections break or hang; nothing is ever
-changed, lost in the middle, or put in another order, since that would only test TLS.
+TLS is end to end, so a proxy sees only opaque bytes. It reproduces what applications see of TCP on a bad network: bytes
+arrive late, slowly, in bursts or never, and connections reset or hang. It never modifies, omits or reorders bytes
+within a stream, because that would only test TLS.
 
-A connection runs from the node that dialled (the source) to the one that listens (the target); *forward* is
-what the source sends. Each direction is a pump: a reader that takes in bytes up to a bound, and a writer that
-lets them go when their time has come.
+A connection runs from the source, which dialed, to the target, which listens. The forward direction is from source to
+target. Each direction is a pump: a reader that buffers chunks up to a limit, and a writer that delivers each chunk when
+it is due.
 """
 
 from __future__ import annotations
@@ -29,28 +28,34 @@ from typing import Final, Self
 from replication._util.addresses import split_address
 
 CHUNK_BYTES: Final = 64 * 1024
-HELD_BYTES: Final = 256 * 1024
-"""How much a stalled direction takes in before the sender feels it: about what socket buffers hold."""
+STALL_BUFFER_BYTES: Final = 256 * 1024
+"""The amount that a stalled direction buffers before the sender blocks, similar to the size of socket buffers."""
 
-CLOG_BYTES: Final = 32 * 1024 * 1024
-"""How much a clogged direction takes in, to let it go in one burst."""
+CLOG_BUFFER_BYTES: Final = 32 * 1024 * 1024
+"""The amount that a clogged direction buffers for delivery in one burst."""
 
 CLIENTS: Final = "clients"
-"""Where the links begin by which clients reach the voters."""
+"""The source name of the links from the workload's clients to the nodes."""
 
 CONNECT_SECONDS: Final = 2.0
 _LINGER_NONE: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER with zero seconds: closing sends RST."""
+"""The SO_LINGER value with a zero timeout, which makes `close` send a TCP reset."""
 
 
 @dataclass(frozen=True, slots=True)
 class Impairment:
-    """What is wrong with a link. Everything at its default: nothing.
+    """The degradation of a proxied link. The default values describe a healthy link.
 
-    `stall_forward`, `stall_backward`: bytes of this direction wait until it is over. `refuse`: connections are reset,
-    open ones and new ones. `delay_ms` with up to `jitter_ms` more, for each chunk, never overtaking another.
-    `bytes_per_second`: 0 for no limit. `loss_share`: the share of chunks that wait `loss_pause_ms` longer, as lost
-    packets do. `clog`: a stalled direction takes in whatever comes, so that it leaves as one burst.
+    Attributes:
+        stall_forward: Whether bytes from the source are held back.
+        stall_backward: Whether bytes from the target are held back.
+        refuse: Whether existing and new connections are reset.
+        delay_ms: The fixed delay of each chunk.
+        jitter_ms: The maximum additional random delay of each chunk. Chunks are never reordered.
+        bytes_per_second: The bandwidth limit, or 0 for no limit.
+        loss_fraction: The fraction of chunks that are treated as lost and retransmitted.
+        retransmit_ms: The additional delay of a lost chunk.
+        clog: Whether a stalled direction buffers up to `CLOG_BUFFER_BYTES` for delivery in one burst.
     """
 
     stall_forward: bool = False
@@ -59,13 +64,13 @@ class Impairment:
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
     bytes_per_second: float = 0.0
-    loss_share: float = 0.0
-    loss_pause_ms: float = 0.0
+    loss_fraction: float = 0.0
+    retransmit_ms: float = 0.0
     clog: bool = False
 
 
 def combine(impairments: Iterable[Impairment]) -> Impairment:
-    """All of them at once: delays add up, of bandwidths the narrowest counts, and of all else the worst."""
+    """Combine impairments by summing the delays, taking the lowest bandwidth, and taking the worst of other values."""
     items = [asdict(item) for item in impairments] or [asdict(Impairment())]
     worst = {name: max(item[name] for item in items) for name in items[0]}
     delays = {name: sum(item[name] for item in items) for name in ("delay_ms", "jitter_ms")}
@@ -75,22 +80,24 @@ def combine(impairments: Iterable[Impairment]) -> Impairment:
 
 @dataclass(slots=True, eq=False)
 class _Pump:
-    """One direction of one connection: chunks, and when each may leave; None is its end."""
+    """One direction of a proxied connection. Its queue has (due time, chunk) pairs, and None at the end."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     forward: bool
     queue: asyncio.Queue[tuple[float, bytes] | None] = field(default_factory=asyncio.Queue)
     waiting_bytes: int = 0
-    is_forgotten: bool = False
-    line_free: float = 0.0
+    is_stale: bool = False
+    link_free_at: float = 0.0
     last_due: float = 0.0
     has_room: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class LinkProxy:
-    """The directed link from `source` to `target`, listening on `port` of loopback once it is started. `counts` has its
-    connections and bytes, and what the impairments did to them.
+    """A TCP proxy for the directed link from `source` to `target`.
+
+    After `start`, the proxy listens on the loopback `port`. `counts` has counters for connections, bytes and the
+    effects of impairments.
     """
 
     def __init__(self, source: str, target: str, upstream: tuple[str, int], seed: int = 0) -> None:
@@ -98,8 +105,8 @@ class LinkProxy:
         self.port = 0
         self.counts: Counter[str] = Counter()
         self.state = Impairment()
-        self._imposed: dict[str, Impairment] = {}
-        self._draw = random.Random(f"{seed} {source} {target}")
+        self._impairments: dict[str, Impairment] = {}
+        self._rng = random.Random(f"{seed} {source} {target}")
         self._server: asyncio.Server | None = None
         self._open: set[asyncio.Task[None]] = set()
         self._pumps: set[_Pump] = set()
@@ -120,34 +127,33 @@ class LinkProxy:
 
     @property
     def waiting_bytes(self) -> int:
-        """How many bytes are held back or under way now."""
+        """The number of bytes that the proxy has read but not yet delivered."""
         return sum(pump.waiting_bytes for pump in self._pumps)
 
-    def impose(self, key: str, impairment: Impairment) -> None:
-        """Make the link worse, in the name of `key`; a second time replaces the first."""
-        self._imposed[key] = impairment
+    def impair(self, key: str, impairment: Impairment) -> None:
+        """Apply an impairment, replacing any earlier impairment with the same key."""
+        self._impairments[key] = impairment
         self._update()
 
-    def lift(self, key: str) -> None:
-        if self._imposed.pop(key, None) is not None:
+    def restore(self, key: str) -> None:
+        """Remove the impairment with the given key, if there is any."""
+        if self._impairments.pop(key, None) is not None:
             self._update()
 
     def reset(self) -> None:
-        """Break all open connections with RST, as a failed router does."""
+        """Abort all open connections with a TCP reset."""
         self.counts["broken"] += len(self._open)
         for task in self._open:
             task.cancel()
 
-    def forget(self) -> None:
-        """Have all open connections lead nowhere from now on, as a firewall does that was restarted: nobody is told,
-        and new ones work.
-        """
+    def make_stale(self) -> None:
+        """Silently discard all further traffic on the open connections. New connections are unaffected."""
         self.counts["forgotten"] += len(self._open)
         for pump in self._pumps:
-            pump.is_forgotten = True
+            pump.is_stale = True
 
     def _update(self) -> None:
-        self.state = combine(self._imposed.values())
+        self.state = combine(self._impairments.values())
         if self.state.refuse:
             self.reset()
         for forward, stalls in ((True, self.state.stall_forward), (False, self.state.stall_backward)):
@@ -156,10 +162,10 @@ class LinkProxy:
             else:
                 self._flows[forward].set()
         for pump in self._pumps:
-            pump.has_room.set()  # there may be more of it now
+            pump.has_room.set()  # The buffer limit may have increased.
 
-    async def _flowing(self) -> None:
-        """Wait until both directions flow: news of a break would not come through either."""
+    async def _wait_until_unstalled(self) -> None:
+        """Wait until neither direction is stalled, because a stalled link would not deliver a reset either."""
         for flow in self._flows.values():
             await flow.wait()
 
@@ -174,7 +180,7 @@ class LinkProxy:
         try:
             await self._connect(reader, writer)
         except asyncio.CancelledError:
-            pass  # reset or stopped; the connection is broken below
+            pass  # The proxy was reset or stopped. The connection is aborted below.
         finally:
             self._open.discard(task)
             _abort(writer)
@@ -185,18 +191,20 @@ class LinkProxy:
                 far_reader, far_writer = await asyncio.open_connection(*self.upstream, limit=CHUNK_BYTES)
         except (OSError, TimeoutError):
             self.counts["unreachable"] += 1
-            await self._flowing()
+            await self._wait_until_unstalled()
             return
         pumps = (_Pump(reader, far_writer, True), _Pump(far_reader, writer, False))
         self._pumps.update(pumps)
-        tasks = [asyncio.ensure_future(work(pump)) for pump in pumps for work in (self._take_in, self._let_go)]
+        tasks = [
+            asyncio.ensure_future(work(pump)) for pump in pumps for work in (self._read_chunks, self._write_chunks)
+        ]
         try:
-            # One direction may end before the other, but a broken one takes the whole connection along.
+            # One direction may close before the other, but an error in either direction ends the connection.
             await asyncio.gather(*tasks)
         except OSError:
-            await self._flowing()
-            if pumps[0].is_forgotten:
-                await asyncio.Event().wait()  # the other end has to notice by itself
+            await self._wait_until_unstalled()
+            if pumps[0].is_stale:
+                await asyncio.Event().wait()  # The remaining endpoint must detect the dead connection itself.
         finally:
             for task in tasks:
                 task.cancel()
@@ -204,36 +212,36 @@ class LinkProxy:
             self._pumps.difference_update(pumps)
             _abort(far_writer)
 
-    async def _take_in(self, pump: _Pump) -> None:
-        """Read, and say when each chunk may go on."""
+    async def _read_chunks(self, pump: _Pump) -> None:
+        """Read chunks and queue each with its due time, pausing while the buffer is full."""
         while chunk := await pump.reader.read(CHUNK_BYTES):
             pump.queue.put_nowait((self._due(pump, len(chunk), asyncio.get_running_loop().time()), chunk))
             pump.waiting_bytes += len(chunk)
-            while pump.waiting_bytes >= (CLOG_BYTES if self.state.clog else HELD_BYTES):
+            while pump.waiting_bytes >= (CLOG_BUFFER_BYTES if self.state.clog else STALL_BUFFER_BYTES):
                 pump.has_room.clear()
                 await pump.has_room.wait()
         pump.queue.put_nowait(None)
 
     def _due(self, pump: _Pump, size: int, now: float) -> float:
-        """When a chunk that came `now` may leave: after the line has carried it, and not before an earlier one."""
+        """Return the delivery time of a chunk that arrived at `now`, which is never before that of an earlier chunk."""
         state = self.state
-        pump.line_free = max(now, pump.line_free)
+        pump.link_free_at = max(now, pump.link_free_at)
         due = now
         if state.bytes_per_second:
-            pump.line_free += size / state.bytes_per_second
-            due = pump.line_free
+            pump.link_free_at += size / state.bytes_per_second
+            due = pump.link_free_at
         if state.delay_ms or state.jitter_ms:
-            due += (state.delay_ms + self._draw.uniform(0, state.jitter_ms)) / 1000
-        if state.loss_share and self._draw.random() < state.loss_share:
-            due += state.loss_pause_ms / 1000
+            due += (state.delay_ms + self._rng.uniform(0, state.jitter_ms)) / 1000
+        if state.loss_fraction and self._rng.random() < state.loss_fraction:
+            due += state.retransmit_ms / 1000
             self.counts["lost chunks"] += 1
         if due > now:
             self.counts["late chunks"] += 1
         pump.last_due = max(pump.last_due, due)
         return pump.last_due
 
-    async def _let_go(self, pump: _Pump) -> None:
-        """Write each chunk when its time has come and the direction is not stalled."""
+    async def _write_chunks(self, pump: _Pump) -> None:
+        """Deliver each queued chunk once it is due and its direction is not stalled."""
         while (item := await pump.queue.get()) is not None:
             due, chunk = item
             await asyncio.sleep(due - asyncio.get_running_loop().time())
@@ -242,19 +250,19 @@ class LinkProxy:
                 await self._flows[pump.forward].wait()
             pump.waiting_bytes -= len(chunk)
             pump.has_room.set()
-            if pump.is_forgotten:
+            if pump.is_stale:
                 self.counts["swallowed bytes"] += len(chunk)
                 continue
             pump.writer.write(chunk)
             self.counts["bytes"] += len(chunk)
             await pump.writer.drain()
-        if not pump.is_forgotten:
+        if not pump.is_stale:
             with contextlib.suppress(OSError):
                 pump.writer.write_eof()
 
 
 def _abort(writer: asyncio.StreamWriter) -> None:
-    """Break the connection at once. The other end sees a reset, if it has not ended it before."""
+    """Close a connection immediately with a TCP reset."""
     with contextlib.suppress(OSError):
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NONE)
     writer.transport.abort()
@@ -263,12 +271,15 @@ def _abort(writer: asyncio.StreamWriter) -> None:
 # ----------------------------------------------------------------------------------------------- all links of a cluster
 
 Pair = tuple[str, str]
-"""A directed link: source, target."""
+"""A directed link, as (source, target)."""
 
 
 class Links:
-    """The proxies between all voters, and from clients to each, while it is entered: on loopback, on ports that the
-    system chooses. `addresses` are where the voters really listen, ``host:port`` by id.
+    """An async context manager that runs a proxy between each pair of nodes, and from the clients to each node.
+
+    Args:
+        addresses: The real `host:port` of each node, by voter ID.
+        seed: The seed for random delays and losses.
     """
 
     def __init__(self, addresses: Mapping[str, str], seed: int) -> None:
@@ -286,64 +297,73 @@ class Links:
         await asyncio.gather(*(proxy.stop() for proxy in self.proxies.values()))
 
     def peers_of(self, voter: str) -> dict[str, str]:
-        """Where a voter finds the others: `[peers]` in its configuration. Where clients do, for `CLIENTS`."""
+        """Return the proxy addresses through which a voter, or `CLIENTS`, reaches the other nodes."""
         return {
             target: f"127.0.0.1:{proxy.port}" for (source, target), proxy in self.proxies.items() if source == voter
         }
 
-    def impose(self, key: str, pairs: Iterable[Pair], impairment: Impairment) -> None:
+    def impair(self, key: str, pairs: Iterable[Pair], impairment: Impairment) -> None:
+        """Apply an impairment to the given links under `key`."""
         for pair in pairs:
-            self.proxies[pair].impose(key, impairment)
+            self.proxies[pair].impair(key, impairment)
 
-    def lift(self, key: str) -> None:
+    def restore(self, key: str) -> None:
+        """Remove the impairment with the given key from all links."""
         for proxy in self.proxies.values():
-            proxy.lift(key)
+            proxy.restore(key)
 
     def reset(self, pairs: Iterable[Pair]) -> None:
+        """Abort all open connections on the given links."""
         for pair in pairs:
             self.proxies[pair].reset()
 
-    def forget(self, pairs: Iterable[Pair]) -> None:
+    def make_stale(self, pairs: Iterable[Pair]) -> None:
+        """Silently discard all further traffic on the open connections of the given links."""
         for pair in pairs:
-            self.proxies[pair].forget()
+            self.proxies[pair].make_stale()
 
     def counts(self, pairs: Iterable[Pair]) -> Counter[str]:
+        """Return the sum of the given links' counters."""
         return sum((self.proxies[pair].counts for pair in pairs), Counter())
 
 
-def links_of(voters: Sequence[str], hit: Sequence[str], direction: str) -> list[Pair]:
-    """The links between the voters `hit` and everybody: "outgoing", "incoming" or "both"."""
+def links_touching(voters: Sequence[str], selected: Sequence[str], direction: str) -> list[Pair]:
+    """Return the "outgoing" or "incoming" links of the selected voters, or "both"."""
     return [
         (source, target)
         for source, target in permutations(voters, 2)
-        if (source in hit and direction != "incoming") or (target in hit and direction != "outgoing")
+        if (source in selected and direction != "incoming") or (target in selected and direction != "outgoing")
     ]
 
 
-def shape_cuts(shape: str, voters: Sequence[str], hit: Sequence[str], draw: random.Random) -> list[Pair]:
-    """The directed links that are cut when the network has this shape.
+def partition_links(shape: str, voters: Sequence[str], selected: Sequence[str], rng: random.Random) -> list[Pair]:
+    """Return the directed links to cut for a partition of the given shape.
 
-    * isolate: the voters `hit` from all others (those are still together).
-    * halves: two sides as equal as can be, drawn; of an odd number, the smaller side has the first voter
-      `hit`.
-    * ring: everybody hears only its two neighbors, in an order that is drawn.
-    * bridge: two sides that only the first voter `hit` can speak to.
-    * chain: as ring, but open, so that news must travel from end to end.
+    * isolate: The selected voters are separated from all other voters.
+    * halves: The voters form two random halves. The first half, which is never the larger, is filled with selected
+      voters first.
+    * bridge: The other voters form two groups, which are connected only through the first selected voter.
+    * ring: Each voter reaches only its two neighbors in a random cyclic order.
+    * chain: Like ring, but the first and last voters are not connected.
     """
     order = list(voters)
-    draw.shuffle(order)
+    rng.shuffle(order)
     if shape == "isolate":
-        return _between(hit, [voter for voter in voters if voter not in hit])
+        return _between(selected, [voter for voter in voters if voter not in selected])
     if shape == "halves":
-        order.sort(key=lambda voter: voter not in hit)
+        order.sort(key=lambda voter: voter not in selected)
         return _between(order[: len(order) // 2], order[len(order) // 2 :])
     if shape == "bridge":
-        rest = [voter for voter in order if voter != hit[0]]
+        rest = [voter for voter in order if voter != selected[0]]
         return _between(rest[: len(rest) // 2], rest[len(rest) // 2 :])
-    near = set(pairwise([*order, order[0]] if shape == "ring" else order))
-    return [(one, other) for one, other in permutations(voters, 2) if not {(one, other), (other, one)} & near]
+    neighbors = set(pairwise([*order, order[0]] if shape == "ring" else order))
+    return [
+        (source, target)
+        for source, target in permutations(voters, 2)
+        if not {(source, target), (target, source)} & neighbors
+    ]
 
 
 def _between(side: Sequence[str], other: Sequence[str]) -> list[Pair]:
-    """All links from one side to another, and back."""
-    return [pair for one, two in product(side, other) for pair in ((one, two), (two, one))]
+    """Return all links between two groups of voters, in both directions."""
+    return [pair for left, right in product(side, other) for pair in ((left, right), (right, left))]

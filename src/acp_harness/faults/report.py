@@ -1,4 +1,4 @@
-"""The report as one HTML page that needs nothing else: no scripts, no fonts, no images from anywhere."""
+"""The HTML report of fault scenario runs: a single file without scripts or external resources."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from acp_harness.faults.cluster import Sample
-from acp_harness.faults.outcome import COLUMNS, CheckResult, RunResult, Verdict, read_lines, read_result, row_of
+from acp_harness.faults.outcome import COLUMNS, CheckResult, RunResult, Status, read_lines, read_result, summary_row
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.ui.html import Markup, document, join, milliseconds, save, text, verdict
@@ -25,18 +25,18 @@ BAND: Final = 90
 GAP: Final = 26
 BIN_MS: Final = 250
 LOWEST_MS: Final = 1.0
-"""The latency at the bottom of the logarithmic scale."""
+"""The latency at the bottom of the report's logarithmic latency scale."""
 
 TIME_STEPS: Final = (1, 2, 5, 10, 20, 60, 120, 600, 3600, 7200, 86400)
-MOST_TICKS: Final = 12
+MAX_TICKS: Final = 12
 
 NODE_COLORS: Final = 8
-"""How many colors of the style sheet tell nodes apart; more nodes share them."""
+"""The number of node colors in the style sheet. Larger clusters reuse the colors."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunView:
-    """Everything of one run that the page shows."""
+    """The data of one run that the report displays."""
 
     result: RunResult
     operations: Sequence[Operation] = ()
@@ -44,9 +44,10 @@ class RunView:
 
 
 def load_run(directory: Path) -> RunView:
-    """A run from its directory. What a run that never started does not have is left out.
+    """Load a run from its directory. The history and samples are empty if the cluster never started.
 
-    Raises `OperatorError` if there is no result, or a file of it cannot be read.
+    Raises:
+        OperatorError: The result is missing, or a file is invalid.
     """
     return RunView(
         read_result(directory),
@@ -55,14 +56,14 @@ def load_run(directory: Path) -> RunView:
     )
 
 
-def write_page(path: Path, runs: Sequence[RunView]) -> None:
-    """Write the report on one or more runs to a file. Raises `OperatorError` if that cannot be done."""
-    title = f"Drill: {runs[0].result.name}" if len(runs) == 1 else f"{len(runs)} drills"
-    counts = {word.value: sum(run.result.verdict is word for run in runs) for word in Verdict}
-    summary = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
+def write_report(path: Path, runs: Sequence[RunView]) -> None:
+    """Write the HTML report for one or more runs, raising OperatorError if the file cannot be written."""
+    title = f"Fault scenario: {runs[0].result.name}" if len(runs) == 1 else f"{len(runs)} fault scenario runs"
+    counts = {status.value: sum(run.result.status is status for run in runs) for status in Status}
+    summary = ", ".join(f"{count} {status}" for status, count in counts.items() if count)
     body = [
         Markup(f"<h1>{text(title)}</h1>"),
-        Markup(f'<p class="faint">Agent Consensus, faults on real clusters: {text(summary)}.</p>'),
+        Markup(f'<p class="faint">Agent Consensus fault-injection report: {text(summary)}.</p>'),
         *([_overview(runs)] if len(runs) > 1 else []),
         *map(_section, runs),
     ]
@@ -71,38 +72,41 @@ def write_page(path: Path, runs: Sequence[RunView]) -> None:
 
 def _overview(runs: Sequence[RunView]) -> Markup:
     rows = []
-    for word, name, *rest in (row_of(run.result) for run in runs):
-        rows.append((verdict(str(word)), Markup(f'<a href="#{text(name)}">{text(name)}</a>'), *rest))
+    for status, name, *rest in (summary_row(run.result) for run in runs):
+        rows.append((verdict(str(status)), Markup(f'<a href="#{text(name)}">{text(name)}</a>'), *rest))
     return table(COLUMNS, rows)
 
 
 def _section(run: RunView) -> Markup:
     result = run.result
-    figures = run.result.figures
+    metrics = run.result.metrics
     plan = run.result.plan
     shown: dict[str, object] = {"seed": plan.seed, "nodes": plan.scenario.cluster.nodes}
-    shown |= {name: figures.get(name) for name in ("decisions", "operations", "height", "pace")}
+    shown |= {name: metrics.get(name) for name in ("decisions", "operations", "height", "slowdown")}
     shown |= {
-        "median": milliseconds(figures.get("latency_p50_ms")),
-        "p99": milliseconds(figures.get("latency_p99_ms")),
-        "view changes": figures.get("view_changes"),
-        "the machine stood still": milliseconds(figures.get("stood_still_ms")),
-        "one record after healing": milliseconds(figures.get("one_record_after_healing_ms")),
-        "took": f"{result.seconds:.1f} s",
+        "median latency": milliseconds(metrics.get("latency_p50_ms")),
+        "p99 latency": milliseconds(metrics.get("latency_p99_ms")),
+        "view changes": metrics.get("view_changes"),
+        "machine paused": milliseconds(metrics.get("host_paused_ms")),
+        "convergence after healing": milliseconds(metrics.get("convergence_after_healing_ms")),
+        "duration": f"{result.seconds:.1f} s",
     }
     name = text(result.name)
     parts = [
-        Markup(f'<h2 id="{name}">{name} {verdict(result.verdict.value)}</h2>'),
-        Markup(f"<p>{text(plan.scenario.summary)}</p>"),
-        bullets(result.reasons, result.verdict.value),
+        Markup(f'<h2 id="{name}">{name} {verdict(result.status.value)}</h2>'),
+        Markup(f"<p>{text(plan.scenario.description)}</p>"),
+        bullets(result.reasons, result.status.value),
         facts(shown),
     ]
     if run.operations:
         ends = [item.end_ms or item.start_ms for item in run.operations] + [sample.at_ms for sample in run.samples]
-        parts.append(Markup(f'<div class="scroll">{Course(max(ends)).draw(run)}</div>'))
-    parts += [Markup("<h3>Faults</h3>"), table(("fault", "hit", "from, to", "seen"), map(_fault, result.faults))]
+        parts.append(Markup(f'<div class="scroll">{Timeline(max(ends)).draw(run)}</div>'))
+    parts += [
+        Markup("<h3>Faults</h3>"),
+        table(("fault", "nodes", "start, end", "observed effects"), map(_fault, result.faults)),
+    ]
     parts += [Markup("<h3>Checks</h3>")]
-    parts += [table(("verdict", "what must hold", "promise", "looked at"), map(_check, result.checks))]
+    parts += [table(("result", "check", "property", "data examined"), map(_check, result.checks))]
     lines = join(msgspec.json.format(msgspec.json.encode(plan)).decode().split("\n"), Markup("\n"))
     parts.append(Markup(f"<details><summary>Scenario and schedule</summary><pre>{lines}</pre></details>"))
     return join(parts)
@@ -112,32 +116,32 @@ def _fault(log: FaultLog) -> Sequence[object]:
     fault = log.fault
     began = log.began_ms
     ended = log.ended_ms
-    own = fault.settings()
-    settings = (f"{name} = {value}" for name, value in msgspec.to_builtins(fault).items() if name in own)
-    seen = [f"{effect.at_ms / 1000:.2f} s: {effect.text}" for effect in log.effects]
-    problem = [log.problem] if log.problem else [] if seen else ["it had no effect that could be seen"]
-    lasted = "never" if began is None else f"{began / 1000:.2f} s, "
+    specific = fault.settings()
+    settings = (f"{name} = {value}" for name, value in msgspec.to_builtins(fault).items() if name in specific)
+    effects = [f"{effect.at_ms / 1000:.2f} s: {effect.text}" for effect in log.effects]
+    problem = [log.problem] if log.problem else [] if effects else ["no observable effect"]
+    period = "never" if began is None else f"{began / 1000:.2f} s, "
     if began is not None:
-        lasted += "the end" if ended is None else f"{ended / 1000:.2f} s"
+        period += "end of run" if ended is None else f"{ended / 1000:.2f} s"
     return (
         Markup(f'{text(fault.kind)}<br><span class="faint">{text(", ".join(settings))}</span>'),
         ", ".join(log.voters or fault.targets),
-        lasted,
-        join([bullets(seen), bullets(problem, "not run"), bullets(log.unmet, "failed")]),
+        period,
+        join([bullets(effects), bullets(problem, "not run"), bullets(log.node_violations, "failed")]),
     )
 
 
 def _check(check: CheckResult) -> Sequence[object]:
     return (
-        verdict(check.verdict.value),
+        verdict(check.status.value),
         join([check.name, bullets(check.violations, "failed")]),
-        check.promise,
+        check.description,
         Markup(f'<span class="faint">{text(check.detail)}</span>'),
     )
 
 
-class Course:
-    """The drawing on its way: bands one below the other. Times are milliseconds since the start of the load."""
+class Timeline:
+    """The SVG chart of a run, drawn as horizontal bands over the milliseconds since the workload started."""
 
     def __init__(self, end_ms: float) -> None:
         self.end_ms = max(end_ms, 1.0)
@@ -145,16 +149,16 @@ class Course:
         self._parts: list[str] = []
 
     def draw(self, run: RunView) -> str:
-        """All of it, with words for those who cannot see it."""
+        """Return the SVG markup of the chart, including a label for screen readers."""
         self._faults(run.result.faults)
         self._decisions(run.operations)
         self._latencies(run.operations)
         self._views(run.samples)
-        step = next(size for size in TIME_STEPS if self.end_ms / 1000 / size <= MOST_TICKS)
+        step = next(size for size in TIME_STEPS if self.end_ms / 1000 / size <= MAX_TICKS)
         for second in range(0, int(self.end_ms / 1000) + 1, step):
             self._line("grid", second * 1000, GAP, self.top - GAP + 8)
             self._text("tick", self._x(second * 1000), self.top, f"{second} s")
-        if (healed_ms := run.result.figures.get("healed_ms")) is not None:
+        if (healed_ms := run.result.metrics.get("healed_ms")) is not None:
             self._line("healed", healed_ms, GAP - 14, self.top - GAP + 8)
             self._text("note", self._x(healed_ms) + 4, GAP - 6, "healed")
         return (
@@ -165,7 +169,7 @@ class Course:
     # Bands.
 
     def _faults(self, faults: Sequence[FaultLog]) -> None:
-        """A bar for each fault, with a tick for each thing that was seen of it."""
+        """Draw a bar for each fault, with a tick mark for each observed effect."""
         self._text("band", LEFT, self.top - 8, "faults")
         for fault in faults:
             name = f"{fault.fault.kind} {', '.join(fault.voters or fault.fault.targets)}"
@@ -180,7 +184,7 @@ class Course:
         self.top += GAP
 
     def _decisions(self, operations: Sequence[Operation]) -> None:
-        """How many decisions were told in each quarter of a second."""
+        """Draw a histogram of the decisions that clients received in each `BIN_MS` interval."""
         ended = (item.end_ms for item in operations if item.kind == "propose" and item.is_ok)
         bins = Counter(int(end_ms // BIN_MS) for end_ms in ended if end_ms is not None)
         most = max(bins.values(), default=1)
@@ -191,7 +195,9 @@ class Course:
             self._bar("decisions", index * BIN_MS, (index + 1) * BIN_MS, bottom - height, height, title)
 
     def _latencies(self, operations: Sequence[Operation]) -> None:
-        """A dot for each proposal at its end; a cross on the upper edge for one without an answer."""
+        """Draw a dot for each successful proposal, and a cross on the top edge for each proposal with an unknown
+        outcome.
+        """
         proposals = [item for item in operations if item.kind == "propose"]
         slowest = max((item.latency_ms or 0.0 for item in proposals), default=0.0)
         highest = 10 ** math.ceil(math.log10(max(slowest, 100.0)))
@@ -205,7 +211,7 @@ class Course:
                 self._shape("path", "unknown", item.error, d=f"M{x - 3} {bottom - BAND - 2}l6 6m0 -6l-6 6")
 
     def _views(self, samples: Sequence[Sample]) -> None:
-        """The view of each node over time; a gap where it did not answer."""
+        """Draw each node's view over time, with gaps where the node did not respond."""
         steps = max((sample.view or 0 for sample in samples), default=0) or 1
         bottom = self._band("view of each node", str(steps), "0")
         for index, voter in enumerate(dict.fromkeys(sample.voter for sample in samples)):
@@ -223,7 +229,7 @@ class Course:
                 self._text(f"row {color}", LEFT - 8, bottom - BAND + 30 + index * 12, voter)
 
     def _band(self, label: str, highest: object, lowest: object) -> int:
-        """A band with its scale; the place of its bottom."""
+        """Draw the label and scale of the next band, and return the y coordinate of its baseline."""
         bottom = self.top + BAND
         self._text("band", LEFT, self.top - 8, label)
         self._shape("line", "base", "", x1=LEFT, x2=WIDTH - RIGHT, y1=bottom, y2=bottom)
@@ -235,16 +241,16 @@ class Course:
     # Shapes.
 
     def _x(self, at_ms: float) -> float:
-        """The place of a moment; moments outside lie at the edge."""
-        share = min(max(at_ms / self.end_ms, 0.0), 1.0)
-        return round(LEFT + share * (WIDTH - LEFT - RIGHT), 1)
+        """Return the x coordinate of a time, clamped to the chart's edges."""
+        fraction = min(max(at_ms / self.end_ms, 0.0), 1.0)
+        return round(LEFT + fraction * (WIDTH - LEFT - RIGHT), 1)
 
-    def _shape(self, tag: str, style: str, title: object, **places: object) -> None:
-        where = "".join(f' {name}="{value}"' for name, value in places.items())
-        self._parts.append(f'<{tag} class="{style}"{where}><title>{text(title)}</title></{tag}>')
+    def _shape(self, tag: str, style: str, title: object, **attributes: object) -> None:
+        markup = "".join(f' {name}="{value}"' for name, value in attributes.items())
+        self._parts.append(f'<{tag} class="{style}"{markup}><title>{text(title)}</title></{tag}>')
 
-    def _text(self, style: str, x: float, y: float, words: object) -> None:
-        self._parts.append(f'<text class="{style}" x="{x}" y="{y}">{text(words)}</text>')
+    def _text(self, style: str, x: float, y: float, label: object) -> None:
+        self._parts.append(f'<text class="{style}" x="{x}" y="{y}">{text(label)}</text>')
 
     def _line(self, style: str, at_ms: float, y1: float, y2: float, title: str = "") -> None:
         self._shape("line", style, title, x1=self._x(at_ms), x2=self._x(at_ms), y1=y1, y2=y2)
@@ -256,7 +262,7 @@ class Course:
 
 
 def table(heads: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> Markup:
-    """A table. A head that begins with ">" is of numbers, which stand at the right."""
+    """Return an HTML table. A heading that starts with ">" marks a right-aligned numeric column."""
     styles = [' class="number"' if head.startswith(">") else "" for head in heads]
     names = [text(head.removeprefix(">")) for head in heads]
     head = "".join(f'<th scope="col"{style}>{name}</th>' for style, name in zip(styles, names, strict=True))
@@ -272,7 +278,7 @@ def _cells(styles: Sequence[str], row: Iterable[object]) -> str:
 
 
 def bullets(items: Sequence[object], style: str = "") -> Markup:
-    """A list, empty for no items. `style` is a verdict, in its color."""
+    """Return an HTML list in the color of the status `style`, or empty markup if there are no items."""
     if not items:
         return Markup("")
     inner = "".join(f"<li>{text(item)}</li>" for item in items)
@@ -280,6 +286,6 @@ def bullets(items: Sequence[object], style: str = "") -> Markup:
 
 
 def facts(values: Mapping[str, object]) -> Markup:
-    """Names and values in a row."""
+    """Return a row of labeled values as HTML."""
     shown = "".join(f"<span>{text(name)} <b>{text(value)}</b></span>" for name, value in values.items())
     return Markup(f'<div class="facts">{shown}</div>')

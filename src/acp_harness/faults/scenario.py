@@ -1,169 +1,120 @@
-"""What a drill is: a TOML file, read strictly by its types, so that a drill never tests less than it seems to say.
+"""The scenario file format, the built-in scenarios and the fault schedule.
+
+A scenario is a TOML file. Parsing is strict, so that a misspelled key cannot silently weaken a test.
 
     name = "kill-coordinator"
     group = "coordinator"
-    summary = "The coordinator is killed under load; another takes over, and nothing acknowledged is lost."
+    description = "Kills the coordinator under load. Another node must take over."
 
-    [cluster]                       # see ClusterPlan
-    nodes = 4
-    timing = { idle_timeout_ms = 400 }
+    [workload]
+    duration_seconds = 8
 
-    [workload]                      # see WorkloadPlan
-    seconds = 8
-
-    [[faults]]                      # any number; `acp-harness faults --kinds` has the kinds and their settings
+    [[faults]]
     kind = "kill"
-    target = "coordinator"          # or a list
-    at_seconds = 2
-    for_seconds = 3
-    until_replaced = true           # see fault.Fault
+    target = "coordinator"
+    start_seconds = 2
+    duration_seconds = 3
 
-    [random]                        # see RandomFaults
-    every_seconds = [0.5, 1.5]
-    [[random.faults]]               # as above, without times
-    kind = "pause"
+    [expect]
+    view_changes = [1]
 
-    [bounds]                        # see Bounds
-    recover_seconds = 15
-
-The ready ones are in deploy/faults. Which fault comes when is drawn from the seed before anything starts
-(`make_schedule`).
+The built-in scenarios are package data in `acp_harness/scenarios`. `make_schedule` derives the order and times of all
+faults from the seed before the cluster starts.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
+from importlib.resources import files
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import replace
 
 from acp_harness.faults import network_faults, node_faults, process_faults, storage_faults
-from acp_harness.faults.fault import DAY, Effect, Fault, Group, Lasting, Seconds
+from acp_harness.faults.errors import ScenarioError
+from acp_harness.faults.fault import Fault, FaultObservations, Requirement
+from acp_harness.faults.settings import (
+    DAY,
+    MAX_NODES,
+    ClusterSettings,
+    Expectations,
+    Group,
+    ScenarioTable,
+    Seconds,
+    WorkloadSettings,
+)
 from replication._util.toml import TomlError, did_you_mean, parse_toml
 from replication.errors import OperatorError
 from replication.node.config import TIMING_RANGES
 
 MAX_BYTES: Final = 256 * 1024
-MAX_NODES: Final = 31
-"""A drill runs all nodes on one machine."""
 
-FAULTS: Final[dict[str, type[Fault]]] = {
+FAULT_KINDS: Final[dict[str, type[Fault]]] = {
     str(kind.__struct_config__.tag): kind
     for module in (process_faults, network_faults, storage_faults, node_faults)
     for kind in vars(module).values()
     if isinstance(kind, type) and issubclass(kind, Fault) and not kind.__name__.endswith("Fault")
 }
-"""Every kind of fault, by its name in scenarios."""
+"""All fault classes, by their `kind` in scenario files."""
 
 if TYPE_CHECKING:
     AnyFault = Fault
 else:
-    AnyFault = Union[tuple(FAULTS.values())]  # noqa: UP007  # made of a list
+    AnyFault = Union[tuple(FAULT_KINDS.values())]  # noqa: UP007  # The union is built at run time.
 
 
-class ScenarioError(OperatorError, reason="SCENARIO_INVALID"):
-    """A scenario does not say what a scenario must say, or cannot be carried out with this cluster."""
+class RandomFaults(ScenarioTable, frozen=True):
+    """Faults that the harness chooses and schedules at random, based on the seed.
 
-
-class PlanTable(Struct, kw_only=True, frozen=True, forbid_unknown_fields=True):
-    """A table of a scenario file."""
-
-
-Count = Annotated[int, Meta(ge=0, le=1_000_000)]
-
-
-class ClusterPlan(PlanTable, frozen=True):
-    """The cluster of a drill.
-
-    Voters approve everything by themselves, or clients vote at each. `timing` overrides settings of the nodes'
-    configuration. `namespaces` gives each node a network of its own with real interfaces. Without `record_signatures`,
-    nodes that no fault needs to reach into are started with the very command of production, and nothing is known about
-    what they signed.
-    """
-
-    nodes: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 4
-    policy: Literal["approve", "manual"] = "approve"
-    timing: dict[str, int] = {}
-    namespaces: bool = False
-    record_signatures: bool = True
-
-    @property
-    def voters(self) -> list[str]:
-        return [f"node-{number}" for number in range(1, self.nodes + 1)]
-
-
-class WorkloadPlan(PlanTable, frozen=True):
-    """What clients do meanwhile.
-
-    `proposers` propose and wait for the decision; `readers` read from random nodes; voters with a manual policy get a
-    voter each. `seconds` is how long the phase of faults lasts, or longer until each fault has had its time;
-    `call_seconds` is how long a client waits for an answer.
-    """
-
-    seconds: Lasting = 8.0
-    proposers: Annotated[int, Meta(ge=1, le=64)] = 2
-    readers: Annotated[int, Meta(ge=0, le=64)] = 2
-    call_seconds: Lasting = 6.0
-
-
-class RandomFaults(PlanTable, frozen=True):
-    """Faults drawn from the seed: one of `faults` after a pause in `every_seconds`, for a time in `for_seconds`.
-
-    They lie between `from_seconds` and the end of the phase of faults. At most `at_once` are there at a time, until the
-    nodes that they hit are back. When the time is up, those of a kind that was seen are left out.
+    Random faults that have not started by the end of the fault phase are skipped if their kind has already taken
+    effect.
     """
 
     faults: Annotated[tuple[AnyFault, ...], Meta(min_length=1)]
-    every_seconds: tuple[Seconds, Seconds] = (0.5, 2.0)
-    for_seconds: tuple[Seconds, Seconds] = (0.5, 2.0)
-    from_seconds: Seconds = 1.0
-    at_once: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1
-
-
-class Bounds(PlanTable, frozen=True):
-    """What has to hold beyond what always has to.
-
-    After everything is healed, `decisions_after_healing` proposals made after that moment are decided, and all nodes
-    have one record, within `recover_seconds`. `decisions` is how many are needed in the whole run. `stall_seconds` is
-    the longest time that may pass without a decision before the healing. `view_changes` is the least number of
-    coordinators that have to be replaced, and the highest that may be. `innocent` says that nobody may be accused, not
-    even the nodes that were at fault; `accusations` is how many have to be.
+    """The faults to choose from, as `[[random.faults]]` tables without `start_seconds`, `duration_seconds` or
+    `permanent`.
     """
-
-    recover_seconds: Lasting = 20.0
-    decisions_after_healing: Count = 10
-    decisions: Count = 1
-    stall_seconds: Lasting | None = None
-    view_changes: Annotated[tuple[Count, ...], Meta(min_length=1, max_length=2)] = (0,)
-    innocent: bool = False
-    accusations: Count = 0
-
-    def stretched(self, pace: float) -> Bounds:
-        """The same bounds on a machine where everything takes so much longer."""
-        stall = None if self.stall_seconds is None else self.stall_seconds * pace
-        return replace(self, recover_seconds=self.recover_seconds * pace, stall_seconds=stall)
+    interval_seconds: tuple[Seconds, Seconds] = (0.5, 2.0)
+    """The range of the time between the starts of two random faults, as `[minimum, maximum]` in seconds."""
+    duration_seconds: tuple[Seconds, Seconds] = (0.5, 2.0)
+    """The range of each random fault's duration, as `[minimum, maximum]` in seconds."""
+    start_seconds: Seconds = 1.0
+    """The start of the first random fault, in seconds since the workload started."""
+    max_concurrent: Annotated[int, Meta(ge=1, le=MAX_NODES)] = 1
+    """The maximum number of random faults that are active at once. A fault is active until its nodes have recovered."""
 
 
-class FaultScenario(PlanTable, frozen=True):
-    """One drill."""
+class FaultScenario(ScenarioTable, frozen=True):
+    """A fault scenario: a cluster, a workload, the faults to inject and the expected results."""
 
     name: Annotated[str, Meta(pattern=r"\A[a-z0-9]+(-[a-z0-9]+)*\Z")]
+    """The scenario's name, in lowercase words joined by hyphens. In a scenario directory, it must match the file name.
+    """
     group: Group
-    summary: Annotated[str, Meta(min_length=1)]
-    cluster: ClusterPlan = ClusterPlan()
-    workload: WorkloadPlan = WorkloadPlan()
+    """The category under which the scenario is listed."""
+    description: Annotated[str, Meta(min_length=1)]
+    """A description of the faults and the expected behavior. `acp-harness list` shows the first sentence."""
+    cluster: ClusterSettings = ClusterSettings()
+    """The cluster to start."""
+    workload: WorkloadSettings = WorkloadSettings()
+    """The client load."""
     faults: tuple[AnyFault, ...] = ()
+    """The faults with fixed start times, as `[[faults]]` tables. A scenario needs at least one fixed or random fault.
+    """
     random: RandomFaults | None = None
-    bounds: Bounds = Bounds()
+    """The faults with random start times."""
+    expect: Expectations = Expectations()
+    """The limits that the run must meet."""
     seed: Annotated[int, Meta(ge=0)] = 1
+    """The seed for random faults, target selection and the workload. `--seed` overrides it."""
 
     @property
     def all_faults(self) -> tuple[Fault, ...]:
-        """Every fault that may come, planned or drawn."""
+        """The scenario's fixed faults, followed by its candidates for random faults."""
         return self.faults + (self.random.faults if self.random else ())
 
 
@@ -171,35 +122,47 @@ class FaultScenario(PlanTable, frozen=True):
 
 
 def parse_scenario(text: str, origin: str) -> FaultScenario:
-    """The scenario that `text` describes; `origin` names it in errors. Raises ScenarioError."""
+    """Parse and validate a scenario.
+
+    Args:
+        text: The TOML text.
+        origin: The file name to use in error messages.
+
+    Raises:
+        ScenarioError: The text is not a valid scenario.
+    """
     try:
         data: Any = parse_toml(text)
-        _hint(data)
+        _check_kinds(data)
         scenario = msgspec.convert(data, FaultScenario)
     except TomlError as error:
         raise ScenarioError(f"{origin} is not valid TOML: {error}") from error
     except (msgspec.ValidationError, ValueError) as error:
         raise ScenarioError(f"{origin}: {str(error).replace('`$.', '`')}") from error
-    return _sensible(replace(scenario, summary=" ".join(scenario.summary.split())), origin)
+    return _validate(replace(scenario, description=" ".join(scenario.description.split())), origin)
 
 
-def _hint(data: dict[str, Any]) -> None:
-    """Say what is meant by an unknown kind, where it is easy to guess."""
+def _check_kinds(data: dict[str, Any]) -> None:
+    """Raise ValueError with a spelling suggestion if a fixed fault has an unknown kind."""
     for item in data["faults"] if isinstance(data.get("faults"), list) else ():
         kind = item.get("kind") if isinstance(item, dict) else None
-        if isinstance(kind, str) and kind not in FAULTS:
-            raise ValueError(f"{kind!r:.60} is not a kind of fault; {did_you_mean(kind, FAULTS)}")
+        if isinstance(kind, str) and kind not in FAULT_KINDS:
+            raise ValueError(f"unknown fault kind {kind!r:.60}; {did_you_mean(kind, FAULT_KINDS)}")
 
 
 def with_nodes(scenario: FaultScenario, nodes: int) -> FaultScenario:
-    """The same scenario on a cluster of another size. Raises ScenarioError if that makes no sense."""
+    """Return a copy of the scenario with a different cluster size.
+
+    Raises:
+        ScenarioError: The size is out of range, or a fault targets a node that would not exist.
+    """
     if not 1 <= nodes <= MAX_NODES:
-        raise ScenarioError(f"A drill with {nodes} nodes is not possible. Choose 1 to {MAX_NODES}.")
-    return _sensible(replace(scenario, cluster=replace(scenario.cluster, nodes=nodes)), scenario.name)
+        raise ScenarioError(f"Cannot run a scenario with {nodes} nodes. Choose 1 to {MAX_NODES}.")
+    return _validate(replace(scenario, cluster=replace(scenario.cluster, nodes=nodes)), scenario.name)
 
 
-def _sensible(scenario: FaultScenario, origin: str) -> FaultScenario:
-    """The scenario. What is legal in each part, and not together, is refused."""
+def _validate(scenario: FaultScenario, origin: str) -> FaultScenario:
+    """Return the scenario, or raise ScenarioError if its settings conflict with each other."""
     for problem in _problems(scenario):
         raise ScenarioError(f"{origin}: {problem}")
     return scenario
@@ -207,56 +170,62 @@ def _sensible(scenario: FaultScenario, origin: str) -> FaultScenario:
 
 def _problems(scenario: FaultScenario) -> Iterator[str]:
     cluster = scenario.cluster
-    seconds = scenario.workload.seconds
+    seconds = scenario.workload.duration_seconds
     plan = scenario.random
     for name, value in cluster.timing.items():
-        low, high = TIMING_RANGES.get(name, (0, -1))
+        if name not in TIMING_RANGES:
+            yield f"unknown key cluster.timing.{name}; {did_you_mean(name, TIMING_RANGES)}"
+            continue
+        low, high = TIMING_RANGES[name]
         if not low <= value <= high:
-            yield f"cluster.timing.{name} = {value} is not legal: known are {TIMING_RANGES}"
+            yield f"cluster.timing.{name} = {value} is out of range; use a value from {low} to {high}"
     if not scenario.all_faults:
-        yield "there are no faults; a drill without any proves nothing"
+        yield "the scenario has no faults; add a [[faults]] or [[random.faults]] table"
     for fault in scenario.all_faults:
         yield from (f"fault {fault.kind}: {problem}" for problem in _problems_of(fault, cluster))
-        if fault.at_seconds + (fault.for_seconds or 0.0) > seconds:
-            yield f"fault {fault.kind} ends after workload.seconds = {seconds:g}; faults have to fit in"
+        if fault.start_seconds + (fault.duration_seconds or 0.0) > seconds:
+            yield f"fault {fault.kind} ends after workload.duration_seconds = {seconds:g}; lengthen the workload"
     if plan is not None:
-        if plan.from_seconds >= seconds:
-            yield "random.from_seconds is not before workload.seconds"
-        if any(low > high or high > DAY or high == 0 for low, high in (plan.every_seconds, plan.for_seconds)):
-            yield "random: of two times the shortest comes first"
-        if any(fault.at_seconds or fault.for_seconds or fault.permanent for fault in plan.faults):
-            yield "random.faults: their times are drawn, so they cannot have any"
-    if scenario.bounds.view_changes[0] > scenario.bounds.view_changes[-1]:
-        yield "bounds.view_changes: no number lies between these"
+        if plan.start_seconds >= seconds:
+            yield "random.start_seconds must be less than workload.duration_seconds"
+        if any(low > high or high > DAY or high == 0 for low, high in (plan.interval_seconds, plan.duration_seconds)):
+            yield (
+                "random.interval_seconds and random.duration_seconds must be [minimum, maximum] with a maximum above 0"
+            )
+        if any(fault.start_seconds or fault.duration_seconds or fault.permanent for fault in plan.faults):
+            yield "random.faults are scheduled at random; remove start_seconds, duration_seconds and permanent"
+    if scenario.expect.view_changes[0] > scenario.expect.view_changes[-1]:
+        yield "expect.view_changes must be [minimum] or [minimum, maximum], but the minimum exceeds the maximum"
 
 
-def _problems_of(fault: Fault, cluster: ClusterPlan) -> Iterator[str]:
+def _problems_of(fault: Fault, cluster: ClusterSettings) -> Iterator[str]:
     for target in fault.targets:
         if target not in SELECTORS and target not in cluster.voters:
             known = ", ".join(SELECTORS)
-            yield f"target {target!r:.60} is neither a voter of {cluster.nodes} nor one of {known}"
+            yield f"unknown target {target!r:.60}; use node-1 to node-{cluster.nodes} or one of {known}"
     if not fault.targets:
-        yield "it hits nobody"
-    if fault.instant and (fault.for_seconds is not None or fault.permanent):
-        yield "it is over at once; remove for_seconds and permanent"
-    if fault.permanent and fault.for_seconds is not None:
-        yield "it is either permanent or ends after for_seconds"
-    if fault.until_replaced and fault.for_seconds is None:
-        yield "until_replaced needs for_seconds, how long it lasts at least"
-    if fault.needs == "namespaces" and not cluster.namespaces:
-        yield "it works on real interfaces; set cluster.namespaces = true"
-    if fault.needs == "links" and cluster.namespaces:
-        yield "it works on proxies, which a cluster with namespaces does not have"
+        yield "target is empty; specify at least one node or selector"
+    if fault.is_instantaneous and (fault.duration_seconds is not None or fault.permanent):
+        yield "this fault kind is instantaneous; remove duration_seconds and permanent"
+    if fault.permanent and fault.duration_seconds is not None:
+        yield "permanent and duration_seconds are mutually exclusive; remove one of the two keys"
+    if fault.until_view_change and fault.duration_seconds is None:
+        yield "until_view_change requires duration_seconds, the minimum duration of the fault"
+    if fault.requires is Requirement.NAMESPACES and not cluster.namespaces:
+        yield "this fault kind requires network namespaces; set cluster.namespaces = true"
+    if fault.requires is Requirement.PROXIES and cluster.namespaces:
+        yield "this fault kind requires TCP proxies; remove cluster.namespaces = true"
 
 
-# --------------------------------------------------------------------------------------------------------- the library
+# ------------------------------------------------------------------------------------------------------ scenario files
 
 
 def read_scenario(path: Path) -> FaultScenario:
+    """Read and validate a scenario file, raising ScenarioError if it is unreadable or invalid."""
     try:
         raw = path.read_bytes()
         if len(raw) > MAX_BYTES:
-            raise ScenarioError(f"{path} is larger than {MAX_BYTES} bytes and cannot be a scenario")
+            raise ScenarioError(f"{path} is larger than {MAX_BYTES} bytes, the limit for a scenario file")
         return parse_scenario(raw.decode("utf-8"), str(path))
     except OSError as error:
         raise ScenarioError(f"{path} cannot be read: {error.strerror}. Check the path.") from error
@@ -264,131 +233,155 @@ def read_scenario(path: Path) -> FaultScenario:
         raise ScenarioError(f"{path} is not UTF-8 text (byte {error.start})") from error
 
 
-def find_library(given: Path | None = None) -> Path:
-    """The directory of scenarios: the given one, `deploy/faults` here, or that of the source. Raises OperatorError."""
-    if given is not None and not given.is_dir():
-        raise OperatorError(f"{given} is not a directory of scenarios.")
-    for candidate in (given or Path("deploy/faults"), Path(__file__).parents[3] / "deploy" / "faults"):
-        if candidate.is_dir():
-            return candidate
-    raise OperatorError(
-        "There are no scenarios here. Run it in the project's directory, or name their directory with --library."
-    )
+def scenario_directory(directory: Path | None = None) -> Path:
+    """Return `directory`, or the directory of the built-in scenarios if it is None.
+
+    Raises:
+        OperatorError: `directory` is not a directory.
+    """
+    if directory is None:
+        return Path(str(files("acp_harness") / "scenarios"))
+    if not directory.is_dir():
+        raise OperatorError(f"{directory} is not a directory. Pass a directory of scenario files to --scenario-dir.")
+    return directory
 
 
-def load_library(directory: Path) -> list[FaultScenario]:
-    """All scenarios of a directory, by group and name; each file must have the name of its own. Raises ScenarioError."""
+def load_scenarios(directory: Path) -> list[FaultScenario]:
+    """Return all scenarios in a directory, sorted by group and name.
+
+    Raises:
+        ScenarioError: A file is invalid, or a scenario's name differs from its file name.
+    """
     scenarios = []
     for path in sorted(directory.glob("*.toml")):
         scenarios.append(read_scenario(path))
         if scenarios[-1].name != path.stem:
-            raise ScenarioError(f'{path}: name = "{scenarios[-1].name}", but the file is called {path.stem}')
+            raise ScenarioError(
+                f"{path}: name {scenarios[-1].name!r} does not match the file name {path.stem!r}; make them equal"
+            )
     order = list(Group)
     return sorted(scenarios, key=lambda scenario: (order.index(scenario.group), scenario.name))
 
 
-def find_scenario(word: str, directory: Path | None = None) -> FaultScenario:
-    """The scenario in the file `word`, or the one of that name in the library. Raises OperatorError without either."""
-    path = Path(word)
+def find_scenario(name_or_path: str, directory: Path | None = None) -> FaultScenario:
+    """Return the scenario in the given file, or the scenario with the given name.
+
+    Args:
+        name_or_path: The path of a scenario file, or the name of a scenario.
+        directory: The directory in which to look up names. Defaults to the built-in scenarios.
+
+    Raises:
+        OperatorError: The scenario does not exist or is invalid.
+    """
+    path = Path(name_or_path)
     if path.suffix == ".toml" or path.is_file():
         return read_scenario(path)
-    library = find_library(directory)
-    known = {scenario.name: scenario for scenario in load_library(library)}
-    if word not in known:
-        raise OperatorError(f"There is no scenario {word!r:.80} in {library}; {did_you_mean(word, known)}.")
-    return known[word]
+    known = {scenario.name: scenario for scenario in load_scenarios(scenario_directory(directory))}
+    if name_or_path not in known:
+        raise OperatorError(f"Unknown scenario {name_or_path!r:.80}; {did_you_mean(name_or_path, known)}")
+    return known[name_or_path]
 
 
 # --------------------------------------------------------------------------------------------------------- the schedule
 
 
-class FaultLog(Struct):
-    """One fault of a run: when it is to come, and then whom it has hit, when, and what was seen of it. Times are
-    milliseconds from the start of the load.
+class FaultLog(FaultObservations):
+    """An entry of the fault schedule, which also records what happened when the fault was injected.
 
-    `end_ms` is None for one that lasts until everything is healed, or, if it is permanent, to the very end. `drawn`: it
-    comes from the seed, and may meet a voter that another fault has already. `problem` says why it could not be
-    imposed; `unmet` what the nodes did not do that they have to do.
+    Times are in milliseconds since the workload started.
     """
 
     number: int
     fault: AnyFault
     start_ms: int
+    """The scheduled start."""
     end_ms: int | None = None
-    drawn: bool = False
-    voters: tuple[str, ...] = ()
+    """The scheduled end, or None if the fault is permanent or lasts until the end of the fault phase."""
+    is_random: bool = False
+    """Whether the fault was chosen at random, in which case it may target a node that is already down."""
     began_ms: float | None = None
+    """The actual start, or None if the fault was not injected."""
     ended_ms: float | None = None
-    effects: list[Effect] = []
-    unmet: list[str] = []
+    """The actual end, or None if the fault was not healed."""
     problem: str = ""
+    """The reason why the injection failed or was skipped. Empty if the injection succeeded."""
 
     @property
     def took_effect(self) -> bool:
+        """Whether the fault was injected successfully and had an observable effect."""
         return bool(self.effects) and not self.problem
 
     def ends_before(self, other: FaultLog) -> bool:
-        """Whether it was to be over when the other one begins."""
+        """Return whether this fault is scheduled to end before the other fault starts."""
         return self.number < other.number and self.end_ms is not None and self.end_ms <= other.start_ms
 
 
 def make_schedule(scenario: FaultScenario, seed: int) -> tuple[FaultLog, ...]:
-    """All faults of a run in the order in which they begin. The same scenario and seed give the same schedule; who the
-    coordinator is shows only when the time has come.
+    """Return all faults of a run, ordered by start time.
+
+    The same scenario and seed always give the same schedule. Targets such as `coordinator` are resolved at injection
+    time.
     """
-    found = [_planned(fault, fault.at_seconds, fault.for_seconds) for fault in scenario.faults]
-    found += _drawn(scenario, random.Random(f"schedule {seed}"))
-    found.sort(key=lambda log: log.start_ms)
-    return tuple(replace(log, number=number) for number, log in enumerate(found, 1))
+    entries = [_schedule_entry(fault, fault.start_seconds, fault.duration_seconds) for fault in scenario.faults]
+    entries += _random_faults(scenario, random.Random(f"schedule {seed}"))
+    entries.sort(key=lambda log: log.start_ms)
+    return tuple(replace(log, number=number) for number, log in enumerate(entries, 1))
 
 
-def _drawn(scenario: FaultScenario, draw: random.Random) -> Iterator[FaultLog]:
-    """The random faults: one after a pause, never more than `at_once` at a time."""
-    plan = scenario.random
-    if plan is None:
+def _random_faults(scenario: FaultScenario, rng: random.Random) -> Iterator[FaultLog]:
+    """Yield the scenario's random faults, with at most `max_concurrent` overlapping at any time."""
+    settings = scenario.random
+    if settings is None:
         return
-    ends = [0.0] * plan.at_once
-    at = plan.from_seconds
+    ends = [0.0] * settings.max_concurrent
+    start = settings.start_seconds
     while True:
-        slot = min(range(plan.at_once), key=ends.__getitem__)
-        at = max(at, ends[slot])
-        lasts = draw.uniform(*plan.for_seconds)
-        fault = draw.choice(plan.faults)
-        if at + lasts > scenario.workload.seconds:
+        slot = min(range(settings.max_concurrent), key=ends.__getitem__)
+        start = max(start, ends[slot])
+        duration = rng.uniform(*settings.duration_seconds)
+        fault = rng.choice(settings.faults)
+        if start + duration > scenario.workload.duration_seconds:
             return
-        yield _planned(fault, at, lasts, drawn=True)
-        ends[slot] = at if fault.instant else at + lasts
-        at += draw.uniform(*plan.every_seconds)
+        yield _schedule_entry(fault, start, duration, is_random=True)
+        ends[slot] = start if fault.is_instantaneous else start + duration
+        start += rng.uniform(*settings.interval_seconds)
 
 
-def _planned(fault: Fault, at: float, lasts: float | None, *, drawn: bool = False) -> FaultLog:
-    end = at if fault.instant else None if lasts is None else at + lasts
-    return FaultLog(0, fault, round(1000 * at), None if end is None else round(1000 * end), drawn)
+def _schedule_entry(fault: Fault, start: float, duration: float | None, *, is_random: bool = False) -> FaultLog:
+    end = start if fault.is_instantaneous else None if duration is None else start + duration
+    return FaultLog(0, fault, round(1000 * start), None if end is None else round(1000 * end), is_random)
 
 
-# ----------------------------------------------------------------------------------------------------------- who is hit
+# ---------------------------------------------------------------------------------------------------- target selection
 
-SELECTORS: Final = (
-    "coordinator", "next-coordinator", "follower", "random", "minority", "minority-with-coordinator", "majority", "all",
-)  # fmt: skip
-"""What may stand in place of a voter's id. A minority are as many as may be faulty, a majority one more."""
+SELECTORS: Final = {
+    "coordinator": "The current coordinator.",
+    "next-coordinator": "The voter that becomes coordinator at the next view change.",
+    "follower": "A random voter other than the coordinator.",
+    "random": "A random voter.",
+    "minority": "f random voters, where f = (n - 1) / 3, rounded down, is the number of tolerated faults (at least 1).",
+    "minority-with-coordinator": "The coordinator and f - 1 other random voters.",
+    "majority": "f + 1 random voters, which is one more than the cluster tolerates.",
+    "all": "All voters.",
+}
+"""The selectors that a fault's `target` accepts in place of a voter ID, with their descriptions."""
 
 
 def resolve_targets(
-    targets: Sequence[str], voters: Sequence[str], coordinator: str, draw: random.Random
+    targets: Sequence[str], voters: Sequence[str], coordinator: str, rng: random.Random
 ) -> tuple[str, ...]:
-    """The voters that `targets` mean now, in the order of the cluster, each once; the same for the same `draw`."""
+    """Return the voters that `targets` select, in cluster order and without duplicates."""
     others = [voter for voter in voters if voter != coordinator] or list(voters)
     faulty = max((len(voters) - 1) // 3, 1)
-    meant = {
+    selectors = {
         "coordinator": lambda: [coordinator],
         "next-coordinator": lambda: [voters[(voters.index(coordinator) + 1) % len(voters)]],
-        "follower": lambda: [draw.choice(others)],
-        "random": lambda: [draw.choice(voters)],
-        "minority": lambda: draw.sample(voters, faulty),
-        "minority-with-coordinator": lambda: [coordinator, *draw.sample(others, faulty - 1)],
-        "majority": lambda: draw.sample(voters, min(faulty + 1, len(voters))),
+        "follower": lambda: [rng.choice(others)],
+        "random": lambda: [rng.choice(voters)],
+        "minority": lambda: rng.sample(voters, faulty),
+        "minority-with-coordinator": lambda: [coordinator, *rng.sample(others, faulty - 1)],
+        "majority": lambda: rng.sample(voters, min(faulty + 1, len(voters))),
         "all": lambda: list(voters),
     }
-    chosen = {voter for target in targets for voter in (meant[target]() if target in meant else [target])}
+    chosen = {voter for target in targets for voter in (selectors[target]() if target in selectors else [target])}
     return tuple(voter for voter in voters if voter in chosen)

@@ -1,9 +1,9 @@
-"""Faults of the disk: files ruined while a node is down, and a disk that takes nothing more while it runs.
+"""Storage faults: corrupt a stopped node's files, or fill a running node's disk.
 
-A node that starts on ruined files has two ways: it *refuses* (it ends with an error, and signs nothing), or it
-*recovers* (it fetches from its peers what it lost). What it must never do is go on as if nothing had happened, which
-the checks find out: exports that differ, signatures that contradict each other. When the fault ends, an operator does
-what the node has asked for: the record is moved away, and the node starts over.
+A node that starts on corrupt files must either refuse, by exiting with an error without signing anything, or recover,
+by fetching the lost blocks from its peers. If it continues with corrupt data instead, the checks detect diverging audit
+logs or conflicting signatures. Healing does what an operator would do: it removes the database, so that the node syncs
+from its peers.
 """
 
 from __future__ import annotations
@@ -20,174 +20,191 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from acp_harness.faults.fault import Lasting, NotPossibleError, Share
+from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.nodes import Claim, NodeUnderTest
-from acp_harness.faults.process_faults import LimitFault, ProcessFault
+from acp_harness.faults.process_faults import LimitFault, ProcessFault, StartupResult
+from acp_harness.faults.settings import Duration, UnitFraction
 from replication.node.directory import NodeDirectory
 
-REFUSALS: Final = (8, 9)
-"""Exit codes of a node that refuses: something an approver has to put right; a damaged record or a failed disk."""
+REFUSAL_EXIT_CODES: Final = (8, 9)
+"""The exit codes of a node that refuses to start: 8 for an operator error, and 9 for a storage error."""
 
 LOG_BYTES: Final = 32 * 1024
-"""What a node may still print when its disk is full."""
+"""The amount by which a node's log may still grow during a `disk-full` fault."""
 
 Expected = Literal["refuse", "recover", "either"]
 
 
 def ledger_files(node_dir: NodeDirectory) -> list[Path]:
-    """The database and what SQLite keeps beside it."""
+    """Return the paths of a node's database, write-ahead log and shared-memory file, in that order."""
     return [node_dir.ledger.with_name(node_dir.ledger.name + suffix) for suffix in ("", "-wal", "-shm")]
 
 
-class DamageFault(ProcessFault):
-    """Takes nodes down with SIGKILL, ruins their files, starts them, and repairs them at the end."""
+class CorruptionFault(ProcessFault):
+    """The base class of faults that kill a node, corrupt its files and restart it. Healing repairs the files."""
 
-    robs = True
+    destroys_data = True
     expect: Expected = "either"
+    """The required reaction of the restarted node: `refuse` to start, `recover` without an operator, or `either`."""
 
     @property
-    def lasts(self) -> bool:
-        """Whether the damage stays until somebody repairs it: the node may find it later than at its start."""
+    def needs_repair(self) -> bool:
+        """Whether the corruption persists until it is repaired, so that a node may detect it long after startup."""
         return False
 
-    def damage(self, node_dir: NodeDirectory) -> str:
-        """Ruin the files of a node directory; say what was done."""
+    def corrupt(self, node_dir: NodeDirectory) -> str:
+        """Corrupt the files in a node directory, and return a description of the change."""
         raise NotImplementedError
 
     def repair(self, node_dir: NodeDirectory) -> None:
-        """What an operator does about it."""
+        """Repair the node directory as an operator would."""
         remove_files(ledger_files(node_dir))
 
-    async def strike(self, node: NodeUnderTest) -> None:
+    async def inject_node(self, node: NodeUnderTest) -> None:
         await self.take_down(node)
-        self.effect(f"{node.voter}: {await asyncio.to_thread(self.damage, node.node_dir)}")
-        node.allow_end(self.who)
-        state = await self.wait_up(node)
-        if state == "up":
-            self.effect(f"{node.voter}: runs again on what is left")
+        self.record_effect(f"{node.voter}: {await asyncio.to_thread(self.corrupt, node.node_dir)}")
+        node.allow_exit(self.fault_id)
+        state = await self.wait_for_startup(node)
+        if state is StartupResult.UP:
+            self.record_effect(f"{node.voter}: restarted with the modified files")
             if self.expect == "refuse":
-                self.violation(f"{node.voter} started, although {self.kind} has to be refused")
-        elif state == "late":
-            self.violation(f"{node.voter} neither refused nor answered")
-        elif state == "ended":
+                self.record_violation(f"{node.voter} started after the {self.kind} fault, but must refuse to start")
+        elif state is StartupResult.TIMED_OUT:
+            self.record_violation(f"{node.voter} neither exited nor responded within the startup timeout")
+        elif state is StartupResult.EXITED:
             refused = node.exits[-1]
-            await node.hold(self.who)  # until it is repaired
-            self.effect(f"{node.voter}: refused to start ({refused})")
-            if refused.code not in REFUSALS:
-                self.violation(f"{node.voter} ended with {refused} on a damaged disk")
+            await node.keep_down(self.fault_id)  # The node stays down until healing repairs it.
+            self.record_effect(f"{node.voter}: refused to start ({refused})")
+            if refused.code not in REFUSAL_EXIT_CODES:
+                self.record_violation(
+                    f"{node.voter} must exit with code 8 or 9 on corrupt storage, but exited with {refused}"
+                )
             elif self.expect == "recover":
-                self.violation(f"{node.voter} refused to start, although it has to recover by itself: {refused}")
+                self.record_violation(f"{node.voter} must recover without an operator, but refused to start: {refused}")
 
-    async def heal(self, node: NodeUnderTest) -> None:
-        """Also wait until the node signs again: until then it counts as faulty, so no other may follow."""
-        if self.lasts or node.claims.get(self.who) is Claim.DOWN:
-            await node.hold(self.who)
+    async def heal_node(self, node: NodeUnderTest) -> None:
+        """Repair and restart the node, and wait until it signs again.
+
+        A node that does not sign still counts as faulty, so the next fault must not start earlier.
+        """
+        if self.needs_repair or node.claims.get(self.fault_id) is Claim.DOWN:
+            await node.keep_down(self.fault_id)
             self.repair(node.node_dir)
-            self.effect(f"{node.voter}: repaired by its operator")
-        await super().heal(node)
-        if await self.wait_up(node, lambda status: not status.signing_disabled_reason) == "late":
-            self.violation(f"{node.voter} was not let back in")
+            self.record_effect(f"{node.voter}: repaired its files")
+        await super().heal_node(node)
+        if (
+            await self.wait_for_startup(node, lambda status: not status.signing_disabled_reason)
+            is StartupResult.TIMED_OUT
+        ):
+            self.record_violation(f"{node.voter} did not resume signing after the {self.kind} fault was healed")
 
 
-class FlipBytes(DamageFault):
-    """Bits flipped in the record of a node that is down, or in its -wal, which has the newest of it."""
+class FlipBits(CorruptionFault):
+    """Kills the node, flips random bits in its database or write-ahead log, and restarts it."""
 
     file: Literal["ledger", "wal"] = "ledger"
+    """The file to corrupt: the database (`ledger`) or its write-ahead log (`wal`), which contains the newest blocks."""
     count: Annotated[int, Meta(ge=1, le=100_000)] = 1
+    """The number of bytes in which to flip one bit."""
 
     @property
-    def lasts(self) -> bool:
-        return self.file == "ledger"  # of a -wal, SQLite takes what its checksums cover, and writes over the rest
+    def needs_repair(self) -> bool:
+        return self.file == "ledger"  # SQLite discards WAL frames with bad checksums and overwrites them.
 
-    def damage(self, node_dir: NodeDirectory) -> str:
+    def corrupt(self, node_dir: NodeDirectory) -> str:
         if self.file == "ledger":
-            write_back_wal(node_dir.ledger)
-        return flip_bytes(ledger_files(node_dir)[self.file == "wal"], self.count, self.draw)
+            checkpoint_wal(node_dir.ledger)
+        return flip_bits(ledger_files(node_dir)[self.file == "wal"], self.count, self.rng)
 
 
-class TruncateFile(DamageFault):
-    """The record of a node that is down cut short."""
+class TruncateDatabase(CorruptionFault):
+    """Kills the node, truncates its database file, and restarts it."""
 
-    keep_share: Share = 0.5
-
-    @property
-    def lasts(self) -> bool:
-        return True
-
-    def damage(self, node_dir: NodeDirectory) -> str:
-        write_back_wal(node_dir.ledger)
-        return truncate(node_dir.ledger, self.keep_share)
-
-
-class SwapRows(DamageFault):
-    """Two rows of the record exchanged by somebody with access to the database: the node must find out."""
+    keep_fraction: UnitFraction = 0.5
+    """The fraction of the file to keep, from 0 to 1. At least one byte is always removed."""
 
     @property
-    def lasts(self) -> bool:
+    def needs_repair(self) -> bool:
         return True
 
-    def damage(self, node_dir: NodeDirectory) -> str:
-        return swap_rows(node_dir.ledger, self.draw)
+    def corrupt(self, node_dir: NodeDirectory) -> str:
+        checkpoint_wal(node_dir.ledger)
+        return truncate(node_dir.ledger, self.keep_fraction)
 
 
-class RemoveWal(DamageFault):
-    """The -wal of the record removed by somebody who took it for rubbish: its newest blocks are gone."""
+class SwapBlocks(CorruptionFault):
+    """Kills the node, swaps two blocks in its database as an attacker with file access could, and restarts it."""
 
-    def damage(self, node_dir: NodeDirectory) -> str:
+    @property
+    def needs_repair(self) -> bool:
+        return True
+
+    def corrupt(self, node_dir: NodeDirectory) -> str:
+        return swap_blocks(node_dir.ledger, self.rng)
+
+
+class RemoveWal(CorruptionFault):
+    """Kills the node, deletes its write-ahead log with the newest blocks, and restarts it."""
+
+    def corrupt(self, node_dir: NodeDirectory) -> str:
         return remove_files(ledger_files(node_dir)[1:])
 
 
-class WipeDisk(DamageFault):
-    """Everything that the node wrote is gone, but not its key: it must not sign before it was let back in."""
+class WipeDisk(CorruptionFault):
+    """Kills the node, deletes all its data except keys and configuration, and restarts it.
+
+    The node has lost track of what it signed, so it must not sign again until it has rejoined the cluster.
+    """
 
     expect: Expected = "recover"
 
-    def damage(self, node_dir: NodeDirectory) -> str:
+    def corrupt(self, node_dir: NodeDirectory) -> str:
         return remove_files(list(node_dir.data.iterdir()))
 
 
-class RollBack(DamageFault):
-    """The record put back to an earlier copy, as a restored backup does."""
+class Rollback(CorruptionFault):
+    """Kills the node, replaces its database with an earlier copy as if restoring an old backup, and restarts it."""
 
-    age_seconds: Lasting = 2.0
+    age_seconds: Duration = 2.0
+    """The time between taking the copy and restoring it, in seconds."""
 
-    async def strike(self, node: NodeUnderTest) -> None:
-        if not node.pause(self.who):
-            raise NotPossibleError(f"{node.voter} does not run")
+    async def inject_node(self, node: NodeUnderTest) -> None:
+        if not node.pause(self.fault_id):
+            raise InjectionError(f"{node.voter} is not running, so the {self.kind} fault cannot be injected")
         await asyncio.to_thread(snapshot, ledger_files(node.node_dir), self._copies(node.node_dir))
-        node.release(self.who)
+        node.release(self.fault_id)
         await asyncio.sleep(self.age_seconds)
-        await super().strike(node)
+        await super().inject_node(node)
 
-    def damage(self, node_dir: NodeDirectory) -> str:
-        done = put_back(self._copies(node_dir), ledger_files(node_dir))
+    def corrupt(self, node_dir: NodeDirectory) -> str:
+        description = restore_snapshot(self._copies(node_dir), ledger_files(node_dir))
         shutil.rmtree(self._copies(node_dir))
-        return done
+        return description
 
     def _copies(self, node_dir: NodeDirectory) -> Path:
-        return self.site.directory / f"copy {self.who} {node_dir.path.name}"
+        return self.cluster.directory / f"copy {self.fault_id} {node_dir.path.name}"
 
 
-class WrongPermissions(DamageFault):
-    """The node's key readable for everybody; it must refuse."""
+class KeyPermissions(CorruptionFault):
+    """Kills the node, makes its signing key world-readable, and restarts it. The node must refuse to start."""
 
-    robs = False
-    lasts = True
+    destroys_data = False
+    needs_repair = True
     expect: Expected = "refuse"
 
-    def damage(self, node_dir: NodeDirectory) -> str:
+    def corrupt(self, node_dir: NodeDirectory) -> str:
         node_dir.signing_key.chmod(0o644)
-        return f"{node_dir.signing_key.name}: readable for everybody"
+        return f"{node_dir.signing_key.name}: made world-readable"
 
     def repair(self, node_dir: NodeDirectory) -> None:
         node_dir.signing_key.chmod(0o600)
 
 
 class DiskFull(LimitFault):
-    """The disk takes nothing more from the running node; it must stop and lose nothing.
+    """Makes the running node's database writes fail as on a full disk. The node must exit without losing data.
 
-    By the limit on file sizes of its process: so it is the kernel that refuses (with EFBIG instead of ENOSPC). Its log
-    stays small enough to say why it stops.
+    The harness lowers the process's file size limit, so the kernel returns EFBIG instead of ENOSPC. The limit leaves
+    room for the node to log why it exits.
     """
 
     limit = resource.RLIMIT_FSIZE
@@ -196,51 +213,55 @@ class DiskFull(LimitFault):
         return len(node.log()) + LOG_BYTES
 
 
-# -------------------------------------------------------------------- ways to ruin files: each says what it did to them
+# ------------------------------------------------- file corruption helpers, which return a description of their change
 
 
-def write_back_wal(database: Path) -> None:
-    """Let SQLite move everything from the -wal into the database file, as when it is closed in good order."""
+def checkpoint_wal(database: Path) -> None:
+    """Move the content of the write-ahead log into the database file, as a clean shutdown does."""
     with closing(sqlite3.connect(database)) as connection:
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
-def flip_bytes(path: Path, count: int, draw: random.Random) -> str:
-    """Change one bit in each of `count` bytes that are not zero (zeros are mostly room that nobody reads)."""
+def flip_bits(path: Path, count: int, rng: random.Random) -> str:
+    """Flip one bit in each of `count` random nonzero bytes. Zero bytes are skipped because most are unused space."""
     content = bytearray(_content(path))
     used = [index for index, byte in enumerate(content) if byte]
-    places = sorted(draw.sample(used, min(count, len(used))))
-    for place in places:
-        content[place] ^= 1 << draw.randrange(8)
+    offsets = sorted(rng.sample(used, min(count, len(used))))
+    for offset in offsets:
+        content[offset] ^= 1 << rng.randrange(8)
     path.write_bytes(content)
-    return f"{path.name}: one bit flipped in each of {len(places)} bytes, at {', '.join(map(str, places[:5]))}"
+    return (
+        f"{path.name}: flipped one bit in each of {len(offsets)} bytes, including offsets "
+        f"{', '.join(map(str, offsets[:5]))}"
+    )
 
 
-def truncate(path: Path, keep_share: float) -> str:
+def truncate(path: Path, keep_fraction: float) -> str:
+    """Truncate a file to a fraction of its size, removing at least one byte."""
     size = len(_content(path))
-    kept = min(int(size * keep_share), size - 1)
+    kept = min(int(size * keep_fraction), size - 1)
     with path.open("r+b") as file:
         file.truncate(kept)
-    return f"{path.name}: cut from {size} to {kept} bytes"
+    return f"{path.name}: truncated from {size} to {kept} bytes"
 
 
-def swap_rows(database: Path, draw: random.Random) -> str:
-    """Exchange two blocks of the record; nothing in SQLite's own structures shows it."""
+def swap_blocks(database: Path, rng: random.Random) -> str:
+    """Swap the heights of two random blocks, leaving the SQLite file structurally valid."""
     with closing(sqlite3.connect(database)) as connection:
         heights = [height for (height,) in connection.execute("SELECT height FROM blocks")]
         if len(heights) < 2:
-            raise NotPossibleError(f"{database.name} has no two blocks yet")
-        first, second = draw.sample(heights, 2)
-        aside = max(heights) + 1
-        for source, target in ((first, aside), (second, first), (aside, second)):
+            raise InjectionError(f"{database.name} has fewer than two blocks; start the fault later")
+        first, second = rng.sample(heights, 2)
+        spare_height = max(heights) + 1
+        for source, target in ((first, spare_height), (second, first), (spare_height, second)):
             connection.execute("UPDATE blocks SET height = ? WHERE height = ?", (target, source))
         connection.commit()
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    return f"{database.name}: blocks {first} and {second} exchanged"
+    return f"{database.name}: swapped blocks {first} and {second}"
 
 
 def remove_files(paths: Sequence[Path]) -> str:
-    """Remove files and directories; those that are not there do not matter."""
+    """Remove the files and directories that exist, and raise InjectionError if none exists."""
     removed = [path.name for path in paths if path.exists()]
     for path in paths:
         if path.is_dir():
@@ -248,37 +269,37 @@ def remove_files(paths: Sequence[Path]) -> str:
         else:
             path.unlink(missing_ok=True)
     if not removed:
-        raise NotPossibleError("there is nothing to remove")
+        raise InjectionError("none of the files to remove exists")
     return f"removed {', '.join(removed)}"
 
 
 def snapshot(paths: Sequence[Path], target: Path) -> None:
-    """Copy files to a directory, as a backup does. The process that writes them must not run meanwhile."""
+    """Copy files into a directory. The process that writes the files must be stopped or paused."""
     target.mkdir(parents=True, exist_ok=True)
     for path in paths:
         if path.exists():
             shutil.copy2(path, target / path.name)
 
 
-def put_back(source: Path, paths: Sequence[Path]) -> str:
-    """Put the copies in the place of the files; a file that had no copy is removed."""
+def restore_snapshot(source: Path, paths: Sequence[Path]) -> str:
+    """Replace files with their copies in `source`, and remove each file that has no copy."""
     changed = []
     for path in paths:
         copy = source / path.name
-        now, then = (file.read_bytes() if file.exists() else None for file in (path, copy))
-        if now != then:
+        current, saved = (file.read_bytes() if file.exists() else None for file in (path, copy))
+        if current != saved:
             changed.append(path.name)
-        if then is None:
+        if saved is None:
             path.unlink(missing_ok=True)
         else:
             shutil.copy2(copy, path)
     if not changed:
-        raise NotPossibleError("nothing was written since the copy was made")
-    return f"put back older {', '.join(changed)}"
+        raise InjectionError("the files have not changed since the snapshot; increase age_seconds")
+    return f"restored older {', '.join(changed)}"
 
 
 def _content(path: Path) -> bytes:
     content = path.read_bytes() if path.is_file() else b""
     if not content:
-        raise NotPossibleError(f"{path.name} is missing or empty: there is nothing to damage")
+        raise InjectionError(f"cannot corrupt {path.name}: the file is missing or empty")
     return content

@@ -1,9 +1,8 @@
-"""Load on a cluster while it is being broken: proposers, voters, readers and executors, each a client of its own.
+"""The client workload that runs during a fault scenario, and its history of operations.
 
-All they do goes through the public client, and is written down as an `Operation`. There are three ends: *ok*, with the
-answer; *refused*, when the cluster said for good that nothing was done; *unknown*, when nothing can be said: it may
-have happened, may happen later, or never. An operation without an end is unknown too. A client never trusts its memory
-about that: it sometimes asks again under the same request id, as a careful caller does.
+Proposers, manual voters and readers each use their own instance of the public client. Every call is recorded as an
+`Operation`. Proposers retry failed requests, and some successful requests, with the same request ID, which tests
+idempotency.
 """
 
 from __future__ import annotations
@@ -20,16 +19,18 @@ from msgspec import Struct
 from acp_harness.faults.scenario import FaultScenario
 from replication.api.convert import plain
 from replication.api.messages import AuditHead, ProposalInfo, ProposalStatus, VoteValue
-from replication.client import AsyncClient, ClientConfig, RemoteError, ResponseError, new_request_id
+from replication.client import AsyncClient, ClientConfig, new_request_id
 from replication.client.async_client import Certificate
-from replication.client.errors import (
+from replication.errors import (
     CallCancelledError,
     DeadlineExceededError,
-    ServerFailureError,
+    InternalServerError,
+    RemoteError,
+    ResponseError,
     UnavailableError,
     UsageError,
+    VerificationError,
 )
-from replication.verify import VerificationError
 
 ACTIONS: Final = ("quarantine", "restrict", "release", "terminate", "escalate")
 ERROR_PAUSE_SECONDS: Final = 0.1
@@ -37,25 +38,31 @@ PROPOSER_PAUSE_SECONDS: Final = 0.06
 VOTER_PAUSE_SECONDS: Final = 0.1
 READER_PAUSE_SECONDS: Final = 0.05
 READ_SECONDS: Final = 2.0
-REPEAT_SHARE: Final = 0.1
-EXECUTE_SHARE: Final = 0.1
-"""Of the proposals so many are sent again, and of the approved ones so many carried out."""
+RETRY_FRACTION: Final = 0.1
+"""The fraction of successful proposals that are sent again with the same request ID."""
+EXECUTE_FRACTION: Final = 0.1
+"""The fraction of approved proposals for which the proposer records an execution receipt."""
 
 KNOWN_PROPOSALS: Final = 500
-"""Readers ask for one of the newest so many."""
+"""The number of most recent proposals from which readers choose."""
 
 
 class OperationOutcome(StrEnum):
-    """How an operation ended."""
+    """The result of a client operation."""
 
     OK = "ok"
+    """The node returned a response."""
     REFUSED = "refused"
+    """The cluster rejected the request, so it definitely had no effect."""
     UNKNOWN = "unknown"
+    """The call failed or did not finish. The request may have taken effect, or may still take effect later."""
 
 
 class Operation(Struct):
-    """One call of a client. Times are milliseconds since the start of the load; `end_ms` is None without an end. `node`
-    is the voter that was asked, empty for any.
+    """One client call in the history of a run.
+
+    Times are in milliseconds since the workload started. `end_ms` is None if the call did not finish. `node` is the
+    voter ID of the node that was called, or empty if the client chose the node.
     """
 
     id: int
@@ -66,7 +73,7 @@ class Operation(Struct):
     start_ms: float
     end_ms: float | None = None
     outcome: OperationOutcome = OperationOutcome.UNKNOWN
-    answer: dict[str, Any] = {}
+    response: dict[str, Any] = {}
     error: str = ""
 
     @property
@@ -75,30 +82,30 @@ class Operation(Struct):
 
     @property
     def is_decided(self) -> bool:
-        return self.is_ok and self.answer["decision"] != "pending"
+        return self.is_ok and self.response["decision"] != "pending"
 
     @property
     def latency_ms(self) -> float | None:
-        """How long the answer took; None without one."""
+        """The latency of a successful call, or None if the call did not succeed."""
         return None if self.end_ms is None or not self.is_ok else self.end_ms - self.start_ms
 
 
 def decision_times(operations: Iterable[Operation], since_ms: float = 0.0) -> list[float]:
-    """When each decision was told first, in order, of proposals made since a moment."""
+    """Return the sorted times at which clients first received each decision, for proposals made after `since_ms`."""
     first: dict[str, float] = {}
     for item in operations:
         if item.kind == "propose" and item.start_ms >= since_ms and item.is_decided and item.end_ms is not None:
-            name = item.answer["proposal_id"]
+            name = item.response["proposal_id"]
             first[name] = min(item.end_ms, first.get(name, item.end_ms))
     return sorted(first.values())
 
 
 class Workload:
-    """The clients of one run, and their `operations`. They work until `stop`; `now_ms` is the time since the start."""
+    """The clients of one run, which record their calls in `operations` until they are stopped."""
 
     def __init__(self, operator: ClientConfig, scenario: FaultScenario, seed: int, now_ms: Callable[[], float]) -> None:
         self.operations: list[Operation] = []
-        self._plan = scenario.workload
+        self._settings = scenario.workload
         self._seed = seed
         self._now_ms = now_ms
         self._operator = operator
@@ -110,23 +117,27 @@ class Workload:
         self._stopping = asyncio.Event()
 
     def start(self) -> None:
-        for number in range(self._plan.proposers):
+        """Start the proposers and readers, and a voting client for each node if the policy is manual."""
+        for number in range(self._settings.proposers):
             handle = self._operator.starting_at(number)
             self._proposers.append(self._spawn(f"proposer-{number + 1}", self._propose_all, handle))
-        for number in range(self._plan.readers):
+        for number in range(self._settings.readers):
             self._others.append(self._spawn(f"reader-{number + 1}", self._read_all, self._operator))
         for voter in self._voters if self._is_manual else ():
             self._others.append(self._spawn(f"voter-of-{voter}", self._vote_all, self._operator.only(voter)))
 
     async def stop(self) -> None:
-        """Let every client finish, voters last: proposers wait for their votes. Raises what one of them broke on."""
+        """Let the proposers finish, cancel the other clients, and re-raise any client's exception.
+
+        The voting clients are cancelled last, because the proposers wait for their votes.
+        """
         self._stopping.set()
         await asyncio.gather(*self._proposers, return_exceptions=True)
-        for broken in await self.abandon():
-            raise broken
+        for error in await self.abandon():
+            raise error
 
     async def abandon(self) -> list[Exception]:
-        """Stop every client where it is; what some of them broke on."""
+        """Cancel all clients immediately, and return the exceptions of the clients that had failed."""
         tasks = [*self._proposers, *self._others]
         for task in tasks:
             task.cancel()
@@ -145,20 +156,28 @@ class Workload:
     async def _call(
         self, process: str, kind: str, node: str, request: dict[str, Any], call: Awaitable[Any]
     ) -> Operation:
-        """Await a call, and write down how it ended."""
+        """Await a client call and record it as an operation."""
         operation = Operation(len(self.operations), process, kind, node, request, self._now_ms())
         self.operations.append(operation)
         try:
-            found = await call
-            is_certificate = isinstance(found, Certificate)
-            operation.answer = {**request, "text": found.text, "problem": ""} if is_certificate else answer_of(found)
+            response = await call
+            is_certificate = isinstance(response, Certificate)
+            operation.response = (
+                {**request, "text": response.text, "problem": ""} if is_certificate else response_fields(response)
+            )
             operation.outcome = OperationOutcome.OK
-        except VerificationError as error:  # what the client refuses is an answer too: the checks judge it
-            operation.answer = {**request, "text": "", "problem": str(error)}
+        except VerificationError as error:  # The checks report responses that fail verification.
+            operation.response = {**request, "text": "", "problem": str(error)}
             operation.outcome = OperationOutcome.OK
-        except (UnavailableError, DeadlineExceededError, CallCancelledError, ServerFailureError, ResponseError) as lost:
-            operation.error = f"{type(lost).__name__}: {lost}"[:300]
-        except (RemoteError, UsageError) as error:  # all others say that it did not happen
+        except (
+            UnavailableError,
+            DeadlineExceededError,
+            CallCancelledError,
+            InternalServerError,
+            ResponseError,
+        ) as failure:
+            operation.error = f"{type(failure).__name__}: {failure}"[:300]
+        except (RemoteError, UsageError) as error:  # All remaining errors guarantee that the request had no effect.
             operation.error = f"{error.reason}: {error}"[:300]
             operation.outcome = OperationOutcome.REFUSED
         operation.end_ms = self._now_ms()
@@ -166,15 +185,15 @@ class Workload:
 
     # ------------------------------------------------------------------------------------------- proposers
 
-    async def _propose_all(self, process: str, client: AsyncClient, draw: random.Random) -> None:
+    async def _propose_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
         number = 0
-        seconds = self._plan.call_seconds
+        seconds = self._settings.timeout_seconds
 
         def propose(request: dict[str, Any]) -> Awaitable[Operation]:
             call = client.propose(
                 request["action"],
                 request["target"],
-                {"score": request["score"], "drill": process},
+                {"score": request["score"], "workload": process},
                 request_id=request["request_id"],
                 wait_for_decision=True,
                 timeout_seconds=seconds,
@@ -185,88 +204,90 @@ class Workload:
             number += 1
             request = {
                 "request_id": new_request_id(),
-                "action": draw.choice(ACTIONS),
+                "action": rng.choice(ACTIONS),
                 "target": f"{process}-agent-{number}",
-                "score": round(draw.random(), 3),
+                "score": round(rng.random(), 3),
             }
-            done = await propose(request)
-            if not done.is_ok or draw.random() < REPEAT_SHARE:
-                await self._rest(0.0 if done.is_ok else ERROR_PAUSE_SECONDS)
-                again = await propose(request)
-                done = again if again.is_ok else done
-            if done.is_ok:
-                self._known.append(done.answer["proposal_id"])
-                if done.answer["decision"] == "approved" and draw.random() < EXECUTE_SHARE:
+            operation = await propose(request)
+            if not operation.is_ok or rng.random() < RETRY_FRACTION:
+                await self._pause(0.0 if operation.is_ok else ERROR_PAUSE_SECONDS)
+                retry = await propose(request)
+                operation = retry if retry.is_ok else operation
+            if operation.is_ok:
+                self._known.append(operation.response["proposal_id"])
+                if operation.response["decision"] == "approved" and rng.random() < EXECUTE_FRACTION:
                     name = self._known[-1]
-                    own_id = new_request_id()
+                    receipt_request_id = new_request_id()
                     call = client.record_execution(
-                        name, "succeeded", "drill", request_id=own_id, timeout_seconds=seconds
+                        name, "succeeded", "workload", request_id=receipt_request_id, timeout_seconds=seconds
                     )
-                    own = {"request_id": own_id, "proposal_id": name}
-                    await self._call(process, "execute", "", own, call)
-            await self._rest(PROPOSER_PAUSE_SECONDS)
+                    receipt_request = {"request_id": receipt_request_id, "proposal_id": name}
+                    await self._call(process, "execute", "", receipt_request, call)
+            await self._pause(PROPOSER_PAUSE_SECONDS)
 
-    async def _rest(self, seconds: float) -> None:
-        """Pause, but not beyond the end."""
+    async def _pause(self, seconds: float) -> None:
+        """Sleep for `seconds`, or until the workload is stopped."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()
 
     # ---------------------------------------------------------------------------------------------- voters
 
-    async def _vote_all(self, process: str, client: AsyncClient, draw: random.Random) -> None:
-        """Vote on whatever is open, once on each, as an approver at this node would."""
+    async def _vote_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
+        """Cast one manual vote at a single node on each open proposal."""
         voter = process.removeprefix("voter-of-")
-        done: set[str] = set()
+        voted: set[str] = set()
         while True:
             for name in await self._open_proposals(client, voter):
-                if name not in done:
-                    value = draw.choice((VoteValue.APPROVE, VoteValue.APPROVE, VoteValue.REJECT))
+                if name not in voted:
+                    value = rng.choice((VoteValue.APPROVE, VoteValue.APPROVE, VoteValue.REJECT))
                     request = {"proposal_id": name, "value": value.value}
-                    call = client.vote(name, value, "drill", timeout_seconds=self._plan.call_seconds, node=voter)
+                    call = client.vote(
+                        name, value, "workload", timeout_seconds=self._settings.timeout_seconds, node=voter
+                    )
                     vote = await self._call(process, "vote", voter, request, call)
                     if vote.outcome is not OperationOutcome.UNKNOWN:
-                        done.add(name)
+                        voted.add(name)
             await asyncio.sleep(VOTER_PAUSE_SECONDS)
 
     async def _open_proposals(self, client: AsyncClient, voter: str) -> list[str]:
         try:
-            listing = client.list_proposals(ProposalStatus.OPEN, node=voter, timeout_seconds=READ_SECONDS)
-            return [proposal.id async for proposal in listing]
+            proposals = client.list_proposals(ProposalStatus.OPEN, node=voter, timeout_seconds=READ_SECONDS)
+            return [proposal.id async for proposal in proposals]
         except (RemoteError, ResponseError):
             return []
 
     # --------------------------------------------------------------------------------------------- readers
 
-    async def _read_all(self, process: str, client: AsyncClient, draw: random.Random) -> None:
-        """Read from one node after another, whatever state it is in."""
+    async def _read_all(self, process: str, client: AsyncClient, rng: random.Random) -> None:
+        """Read audit log heads, proposals and decision certificates from random nodes, including faulty nodes."""
         while True:
-            voter = draw.choice(self._voters)
-            choice = draw.random()
-            where: dict[str, Any] = {"node": voter, "timeout_seconds": READ_SECONDS}
+            voter = rng.choice(self._voters)
+            choice = rng.random()
+            options: dict[str, Any] = {"node": voter, "timeout_seconds": READ_SECONDS}
             if choice < 0.4 or not self._known:
-                await self._call(process, "head", voter, {}, client.audit_head(**where))
+                await self._call(process, "head", voter, {}, client.audit_head(**options))
             else:
-                name = draw.choice(self._known[-KNOWN_PROPOSALS:])
+                name = rng.choice(self._known[-KNOWN_PROPOSALS:])
                 reads: dict[str, Callable[..., Awaitable[Any]]]
                 reads = {"read": client.get_proposal, "certificate": client.certificate}
                 kind = "read" if choice < 0.85 else "certificate"
-                await self._call(process, kind, voter, {"proposal_id": name}, reads[kind](name, **where))
+                await self._call(process, kind, voter, {"proposal_id": name}, reads[kind](name, **options))
             await asyncio.sleep(READER_PAUSE_SECONDS)
 
 
-def answer_of(found: ProposalInfo | AuditHead) -> dict[str, Any]:
-    """What was answered, as the checks read it."""
-    if isinstance(found, AuditHead):
-        return dict(plain(found))
+def response_fields(response: ProposalInfo | AuditHead) -> dict[str, Any]:
+    """Return the fields of a response that the checks examine."""
+    if isinstance(response, AuditHead):
+        return dict(plain(response))
     return {
-        "proposal_id": found.id,
-        "digest": found.digest,
-        "proposer": found.proposer_id,
-        "request_id": found.request_id,
-        "action": found.action,
-        "target": found.target,
-        "decision": found.decision.value,
-        "votes": {vote.voter_id: vote.value.value for vote in found.votes},
-        "receipts": len(found.receipts),
+        "proposal_id": response.id,
+        "digest": response.digest,
+        "proposer": response.proposer_id,
+        "request_id": response.request_id,
+        "action": response.action,
+        "target": response.target,
+        "decision": response.decision.value,
+        "votes": {vote.voter_id: vote.value.value for vote in response.votes},
+        "receipts": len(response.receipts),
     }

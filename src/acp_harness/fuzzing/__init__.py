@@ -1,13 +1,14 @@
-"""Fuzzing of everything that reads bytes from outside: messages, commands, files, requests and answers.
+"""Fuzzing of every decoder of untrusted bytes: peer messages, commands, files, requests and responses.
 
-A *target* takes bytes and either accepts or refuses them. It may refuse with the documented error of its decoder and
-with nothing else; what it accepts must mean the same when it is written and read again. What proves something (exports,
-certificates) is accepted only if it says what the real one says: anything else is a forgery. Inputs are made from real
-objects (`material`, out of a simulated cluster) by edits of bytes, of JSON trees and of protobuf messages (`mutation`).
+A target accepts or rejects an input. It may raise only its decoder's documented errors, and an accepted value must
+survive encoding and decoding. A mutated audit log export or decision certificate may be accepted only if it proves the
+same facts as the original. Time and memory use are also bounded.
 
-One number names one input (`targets.input_of`), in any process, so that a range of seeds is a piece of work that can be
-repeated, divided and resumed (`runner`). Time and memory are bounded too.
+* `corpus`: valid inputs, collected from a simulated cluster.
+* `mutation`: mutations of bytes, JSON documents and protobuf messages.
+* `targets`: the decoders and their properties. A seed generates the same input in every process.
+* `runner`: execution of seed ranges, which can be repeated, split across processes and resumed.
 
-What is not here: attacks on running nodes (tests/e2e, tests/benchmarks), and voters that lie within the protocol
-(`faults.simulation`).
+Attacks on running nodes are in `acp_harness.faults` and the end-to-end tests. Byzantine behavior within the protocol is
+in `acp_harness.simulation`.
 """

@@ -1,4 +1,4 @@
-"""What is done to valid inputs: edits of bytes, of JSON trees, and of protobuf messages field by field."""
+"""Mutations of valid inputs at the level of bytes, JSON values and protobuf fields."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from replication._util.codec import encode
 
 MAX_INPUT_BYTES: Final = 5 * 1024 * 1024
-"""A little over the largest message that a node takes: what is larger never reaches a decoder."""
+"""The size limit of a fuzz input, slightly above the largest message that a node passes to a decoder."""
 
 _NUMBERS: Final = (
     0, 1, -1, 2, 3, 127, 128, 255, 65_535, 2**31, 2**32 - 1, 2**53 - 1, 2**53, 2**63 - 1, 2**63, 2**64 - 1,
@@ -37,15 +37,16 @@ _WORDS: Final = (
 )  # fmt: skip
 
 
-def noise(rng: Random) -> bytes:
+def random_bytes(rng: Random) -> bytes:
+    """Return random bytes of a random length."""
     return rng.randbytes(rng.choice((0, 1, 2, 3, 8, 40, 200, 3_000)))
 
 
 # --------------------------------------------------------------------------------------------------------------- bytes
 
 
-def edit_bytes(text: bytes, rng: Random, corpus: Sequence[bytes]) -> bytes:
-    """A few edits anywhere. `corpus` gives pieces of other inputs."""
+def mutate_bytes(text: bytes, rng: Random, corpus: Sequence[bytes]) -> bytes:
+    """Return the input with a few random byte-level mutations, which may splice in parts of `corpus`."""
     for _ in range(rng.choice((1, 1, 1, 2, 3, 8))):
         start = rng.randint(0, len(text))
         end = min(len(text), start + rng.choice((1, 2, 4, 8, 32, 200)))
@@ -63,7 +64,7 @@ def _splice(text: bytes, start: int, _end: int, rng: Random, corpus: Sequence[by
 
 
 def _digit(text: bytes, start: int, _end: int, rng: Random, _corpus: Sequence[bytes]) -> bytes:
-    """Another digit for a digit: numbers and hex stay well-formed."""
+    """Replace a digit with a random digit, which keeps numbers and hex strings well-formed."""
     at = next((at for at in range(start, min(start + 50, len(text))) if text[at : at + 1].isdigit()), None)
     return text if at is None else text[:at] + str(rng.randrange(10)).encode() + text[at + 1 :]
 
@@ -85,24 +86,24 @@ _EDITS: Final[tuple[_Edit, ...]] = (
 # ---------------------------------------------------------------------------------------------------------------- JSON
 
 
-def edit_json(text: bytes, rng: Random) -> bytes:
-    """The text of a JSON document after a few edits of its tree, canonical if it can be."""
+def mutate_json(text: bytes, rng: Random) -> bytes:
+    """Return a JSON document with a few mutated values, usually in canonical form."""
     tree: Any = json.loads(text)
     for _ in range(rng.choice((1, 1, 1, 2, 3))):
-        tree = _edit_tree(tree, rng)
+        tree = _mutate_tree(tree, rng)
     if rng.random() < 0.9:
         try:
             return encode(tree)
         except (ValueError, OverflowError, RecursionError, TypeError):
-            pass  # it has no canonical form
+            pass  # The mutated value has no canonical encoding.
     return json.dumps(tree, indent=rng.choice((None, 1)), ensure_ascii=rng.random() < 0.5).encode(
         "utf-8", "surrogatepass"
     )
 
 
-def _edit_tree(tree: Any, rng: Random) -> Any:
+def _mutate_tree(tree: Any, rng: Random) -> Any:
     if not isinstance(tree, dict | list) or not tree or rng.random() < 0.1:
-        return _edit_leaf(tree, rng)
+        return _mutate_leaf(tree, rng)
     keys: list[Any] = list(tree) if isinstance(tree, dict) else list(range(len(tree)))
     key = rng.choice(keys)
     choice = rng.random()
@@ -113,15 +114,16 @@ def _edit_tree(tree: Any, rng: Random) -> Any:
     elif choice < 0.25 and isinstance(tree, list):
         tree.insert(key, copy.deepcopy(tree[key]))
     elif choice < 0.25:
-        tree[rng.choice(("", "x", "id", f"{key}x", "\ud800", "weight"))] = tree[key]  # type: ignore[call-overload]  # no list
+        # the tree is a dict here
+        tree[rng.choice(("", "x", "id", f"{key}x", "\ud800", "weight"))] = tree[key]  # type: ignore[call-overload]
     else:
-        tree[key] = _edit_tree(tree[key], rng)
+        tree[key] = _mutate_tree(tree[key], rng)
     return tree
 
 
-def _edit_leaf(leaf: Any, rng: Random) -> Any:
+def _mutate_leaf(leaf: Any, rng: Random) -> Any:
     if rng.random() < 0.4:
-        return copy.deepcopy(rng.choice(_VALUES))  # edits must not change the list
+        return copy.deepcopy(rng.choice(_VALUES))  # Later mutations must not modify `_VALUES`.
     if isinstance(leaf, str) and leaf:
         at = rng.randrange(len(leaf))
         return leaf[:at] + rng.choice(("", "0", "a", "f", "A", "-", " ", leaf[at] * 2)) + leaf[at + 1 :]
@@ -130,13 +132,13 @@ def _edit_leaf(leaf: Any, rng: Random) -> Any:
     return rng.choice((leaf, [leaf], {"a": leaf}))
 
 
-def edit_lines(text: bytes, rng: Random) -> bytes:
-    """A file of JSON lines with a line edited, left out, doubled or moved."""
+def mutate_lines(text: bytes, rng: Random) -> bytes:
+    """Return a JSON Lines file with one line mutated, removed or duplicated, or with its lines shuffled."""
     lines = text.splitlines(keepends=True)
     at = rng.randrange(len(lines))
     choice = rng.random()
     if choice < 0.6:
-        lines[at] = edit_json(lines[at], rng) + b"\n"
+        lines[at] = mutate_json(lines[at], rng) + b"\n"
     elif choice < 0.7:
         del lines[at]
     elif choice < 0.8:
@@ -151,17 +153,17 @@ def edit_lines(text: bytes, rng: Random) -> bytes:
 # ------------------------------------------------------------------------------------------------------------- protobuf
 
 
-def edit_message(text: bytes, kind: type[Message], rng: Random) -> bytes:
-    """The serialisation of a message after a few edits of its fields."""
+def mutate_message(text: bytes, kind: type[Message], rng: Random) -> bytes:
+    """Return a serialized protobuf message with a few mutated fields."""
     message = kind.FromString(text)
     for _ in range(rng.choice((1, 1, 1, 2, 4))):
-        _edit_field(message, rng)
+        _mutate_field(message, rng)
     return message.SerializeToString() + (
         rng.choice((b"\xa2\x06\x03abc", b"\x08\x01", text[:40])) if rng.random() < 0.1 else b""
     )
 
 
-def _edit_field(message: Message, rng: Random) -> None:
+def _mutate_field(message: Message, rng: Random) -> None:
     fields: Any = message.DESCRIPTOR.fields
     if not fields:
         return
@@ -171,11 +173,11 @@ def _edit_field(message: Message, rng: Random) -> None:
         message.ClearField(field.name)
     elif field.message_type is not None:
         if not field.is_repeated:
-            _edit_field(items, rng)
+            _mutate_field(items, rng)
         elif not items or rng.random() < 0.3:
             items.add()
         else:
-            _edit_field(rng.choice(items), rng)
+            _mutate_field(rng.choice(items), rng)
     elif field.is_repeated:
         items.append(_scalar(field, items[0] if items else None, rng))
     else:
@@ -184,7 +186,7 @@ def _edit_field(message: Message, rng: Random) -> None:
 
 def _scalar(field: FieldDescriptor, value: Any, rng: Random) -> Any:
     if field.type == FieldDescriptor.TYPE_BYTES:
-        return rng.choice((edit_bytes(value or b"", rng, (b"x",)), b"", bytes(32), bytes(70_000)))
+        return rng.choice((mutate_bytes(value or b"", rng, (b"x",)), b"", bytes(32), bytes(70_000)))
     if field.type == FieldDescriptor.TYPE_STRING:
         return rng.choice(_WORDS) if rng.random() < 0.7 else (value or "") + rng.choice(_WORDS)
     if field.type == FieldDescriptor.TYPE_BOOL:

@@ -1,7 +1,6 @@
-"""Many inputs, one after the other or on several processes. What fails is kept as a file, with its seed.
+"""Execution of fuzz inputs in one or more processes.
 
-Seeds are shared out among the targets in a fixed pattern, so that a range of seeds is a piece of work: it can
-be divided, repeated, and gone on with where it was interrupted.
+Seeds are assigned to targets in a fixed pattern, so a range of seeds can be split, repeated and resumed.
 """
 
 from __future__ import annotations
@@ -17,26 +16,26 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from acp_harness.fuzzing.targets import TARGETS, Target, input_of
+from acp_harness.fuzzing.targets import TARGETS, Target, generate_input
 from acp_harness.simulation.runner import RunsSummary, spread
 from acp_harness.simulation.signatures import fast_signatures
 
 MAX_SECONDS: Final = 2.0
-"""CPU time that one input may take; the slowest, an export of many lines, takes some hundredths."""
+"""The CPU time limit for one input. The slowest valid input, a long audit log export, takes tens of milliseconds."""
 
 MAX_GROWTH_MIB: Final = 128
-"""How much the process may grow over a share of inputs."""
+"""The limit on the growth of a process's peak memory over one chunk of seeds."""
 
 CHUNK: Final = 5_000
-"""Seeds of one piece of work."""
+"""The number of seeds in one unit of work."""
 
-CHUNKS_A_STEP: Final = 10
-"""Pieces that a process is started for, and after which progress is noted."""
+CHUNKS_PER_STEP: Final = 10
+"""The number of chunks that each worker runs between two progress checkpoints."""
 
 
 @dataclass(frozen=True)
 class FailingInput:
-    """An input that broke a rule; `detail` is for approvers."""
+    """An input that made a target fail, with its seed and a description of the failure."""
 
     target: str
     seed: int
@@ -44,6 +43,7 @@ class FailingInput:
     text: bytes
 
     def save(self, directory: Path) -> Path:
+        """Write the input to a file in `directory`, and return the file's path."""
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / f"{self.target}-{self.seed}.input"
         path.write_bytes(self.text)
@@ -52,24 +52,29 @@ class FailingInput:
 
 @lru_cache(maxsize=1)
 def schedule() -> tuple[str, ...]:
-    """Names of targets, each as often as its share, well mixed: seed s is for the s-th, over and over."""
-    names = [target.name for target in TARGETS.values() for _ in range(target.share)]
+    """Return the shuffled target names, each repeated by its weight. Consecutive seeds cycle through the names."""
+    names = [target.name for target in TARGETS.values() for _ in range(target.weight)]
     Random("shares").shuffle(names)
     return tuple(names)
 
 
-def judge(target: Target, text: bytes) -> tuple[bool, tuple[str, str] | None]:
-    """Whether the target accepts the input, and the kind and the detail of what it did wrong, if it did."""
+def run_input(target: Target, text: bytes) -> tuple[bool, tuple[str, str] | None]:
+    """Run one input through a target.
+
+    Returns:
+        Whether the target accepted the input, and the (kind, detail) of the failure, or None if the target behaved
+        correctly.
+    """
     began = time.thread_time()
     try:
-        with fast_signatures():  # who signed what is not the question here
+        with fast_signatures():  # The fuzzer tests decoding, not cryptography.
             target.read(text)
         accepted = True
-    except target.refusals:
+    except target.expected_errors:
         accepted = False
     except Exception as error:
-        place = traceback.extract_tb(error.__traceback__)[-1]
-        kind = f"{type(error).__name__} in {place.name}"
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        kind = f"{type(error).__name__} in {frame.name}"
         return False, (kind, f"{type(error).__name__}: {str(error)[:200]}")
     seconds = time.thread_time() - began
     if seconds > MAX_SECONDS:
@@ -78,36 +83,39 @@ def judge(target: Target, text: bytes) -> tuple[bool, tuple[str, str] | None]:
 
 
 def run_seed(name: str, seed: int, summary: RunsSummary) -> None:
-    """One execution. `summary.seen` counts what was accepted."""
-    text = input_of(name, seed)
+    """Run the input for one seed and add the result to `summary`, whose `seen` counter counts accepted inputs."""
+    text = generate_input(name, seed)
     began = time.thread_time()
-    accepted, wrong = judge(TARGETS[name], text)
+    accepted, failure = run_input(TARGETS[name], text)
     summary.highest |= Counter({"slowest, ms": round(1000 * (time.thread_time() - began))})
     summary.runs[name] += 1
     summary.seen[name] += accepted
-    if wrong is not None:
-        summary.failures.setdefault(f"{name}: {wrong[0]}", FailingInput(name, seed, wrong[1], text))
+    if failure is not None:
+        summary.failures.setdefault(f"{name}: {failure[0]}", FailingInput(name, seed, failure[1], text))
 
 
 def run_range(
     first: int, count: int, *, only: str | None = None, workers: int = 1
 ) -> Iterator[tuple[int, RunsSummary]]:
-    """Run seeds; yields, piece by piece, the next one to run and what came of those before. `only`: all for one."""
+    """Run `count` seeds from `first`, yielding the next seed and a summary after each step.
+
+    If `only` names a target, all seeds go to that target.
+    """
     end = first + count
-    step = CHUNK * CHUNKS_A_STEP * workers
+    step = CHUNK * CHUNKS_PER_STEP * workers
     for start in range(first, end, step):
         stop = min(start + step, end)
         summary = RunsSummary()
-        pieces = [range(at, min(at + CHUNK, stop)) for at in range(start, stop, CHUNK)]
-        for part in spread(partial(_run_piece, only), pieces, workers):
+        chunks = [range(at, min(at + CHUNK, stop)) for at in range(start, stop, CHUNK)]
+        for part in spread(partial(_run_chunk, only), chunks, workers):
             summary.add(part)
         yield stop, summary
 
 
-def _run_piece(only: str | None, seeds: range) -> RunsSummary:
+def _run_chunk(only: str | None, seeds: range) -> RunsSummary:
     names = schedule() if only is None else (only,)
     for name in set(names):
-        input_of(name, 0)  # the corpus is made once in a process; not to be counted as growth
+        generate_input(name, 0)  # Build the corpus first, so that it does not count as memory growth.
     summary = RunsSummary()
     before = _peak_mib()
     began = time.process_time()

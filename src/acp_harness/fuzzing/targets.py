@@ -1,4 +1,4 @@
-"""The targets: what is fed with bytes, what it may refuse with and has to hold to, and the inputs that are edited."""
+"""The fuzz targets: each decoder with its permitted errors, its required properties and its seed inputs."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from typing import Any, Final
 from cryptography import x509
 from google.protobuf.message import DecodeError, Message
 
-from acp_harness.faults.scenario import find_library, parse_scenario
-from acp_harness.fuzzing.material import AUTHORITY, NODE, example, material
-from acp_harness.fuzzing.mutation import edit_bytes, edit_json, edit_lines, edit_message, noise
+from acp_harness.faults.scenario import parse_scenario, scenario_directory
+from acp_harness.fuzzing.corpus import CA_CERTIFICATE, NODE_CERTIFICATE, build_corpus, example
+from acp_harness.fuzzing.mutation import mutate_bytes, mutate_json, mutate_lines, mutate_message, random_bytes
 from replication._util.codec import MalformedError, decode, encode
 from replication._util.toml import ConfigError
 from replication.api import convert, methods
-from replication.crypto.pki import check_authorities, check_certificate
+from replication.crypto.pki import check_ca_bundle, check_certificate
 from replication.crypto.roles import CertificateError, identity_from_uris
-from replication.errors import OperatorError
-from replication.ledger.admission import check_content, read_command
+from replication.errors import OperatorError, VerificationError
+from replication.ledger.admission import read_command, require_valid_content
 from replication.node.config import NodeConfig, format_config, parse_config
 from replication.ordering import messages
 from replication.ordering.application import CommandError
 from replication.ordering.safety_rules import SafetyState
 from replication.policy.engine import PolicyError, parse_cel_policy
-from replication.policy.settings import PolicySettings
+from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.epochs import Approvable, ChangeError, apply_change
 from replication.schema.genesis import GenesisError, build_genesis, parse_genesis
 from replication.schema.records import Block, Header, QuorumCertificate, Signed
 from replication.storage.database import Checkpoint
-from replication.verify import CertificateReport, ExportReport, VerificationError, verify_certificate, verify_export
+from replication.verify import CertificateReport, ExportReport, verify_certificate, verify_export
 
 _NOW: Final = dt.datetime(2026, 12, 24, tzinfo=dt.UTC)
 _POLICY: Final = b"""\
@@ -46,26 +46,35 @@ vote = "none"
 """
 
 
-class BrokenRuleError(Exception):
-    """A decoder accepted what it must not, or made something else of it."""
+class PropertyViolationError(Exception):
+    """A decoder accepted an invalid input, or changed the meaning of a valid input."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """`read` takes the bytes; it may raise `refusals` and nothing else. `corpus` gives valid inputs, of which `edit`
-    makes others. `share` of all executions: slow targets have smaller ones.
+    """A decoder to fuzz.
+
+    Attributes:
+        name: The name for `--target`.
+        description: The kind of input that the decoder reads.
+        read: The function that decodes an input and checks the decoder's properties.
+        expected_errors: The only exceptions that `read` may raise.
+        weight: The target's relative share of all executions. Slow targets have lower weights.
+        corpus: The function that returns valid inputs.
+        mutate: The structure-aware mutation for those inputs.
     """
 
     name: str
-    what: str
+    description: str
     read: Callable[[bytes], object]
-    refusals: tuple[type[Exception], ...]
-    share: int
+    expected_errors: tuple[type[Exception], ...]
+    weight: int
     corpus: Callable[[], Sequence[bytes]]
-    edit: Callable[[bytes, Random], bytes] = lambda text, rng: edit_bytes(text, rng, (text,))
+    mutate: Callable[[bytes, Random], bytes] = lambda text, rng: mutate_bytes(text, rng, (text,))
 
     @property
     def inputs(self) -> Sequence[bytes]:
+        """The target's valid inputs, computed once per process."""
         return _corpus(self.corpus)
 
 
@@ -74,149 +83,166 @@ def _corpus(make: Callable[[], Sequence[bytes]]) -> Sequence[bytes]:
     return make()
 
 
-def input_of(name: str, seed: int) -> bytes:
-    """The input that a seed names, in any process."""
+def generate_input(name: str, seed: int) -> bytes:
+    """Return the input for a target and seed, which is the same in every process."""
     target = TARGETS[name]
     rng = Random(f"{name}/{seed}")
     choice = rng.random()
     text = rng.choice(target.inputs)
     if choice < 0.02:
-        return noise(rng)
-    return target.edit(text, rng) if choice < 0.7 else edit_bytes(text, rng, target.inputs)
+        return random_bytes(rng)
+    return target.mutate(text, rng) if choice < 0.7 else mutate_bytes(text, rng, target.inputs)
 
 
-def _require(holds: object, rule: str) -> None:
-    if not holds:
-        raise BrokenRuleError(rule)
+def _require(condition: object, message: str) -> None:
+    if not condition:
+        raise PropertyViolationError(message)
 
 
-# ------------------------------------------------------------------------------------------------------ forms and files
+# ----------------------------------------------------------------------------------------------------- values and files
 
 
-def _form(kind: Any) -> Callable[[bytes], object]:
+def _round_trip(kind: Any) -> Callable[[bytes], object]:
     def read(raw: bytes) -> None:
-        _require(encode(decode(raw, kind)) == raw, "a value has one form")
+        _require(encode(decode(raw, kind)) == raw, "the decoder accepted a non-canonical encoding")
 
     return read
 
 
 def _command(raw: bytes) -> None:
     command = read_command(raw)
-    check_content(command)
-    _require(command.author and command.epoch >= 0 and command.digest, "a command is somebody's, of an epoch")
+    require_valid_content(command)
+    _require(
+        command.author and command.epoch >= 0 and command.digest,
+        "the decoder accepted a command without an author, epoch or digest",
+    )
 
 
 def _genesis(raw: bytes) -> None:
-    _require(build_genesis(parse_genesis(raw).founders) == raw, "a genesis file says one thing in one way")
+    _require(build_genesis(parse_genesis(raw).document) == raw, "the decoder accepted a non-canonical genesis file")
 
 
 def _config(raw: bytes) -> None:
-    found = parse_config(raw.decode(), "config.toml")
-    _require(parse_config(format_config(found), "config.toml") == found, "a configuration must survive writing")
+    config = parse_config(raw.decode(), "config.toml")
+    _require(
+        parse_config(format_config(config), "config.toml") == config,
+        "the configuration changed when it was written and parsed again",
+    )
 
 
 def _change(raw: bytes) -> None:
-    before = material().genesis.epoch
-    after = apply_change(before, decode(raw, Approvable), material().genesis.nonce)  # type: ignore[arg-type]  # a union is no type
-    _require(after.number == 1 and after != before, "a change begins an epoch")
+    before = build_corpus().genesis.epoch
+    # mypy does not accept a union as a type
+    after = apply_change(before, decode(raw, Approvable), build_corpus().genesis.nonce)  # type: ignore[arg-type]
+    _require(after.number == 1 and after != before, "an accepted governance change did not start a new epoch")
 
 
-def _transport(raw: bytes) -> None:
-    """A PEM certificate; after a zero byte the URIs in one, with newlines between; after a one the authorities."""
+def _tls(raw: bytes) -> None:
+    """Decode a PEM certificate, newline-separated URIs (first byte 0), or a CA bundle (first byte 1)."""
     if raw[:1] == b"\0":
         identity_from_uris(raw[1:].decode("latin-1").split("\n"))
     elif raw[:1] == b"\1":
-        trusted = check_authorities(raw[1:])
-        _require(check_authorities(trusted) == trusted, "authorities have one text")
+        trusted = check_ca_bundle(raw[1:])
+        _require(check_ca_bundle(trusted) == trusted, "normalizing a CA bundle twice gave a different result")
     else:
-        check_certificate(raw, AUTHORITY, _NOW)
-        found = x509.load_pem_x509_certificate(raw)
-        real = x509.load_pem_x509_certificate(NODE)
-        _require(found.tbs_certificate_bytes == real.tbs_certificate_bytes, "a certificate cannot be changed")
+        check_certificate(raw, CA_CERTIFICATE, _NOW)
+        parsed = x509.load_pem_x509_certificate(raw)
+        genuine = x509.load_pem_x509_certificate(NODE_CERTIFICATE)
+        _require(
+            parsed.tbs_certificate_bytes == genuine.tbs_certificate_bytes, "a modified TLS certificate was accepted"
+        )
 
 
 # --------------------------------------------------------------------------------------------------------------- proofs
 
 
 def _export(raw: bytes) -> None:
-    _require(verify_export(raw.splitlines(keepends=True), material().genesis) == _real_record(), "a forged record")
+    _require(
+        verify_export(raw.splitlines(keepends=True), build_corpus().genesis) == _genuine_export_report(),
+        "a forged audit log export was accepted",
+    )
 
 
 @cache
-def _real_record() -> ExportReport:
-    return verify_export(material().export, material().genesis)
+def _genuine_export_report() -> ExportReport:
+    return verify_export(build_corpus().export, build_corpus().genesis)
 
 
-def _gist(report: CertificateReport) -> str:
+def _claims(report: CertificateReport) -> str:
     return repr(
         (report.proposal_id, report.action, report.target, report.digest, report.decision, sorted(report.votes.items()))
     )
 
 
 @cache
-def _proven() -> frozenset[str]:
-    return frozenset(_gist(verify_certificate(proof, material().genesis)) for proof in material().certificates)
+def _genuine_claims() -> frozenset[str]:
+    return frozenset(
+        _claims(verify_certificate(proof, build_corpus().genesis)) for proof in build_corpus().certificates
+    )
 
 
 def _certificate(raw: bytes) -> None:
-    _require(_gist(verify_certificate(raw, material().genesis)) in _proven(), "a forged certificate")
+    _require(
+        _claims(verify_certificate(raw, build_corpus().genesis)) in _genuine_claims(),
+        "a forged decision certificate was accepted",
+    )
 
 
-# --------------------------------------------------------------------------------------------------------- all of them
+# -------------------------------------------------------------------------------------------------------- target table
 
 
-def _calls(name: str, what: str, kinds: Sequence[tuple[type[Message], type[Any]]]) -> Target:
-    """Messages of calls, as the other side reads them. The first byte says which."""
+def _calls(name: str, description: str, kinds: Sequence[tuple[type[Message], type[Any]]]) -> Target:
+    """Return a target for RPC requests or responses. The first byte of an input selects the message type."""
 
     def read(raw: bytes) -> None:
         message, kind = kinds[raw[0] % len(kinds) if raw else 0]
         value = convert.from_message(message.FromString(raw[1:]), kind)
-        again = convert.from_message(convert.to_message(value, message), kind)
-        _require(repr(again) == repr(value), "a value must survive being sent")
+        round_tripped = convert.from_message(convert.to_message(value, message), kind)
+        _require(repr(round_tripped) == repr(value), "the value changed when it was converted to protobuf and back")
 
     def corpus() -> list[bytes]:
-        given = [convert.to_message(example(kind), message) for message, kind in kinds]
-        return [bytes([index]) + message.SerializeToString(deterministic=True) for index, message in enumerate(given)]
+        samples = [convert.to_message(example(kind), message) for message, kind in kinds]
+        return [bytes([index]) + message.SerializeToString(deterministic=True) for index, message in enumerate(samples)]
 
-    def edit(raw: bytes, rng: Random) -> bytes:
-        return raw[:1] + edit_message(raw[1:], kinds[raw[0]][0], rng)
+    def mutate(raw: bytes, rng: Random) -> bytes:
+        return raw[:1] + mutate_message(raw[1:], kinds[raw[0]][0], rng)
 
-    return Target(name, what, read, (DecodeError, convert.FieldError), 20, corpus, edit)
+    return Target(name, description, read, (DecodeError, convert.FieldError), 20, corpus, mutate)
 
 
 _CONFIG: Final = NodeConfig(
-    "node-1", "0.0.0.0:7001", PolicySettings("cel", file="policy.toml"), peers={"node-2": "host:7001"}
+    "node-1", "0.0.0.0:7001", PolicySettings(PolicyKind.CEL, file="policy.toml"), peers={"node-2": "host:7001"}
 )
 _STORED: Final = SafetyState | Checkpoint | Block | Header | Signed | QuorumCertificate
-_TRANSPORT: Final = (NODE, b"\0acp://" + b"ab" * 32 + b"/node/node-1", b"\1" + AUTHORITY)
+_TLS_INPUTS: Final = (NODE_CERTIFICATE, b"\0acp://" + b"ab" * 32 + b"/node/node-1", b"\1" + CA_CERTIFICATE)
 
 TARGETS: Final = {
     target.name: target
     for target in (
-        Target("message", "messages between voters", _form(messages.Message), (MalformedError,), 30,
-               lambda: [raw for kept in material().messages.values() for raw in kept], edit_json),
-        Target("command", "commands, which are ordered and signed", _command, (CommandError,), 40,
-               lambda: material().commands, edit_json),
-        Target("stored", "blocks, certificates, promises on disk", _form(_STORED), (MalformedError,), 20,
-               lambda: material().stored, edit_json),
-        Target("change", "changes of the epoch", _change, (MalformedError, ChangeError), 20,
-               lambda: material().changes, edit_json),
-        Target("genesis", "the genesis file", _genesis, (GenesisError,), 5, lambda: [material().genesis.raw]),
+        Target("message", "messages between nodes", _round_trip(messages.Message), (MalformedError,), 30,
+               lambda: [raw for kept in build_corpus().messages.values() for raw in kept], mutate_json),
+        Target("command", "signed commands", _command, (CommandError,), 40,
+               lambda: build_corpus().commands, mutate_json),
+        Target("stored", "stored blocks and safety state", _round_trip(_STORED), (MalformedError,), 20,
+               lambda: build_corpus().stored, mutate_json),
+        Target("change", "governance changes", _change, (MalformedError, ChangeError), 20,
+               lambda: build_corpus().changes, mutate_json),
+        Target("genesis", "the genesis file", _genesis, (GenesisError,), 5, lambda: [build_corpus().genesis.raw]),
         Target("config", "config.toml", _config, (ConfigError, UnicodeDecodeError), 10,
                lambda: [format_config(_CONFIG).encode()]),
-        Target("policy", "rules of a voter", lambda raw: parse_cel_policy(raw.decode(), "policy.toml"),
+        Target("policy", "CEL policies", lambda raw: parse_cel_policy(raw.decode(), "policy.toml"),
                (PolicyError, UnicodeDecodeError), 2, lambda: [_POLICY]),
         Target("scenario", "fault scenarios", lambda raw: parse_scenario(raw.decode(), "scenario.toml"),
                (OperatorError, UnicodeDecodeError), 5,
-               lambda: [path.read_bytes() for path in sorted(find_library().glob("*.toml"))]),
-        Target("tls", "certificates of connections", _transport, (CertificateError,), 10, lambda: _TRANSPORT),
-        Target("export", "exported records", _export, (VerificationError,), 1,
-               lambda: [b"".join(material().export)], edit_lines),
+               lambda: [path.read_bytes() for path in sorted(scenario_directory().glob("*.toml"))]),
+        Target("tls", "TLS certificates", _tls, (CertificateError,), 10, lambda: _TLS_INPUTS),
+        Target("export", "audit log exports", _export, (VerificationError,), 1,
+               lambda: [b"".join(build_corpus().export)], mutate_lines),
         Target("certificate", "decision certificates", _certificate, (VerificationError,), 5,
-               lambda: material().certificates, edit_json),
-        _calls("request", "requests of clients", [(call.request_message, call.request) for call in methods.CALLS.values()]),
-        _calls("answer", "answers of nodes, at the client",
-               [(call.answer_message, call.answer) for call in methods.CALLS.values()]),
+               lambda: build_corpus().certificates, mutate_json),
+        _calls("request", "RPC requests", [(call.request_message, call.request) for call in methods.CALLS.values()]),
+        _calls("response", "RPC responses",
+               [(call.response_message, call.response) for call in methods.CALLS.values()]),
     )
 }  # fmt: skip
-"""By name."""
+"""All fuzz targets, by name."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import structs
 
+from acp_harness.simulation.host import Environment, Host
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import encode
 from replication.consensus.approval import GOVERNANCE, ActionRules, ApprovalRules
@@ -15,21 +16,17 @@ from replication.ledger.results import Outcome
 from replication.ledger.state import State
 from replication.schema.epochs import UpdateRules
 from replication.schema.records import (
-    DEVICE_REQUEST_LIFE_MS,
+    DEVICE_REQUEST_TTL_MS,
     AddDevice,
     Approval,
     Device,
     DeviceSigned,
+    DeviceStatement,
     EnrollApprover,
     Relay,
     RemoveApprover,
     RemoveDevice,
-    Statement,
 )
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.host import Host
-    from acp_harness.simulation.world import World
 
 NAMES: Final = ("anna", "bob", "carl")
 PLACES: Final = {"laptop": "", "phone": "https://one.example", "tablet": "https://two.example"}
@@ -44,11 +41,11 @@ def needing(count: int) -> ApprovalRules:
 class Team:
     """Plans `Scenario.statements`. The verifier judges at the end what they have put on record."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self._world = world
         self._cluster = world.genesis.cluster
         self._rng = random.Random(f"approvers/{world.scenario.seed}")
-        self._said: list[Statement] = []
+        self._said: list[DeviceStatement] = []
         self._next_change_us = dict.fromkeys(NAMES, 0)
 
     def plan(self) -> None:
@@ -68,7 +65,11 @@ class Team:
             return
         statement = rng.choice(self._said) if self._said and rng.random() < 0.2 else self._statement(state, name)
         self._said.append(statement)
-        host.put(lambda core, now: core.say(self._answered, lambda epoch: Relay(self._cluster, epoch, statement), now))
+        host.put(
+            lambda core, now: core.submit_record(
+                self._answered, lambda epoch: Relay(self._cluster, epoch, statement), now
+            )
+        )
 
     def _propose(self, host: Host, state: State, name: str) -> None:
         changes: list[object] = [EnrollApprover(self._claim(name))]
@@ -81,11 +82,11 @@ class Team:
             self._next_change_us[name] = self._world.engine.now_us + 1_500_000
             self._world.ask(host, GOVERNANCE, name, encode(self._rng.choice(changes)))
 
-    def _statement(self, state: State, name: str) -> Statement:
+    def _statement(self, state: State, name: str) -> DeviceStatement:
         rng = self._rng
         approver = state.approvers[name]
         record: Approval | AddDevice | RemoveDevice
-        expires_ms = state.time_ms + DEVICE_REQUEST_LIFE_MS
+        expires_ms = state.time_ms + DEVICE_REQUEST_TTL_MS
         if state.open and rng.random() < 0.7:
             digest = rng.choice(list(state.open))
             record = Approval(self._cluster, name, digest, "approve" if rng.random() < 0.7 else "reject", "", 0)

@@ -33,13 +33,13 @@ from replication.crypto.keys import verifications
 from replication.errors import PeerError
 from replication.ledger.admission import split_evidence
 from replication.ledger.results import Outcome
-from replication.node.core import Core, UnforeseenError
-from replication.node.quotas import Inbox
+from replication.node.core import Core, UnhandledMessageError
+from replication.node.core.inbox import Inbox
 from replication.ordering.messages import MESSAGES, Message, Proposed
-from replication.ordering.replica import BlockRefusedError
+from replication.ordering.validation import BlockRefusedError
 from replication.schema.epochs import Add, AddExecutor, ExecutorIdentity, Remove, UpdateRules, Voter, prove_possession
 from replication.schema.records import Proposal
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
 SIGNATURE_US: Final = 90.0
 BYTE_US: Final = 0.02
@@ -132,7 +132,7 @@ class TimedNode(Host):
 
     def _decide(self, _core: Core, digest: str, _target: str) -> None:
         """All agree: who is missing then is missed."""
-        self.put(lambda core, now_ms: core.chosen(digest, VoteValue.APPROVE, "as seen", now_ms))
+        self.put(lambda core, now_ms: core.policy_voted(digest, VoteValue.APPROVE, "as seen", now_ms))
 
     def _due_ms(self, core: Core) -> float:
         return min(super()._due_ms(core), self._heard.due_ms(self.local_ms()))
@@ -154,25 +154,25 @@ class TimedNode(Host):
         """As `node.driver` does it, with work for time."""
         work = self.world.work
         authors = list[str]()
-        is_wasted = False
+        is_invalid = False
         began_us = work.us
         signatures = verifications.count
-        prepared = core.replica.sign_state.prepare
+        prepared = core.replica.hard_state.prepare
         work.bytes += len(raw)
         try:
             with work.counted(if_=isinstance(raw, Shot)):
-                authors = core.hear(sender, raw, now_ms)
+                authors = core.receive_bytes(sender, raw, now_ms)
         except PeerError as error:
-            is_wasted = True
+            is_invalid = True
             self.world.refused(self, sender, raw, error)
         spent_us = work.us - began_us
         is_block = isinstance(raw, Shot) and isinstance(raw.message, Proposed)
-        if is_block and set(authors) - self.world.guilty and core.replica.sign_state.prepare == prepared:
+        if is_block and set(authors) - self.world.guilty and core.replica.hard_state.prepare == prepared:
             self.engine.violate("cost", f"{self.endpoint} charges {authors} for a block that it has not taken")
         if authors:
             self._heard.charge_authors(authors, spent_us / 1000)
         else:
-            self._heard.charge(sender, raw, spent_us / 1000, now_ms, is_wasted=is_wasted)
+            self._heard.charge(sender, raw, spent_us / 1000, now_ms, is_invalid=is_invalid)
         if isinstance(raw, Shot):
             self.world.hit(raw, spent_us, verifications.count - signatures)
 
@@ -245,7 +245,7 @@ class Arena(World):
         if self.hosts[to].core is None and to not in self.attackers:
             return
         raw = message if isinstance(message, bytes) else self._encoded(host, message)
-        if isinstance(message, bytes) or len(raw) <= MESSAGES[type(message)].most_bytes:
+        if isinstance(message, bytes) or len(raw) <= MESSAGES[type(message)].max_bytes:
             self.network.send(host, to, raw)  # type: ignore[arg-type]  # it carries anything
         elif host.voter not in self.attackers:
             self.engine.violate("too large", f"{host.endpoint} says {len(raw)} bytes: {raw[:200]!r}")
@@ -267,7 +267,7 @@ class Arena(World):
 
     def refused(self, host: Host, sender: str, raw: bytes, error: PeerError) -> None:
         """A voter refuses what another says: by a rule, and never the block of an honest coordinator."""
-        if isinstance(error, UnforeseenError):
+        if isinstance(error, UnhandledMessageError):
             what = f"of {sender}: {getattr(raw, 'case', raw[:100])}"
             self.unforeseen.append(f"{host.endpoint} has no rule for a message {what}: {error}")
         if sender in self.attackers or host.voter in self.attackers:
@@ -355,9 +355,9 @@ class Prelude(Arena):
         self._change(Add(Voter(*self._enrolled(NEWCOMER), address="10.0.1.1:7001")))
         self._change(AddExecutor(ExecutorIdentity(*self._enrolled(EXECUTOR))))
         rules = dataclasses.replace(
-            self.genesis.founders.rules,
+            self.genesis.document.rules,
             audit_log_mib_per_day=record_mib,
-            max_active_proposals=Rules().max_active_proposals,
+            max_active_proposals=ClusterRules().max_active_proposals,
         )
         self._change(UpdateRules(rules))
         self.hosts["m3"].wipe()

@@ -10,20 +10,20 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from msgspec import Raw
 from msgspec.structs import replace
 
 from acp_harness.simulation.checkers import own_statement
-from acp_harness.simulation.host import Host, Pairs
+from acp_harness.simulation.host import Environment, Host, Pairs
 from replication._util.codec import encode
 from replication.errors import ReplicationError
 from replication.ledger.admission import read_command
 from replication.node.core import Core
 from replication.ordering import messages
 from replication.ordering.application import Command
-from replication.ordering.equivocation import contradict
+from replication.ordering.equivocation import statements_conflict
 from replication.ordering.messages import (
     Agenda,
     BlockRequest,
@@ -54,12 +54,9 @@ from replication.schema.records import (
     Suspect,
     Timeout,
     Vote,
+    has_type,
     message_of,
-    proves,
 )
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.world import World
 
 ACT_US: Final = (15_000, 250_000)
 WINDOW_US: Final = 20_000
@@ -195,7 +192,7 @@ class Liar:
 
     def lose_shame(self, core: Core) -> None:
         """A faulty voter does not fall silent when its lies are found out."""
-        core.replica._signer.silence = lambda _reason: None  # type: ignore[method-assign, assignment]
+        core.replica._safety.disable_signing = lambda _reason: None  # type: ignore[method-assign, assignment]
         core.replica._check_incarnation = lambda *_: None  # type: ignore[method-assign]
 
     def hears(self, sender: str, message: Message) -> bool:
@@ -231,7 +228,7 @@ class FaultyHost(Liar, Host):  # type: ignore[misc]  # both say what they need
 
     is_faulty = True
 
-    def __init__(self, world: World, voter: str, endpoint: str, position: int, attacks: tuple[str, ...]) -> None:
+    def __init__(self, world: Environment, voter: str, endpoint: str, position: int, attacks: tuple[str, ...]) -> None:
         super().__init__(world, voter, endpoint, position)
         self.seed = world.scenario.seed
         self.attacks = [ATTACKS[name](self) for name in attacks]
@@ -422,7 +419,7 @@ class Selective(Attack):
         return self.later(delay_us, to, message) if delay_us else (message,)
 
     def _contradicts(self, statement: Signed) -> bool:
-        return any(contradict(known, statement) for known in self._said)
+        return any(statements_conflict(known, statement) for known in self._said)
 
     def _plan(self, kind: object) -> tuple[set[str], int]:
         """Who hears this kind of message at this height, and how much later."""
@@ -571,7 +568,7 @@ class BadTime(BadBlock):
             return None
         time_ms = block.header.time_ms
         parent_ms = self.replica.head.time_ms
-        ahead_ms = self.world.genesis.epoch.rules.clock_bound_ms
+        ahead_ms = self.world.genesis.epoch.rules.max_clock_skew_ms
         wrong = self.rng.choice((time_ms + ahead_ms + 4_000, time_ms + 50 * ahead_ms, parent_ms, parent_ms - 1_000, 0))
         return self.new_block(block.commands, max(0, wrong))
 
@@ -837,7 +834,7 @@ class ShortCertificates(Attack):
 
     def _spread(self, certificate: QuorumCertificate, block: Block) -> None:
         self.send(self.some(), certificate)
-        if proves(certificate, Commit):
+        if has_type(certificate, Commit):
             beat = Heartbeat(self.epoch.number, self.replica.view, block.height, 1, "00" * 32, certificate)
             self.send(self.some(), beat)
             for name in self.some():
@@ -858,7 +855,7 @@ class ShortCertificates(Attack):
         elif way == "repeated":
             known = (known * needed)[:needed]
         else:
-            lowest = min(known, key=messages.reported)
+            lowest = min(known, key=messages.timeout_rank)
             known = [Signed(lowest.record, name, bytes(64)) for name in self.epoch.ids[:needed]]
         self.fire(f"timeouts {way}")
         closing = TimeoutCertificate(tuple(known), replica.certificate)

@@ -19,9 +19,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from replication._util.codec import decode, encode, name_of
+from acp_harness.simulation.host import Environment, Host
+from replication._util.codec import decode, encode, type_tag
+from replication.errors import VerificationError
 from replication.ledger.execution import Execution
 from replication.ledger.results import Outcome
 from replication.ordering.messages import (
@@ -50,11 +52,7 @@ from replication.schema.records import (
 )
 from replication.storage.database import Write
 from replication.storage.proofs import export_lines
-from replication.verify import VerificationError, verify_export
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.host import Host
-    from acp_harness.simulation.world import World
+from replication.verify import verify_export
 
 BINDING = Propose | Prepare | Commit | Timeout
 
@@ -98,7 +96,7 @@ class Spoken:
 class Checkers:
     """Watches all correct voters of a world."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self._world = world
         self.chain: list[Header] = []
         """The committed blocks, as the first correct voter told of each."""
@@ -118,7 +116,7 @@ class Checkers:
         """A4: nothing that was told is lost."""
         if not host.is_faulty and host.store.state.height < host.told_height:
             self._violate("durability", f"{host.endpoint} told of {host.told_height}, has {host.store.state.height}")
-        state = self._promised[host.endpoint] = decode(host.store.promise("signed"), SafetyState)
+        state = self._promised[host.endpoint] = decode(host.store.hard_state("signed"), SafetyState)
         self._spoken[host.endpoint].durable = _statements(state)
 
     def committed(self, host: Host, committed: Committed[Execution]) -> None:
@@ -129,7 +127,7 @@ class Checkers:
         if header.height == len(self.chain) + 1:
             self._latest_ms = max(self._latest_ms, *(other.local_ms() for other in self._world.correct))
             before_ms = self.chain[-1].time_ms if self.chain else 0
-            ahead_ms = header.time_ms - max(before_ms + 1, self._latest_ms + self.epoch.rules.clock_bound_ms)
+            ahead_ms = header.time_ms - max(before_ms + 1, self._latest_ms + self.epoch.rules.max_clock_skew_ms)
             if ahead_ms > 0:
                 self._violate("validity", f"block {header.height} of {host.endpoint} is {ahead_ms} ms from the future")
             self.chain.append(header)
@@ -147,10 +145,10 @@ class Checkers:
     # ----------------------------------------------------------------------------------------------------- what is said
 
     def wrote(self, host: Host, write: Write) -> None:
-        for name, value in write.promises.items():
+        for name, value in write.hard_state.items():
             if value and name.startswith("body ") and not host.is_faulty and not _is_disclosed(decode(value, Block)):
                 self._violate("evidence", f"{host.endpoint} vouches for a block without having its evidence")
-        signed = write.promises.get("signed")
+        signed = write.hard_state.get("signed")
         if signed is not None:
             before = self._promised[host.endpoint]
             after = decode(signed, SafetyState)
@@ -226,10 +224,10 @@ def _broken_promises(before: SafetyState, after: SafetyState, height: int) -> It
             continue
         if new is None or (old is not None and position_of(new.record) <= position_of(old.record)):
             yield f"takes back its last {kind}"
-        elif new.record.view <= before.given_up:
+        elif new.record.view <= before.timed_out_view:
             yield f"signs in a view that it gave up: {describe(new)}"
-    if after.given_up < before.given_up:
-        yield f"forgets that it gave up view {before.given_up}"
+    if after.timed_out_view < before.timed_out_view:
+        yield f"forgets that it gave up view {before.timed_out_view}"
     lock = None if before.lock is None else before.lock.record
     if isinstance(lock, Prepare) and lock.height == height + 1:
         kept = None if after.lock is None else after.lock.record
@@ -292,10 +290,10 @@ def describe(message: Message) -> str:
             return f"{_record(message.statement.record)} floor {message.justification.floor}"
         case Block():
             return f"body h{message.height} {message.hash[:8]}"
-    return name_of(type(message))
+    return type_tag(type(message))
 
 
 def _record(record: object) -> str:
     shown = {"epoch": "e", "view": "v", "height": "h"}
     places = "".join(f" {short}{getattr(record, name)}" for name, short in shown.items() if hasattr(record, name))
-    return f"{name_of(type(record))}{places} {getattr(record, 'block', '')[:8]}".rstrip()
+    return f"{type_tag(type(record))}{places} {getattr(record, 'block', '')[:8]}".rstrip()

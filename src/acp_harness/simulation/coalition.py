@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from acp_harness.simulation.host import Environment
 from replication.ordering.messages import (
     Heartbeat,
     Message,
@@ -12,13 +13,10 @@ from replication.ordering.messages import (
     Proposed,
     TimeoutCertificate,
     TimeoutMessage,
-    reported,
+    timeout_rank,
 )
 from replication.schema.epochs import Epoch
 from replication.schema.records import Block, Commit, Prepare, Propose, QuorumCertificate, Signable, Signed, Timeout
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.world import World
 
 KEPT: Final = 64
 """Statements, views, blocks and messages remembered of each sort: the newest."""
@@ -27,7 +25,7 @@ KEPT: Final = 64
 class Cabal:
     """Shared knowledge. Grows from what faulty voters receive, or from everything when they listen to the network."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self._world = world
         self.signatures: dict[Signable, dict[str, bytes]] = {}
         """Who signed what, of PROPOSE, PREPARE and COMMIT."""
@@ -114,7 +112,7 @@ class Cabal:
         """The timeout certificate for a view that reports the least, out of all that can be put together."""
 
         def promised(report: TimeoutMessage) -> tuple[int, int]:
-            return reported(report.timeout)
+            return timeout_rank(report.timeout)
 
         known = self.reports.get((epoch.number, view), {})
         if not known:

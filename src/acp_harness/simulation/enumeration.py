@@ -48,22 +48,22 @@ from replication.crypto.keys import verifications
 from replication.errors import CallerError, PeerError, ReplicationError
 from replication.node.core import Core
 from replication.ordering.application import Body, Command
-from replication.ordering.equivocation import contradict
+from replication.ordering.equivocation import statements_conflict
 from replication.ordering.limits import MAX_BLOCK_BYTES, MAX_COMMAND_BYTES
 from replication.ordering.messages import (
     MESSAGES,
     UNSIGNED_BYTES,
     Agenda,
+    AllowedSender,
     CommandOffer,
     Message,
     NewViewMessage,
     Proposed,
-    SpokenBy,
     TimeoutCertificate,
     TimeoutMessage,
-    is_vouched_for,
+    is_worth_parsing,
     read_message,
-    word_of,
+    sender_statement,
 )
 from replication.schema.permits import PermitRequest, SignedVerdicts
 from replication.schema.records import (
@@ -126,7 +126,7 @@ class Case:
 def room_of(kind: Any) -> int:
     """How many bytes a thing of this kind may have."""
     limits = MESSAGES.get(get_origin(kind) or kind)
-    return MAX_COMMAND_BYTES if limits is None else limits.most_bytes
+    return MAX_COMMAND_BYTES if limits is None else limits.max_bytes
 
 
 # -------------------------------------------------------------------------------------------------------- the attackers
@@ -250,7 +250,7 @@ class Sends(Absent):
             return said
         with suppress(PeerError):
             message = self.forger.offer(said) if case.kind in Offers.kinds and self.offers else said
-            if is_vouched_for(encode(message), self.world.checkers.epoch, None):
+            if is_worth_parsing(encode(message), self.world.checkers.epoch, None):
                 return said
         return self._filled_to(min(UNSIGNED_BYTES - 1024, room_of(self.kinds[case.kind])), case, as_it_is)
 
@@ -339,8 +339,8 @@ class Forges(Sends):
         """Have a voter hear a message, in no time of the simulation."""
         work = Work()
         # As if it still coordinated: only then is all of it read.
-        with patch.object(core.replica, "takes_blocks_from", lambda _: True), work.counted(), suppress(PeerError):
-            core.hear(self.voter, shot, now_ms)
+        with patch.object(core.replica, "accepts_blocks_from", lambda _: True), work.counted(), suppress(PeerError):
+            core.receive_bytes(self.voter, shot, now_ms)
         # Without the bytes, whose price is too coarse for this: tests/benchmarks/bench_attacks.py measures all of it.
         checks = work.us / SIGNATURE_US
         result = self.world.result
@@ -362,7 +362,7 @@ class Insider(Attacker, TimedNode):
     def boot(self) -> None:
         super().boot()
         replica: Any = self.core.replica  # type: ignore[union-attr]  # it is up
-        replica._signer.silence = lambda _reason: None  # it has no shame
+        replica._safety.disable_signing = lambda _reason: None  # it has no shame
         replica._check_content = lambda *_: None  # nor judgment
 
 
@@ -511,7 +511,7 @@ class Contradicts(Sends):
     kinds: ClassVar = {"signedballot": SignedBallot} | {
         name: kind
         for name, kind in kinds(Message).items()
-        if MESSAGES[get_origin(kind) or kind].speaker is SpokenBy.VOTER
+        if MESSAGES[get_origin(kind) or kind].sender is AllowedSender.VOTER
     }
     seats: ClassVar = {"voter": 1}
 
@@ -520,7 +520,7 @@ class Contradicts(Sends):
         """Those that contradict what they are changes of."""
         one = forger.make(kind)
         others = ((name, _word(make())) for name, make in forger.changes(kind, one).items())
-        return [name for name, other in others if _word(one) and other and contradict(_word(one), other)]
+        return [name for name, other in others if _word(one) and other and statements_conflict(_word(one), other)]
 
     def receive(self, sender: str, message: Any) -> None:
         """Votes count, and so contradict each other, only until their proposal is decided: it votes on the agenda."""
@@ -569,8 +569,8 @@ class Escapes(Contradicts):
 def _word(message: Any) -> Any:
     """What of a message could contradict something."""
     if isinstance(message, SignedBallot):
-        return message.excerpt(0) if message.votes else None
-    return word_of(message)
+        return message.inclusion_proof(0) if message.votes else None
+    return sender_statement(message)
 
 
 def _given(hint: Any) -> Any:

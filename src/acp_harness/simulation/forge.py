@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import Raw, Struct, inspect
 from msgspec.structs import replace
 
-from replication._util.codec import decode, encode, name_of
+from replication._util.codec import decode, encode, type_tag
 from replication._util.limits import MAX_INTEGER
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.keys import Signer
@@ -42,18 +42,18 @@ def kinds(annotation: Any) -> dict[str, Any]:
         generic = typing.get_origin(kind) or kind
         parameters = getattr(generic, "__parameters__", ())
         if not parameters:
-            found[name_of(kind)] = kind
+            found[type_tag(kind)] = kind
             continue
         (choice,) = typing.get_args(kind) or (parameters[0].__bound__,)
         for one in typing.get_args(choice) or (choice,):
-            found[f"{name_of(generic)} {name_of(one)}"] = generic[one]
+            found[f"{type_tag(generic)} {type_tag(one)}"] = generic[one]
     return found
 
 
 def kind_of(value: Any) -> str:
     """The name of a value's kind."""
-    name = name_of(type(value))
-    return f"{name} {name_of(type(value.record))}" if getattr(type(value), "__parameters__", ()) else name
+    name = type_tag(type(value))
+    return f"{name} {type_tag(type(value.record))}" if getattr(type(value), "__parameters__", ()) else name
 
 
 def _is_union(annotation: Any) -> bool:

@@ -12,28 +12,85 @@ import sqlite3
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
+from acp_harness.simulation.engine import Engine
+from acp_harness.simulation.scenario import Scenario
+from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
 from replication.consensus.model import VoteValue
 from replication.errors import InvariantError, PeerError, StorageError
 from replication.ledger.application import VotingApplication
+from replication.ledger.execution import Execution
+from replication.ledger.results import Outcome
 from replication.node.core import Core, Fetch, Ready
 from replication.ordering.messages import Message
-from replication.ordering.replica import Send
+from replication.ordering.pacemaker import ReplicaSettings
+from replication.ordering.replica import Committed, Send
 from replication.ordering.safety_rules import SafetyState
 from replication.policy.approvers import ApproverPolicy
-from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts
+from replication.schema.epochs import Epoch
+from replication.schema.genesis import Genesis
+from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 from replication.schema.records import Block, QuorumCertificate
-from replication.storage.database import Store
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.world import World
+from replication.storage.database import Store, Write
 
 Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 """Committed blocks, each with its certificate."""
 
 START_MS = 1_700_000_001_000
+
+
+class HostObserver(Protocol):
+    """The safety checkers, to which every host reports what it writes, sends and commits."""
+
+    epoch: Epoch
+
+    def booted(self, host: Host) -> None: ...
+    def wrote(self, host: Host, write: Write) -> None: ...
+    def said(self, host: Host, message: Message, *, is_durable: bool) -> None: ...
+    def committed(self, host: Host, committed: Committed[Execution]) -> None: ...
+    def acknowledged(self, host: Host, outcome: Outcome) -> None: ...
+
+
+class CommitListener(Protocol):
+    """A simulated client that reacts when a host commits a block."""
+
+    def committed(self, host: Host) -> None: ...
+
+
+class Environment(Protocol):
+    """The interface of a simulated cluster that its hosts, network, clients and checkers use.
+
+    `world.World` implements this protocol, builds those components and documents the members.
+    """
+
+    scenario: Scenario
+    engine: Engine
+    genesis: Genesis
+    settings: ReplicaSettings
+    names: list[str]
+    keys: dict[str, FastKey]
+    guilty: frozenset[str]
+    by_voter: dict[str, list[Host]]
+    has_faults: bool
+
+    @property
+    def checkers(self) -> HostObserver: ...
+    @property
+    def enforcer(self) -> CommitListener: ...
+    @property
+    def correct(self) -> list[Host]: ...
+    @property
+    def has_power_cuts(self) -> bool: ...
+
+    def crashes_now(self, host: Host) -> bool: ...
+    def ask(self, host: Host, action: str, target: str, evidence: bytes) -> int: ...
+    def send(self, host: Host, to: str, message: Message) -> None: ...
+    def deliver(self, sender: str, host: Host, message: Message) -> None: ...
+    def fetch(self, host: Host, fetch: Fetch) -> None: ...
+    def lost(self, source: str, target: str) -> None: ...
+    def reconnect_all(self, host: Host) -> None: ...
 
 
 class Host:
@@ -43,7 +100,7 @@ class Host:
     policy_us = 20_000
     """How long a policy may take."""
 
-    def __init__(self, world: World, voter: str, endpoint: str, position: int) -> None:
+    def __init__(self, world: Environment, voter: str, endpoint: str, position: int) -> None:
         scenario = world.scenario
         self.world = world
         self.engine = world.engine
@@ -88,10 +145,10 @@ class Host:
             world.genesis,
             VotingApplication(self.store.state),
             self.store.restored(self.rng.randbytes(32).hex()),
-            self.store.promises("vote ").values(),
+            self.store.hard_state_with_prefix("vote ").values(),
             disclosures=self.store.disclosures,
             has_policy=not follows,
-            follows=ApproverPolicy("oncall", 2, 2) if follows else None,
+            approver_policy=ApproverPolicy("oncall", 2, 2) if follows else None,
             settings=world.settings,
         )
         self._inbox.clear()
@@ -176,7 +233,9 @@ class Host:
         reply(encode(self.yes_to(request)))
 
     def yes_to(self, request: PermitRequest) -> SignedVerdicts:
-        return SignedVerdicts.by(self.key, request.cluster, (PermitVerdict.to(request, 1, "allow", "why not"),))
+        return SignedVerdicts.by(
+            self.key, request.cluster, (PermitVerdict.to(request, 1, VerdictValue.ALLOW, "why not"),)
+        )
 
     def greet(self, peer: str) -> None:
         self.put(lambda core, now_ms: core.connected(peer, now_ms))
@@ -230,7 +289,7 @@ class Host:
         self._take_pages(core, now_ms)
         self._take_in(core, now_ms)
         if not core.is_full:
-            for proposal, _ in core.questions():
+            for proposal, _ in core.take_policy_requests():
                 self._soon(self.rng.randrange(self.policy_us), self._decide, proposal.digest, proposal.target)
         ready = core.ready(now_ms)
         spent_us = self.spent_us()
@@ -246,7 +305,7 @@ class Host:
 
     def _carry_out(self, core: Core, ready: Ready) -> None:
         self._is_writing = False
-        self._send(ready.first, is_durable=False)
+        self._send(ready.send_before_write, is_durable=False)
         if not ready.write:
             self._finish(core, ready)
         elif self.world.crashes_now(self):
@@ -279,11 +338,11 @@ class Host:
             return
         likes = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
         value = VoteValue.APPROVE if self.rng.random() < likes or target == "voters" else VoteValue.REJECT
-        self.put(lambda core, now_ms: core.chosen(digest, value, "as seen", now_ms))
+        self.put(lambda core, now_ms: core.policy_voted(digest, value, "as seen", now_ms))
 
     def _written(self, core: Core, ready: Ready) -> None:
         self._is_writing = False
-        if ready.write.must_last:
+        if ready.write.needs_sync:
             self._synced = None
         elif self._synced is None and self.world.has_power_cuts:
             self._synced = copied(self.disk), self.told_height
@@ -304,7 +363,7 @@ class Host:
             self.world.checkers.committed(self, committed)
         if ready.write.committed and not self.is_faulty:
             self.world.enforcer.committed(self)
-        for ticket, answer in ready.answers:
+        for ticket, answer in ready.replies:
             ticket(self, answer)
         for fetch in ready.fetches:
             self.fetches.append(fetch)

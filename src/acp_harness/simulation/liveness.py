@@ -9,14 +9,11 @@ all of them. With n = 3f + 1 and no votes from the faulty voters, every decision
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from acp_harness.simulation.host import Environment, Host
 from replication.consensus.model import Decision
-from replication.ledger.state import Finished
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.host import Host
-    from acp_harness.simulation.world import World
+from replication.ledger.state import FinishedProposal
 
 MAX_LIST_AGE_MS: Final = 20_000
 FRESH_INTERVAL_MS: Final = 5_000
@@ -40,7 +37,7 @@ MAX_EVENTS: Final = 2_000_000
 class LivenessChecker:
     """Drives the clients of a world whose correct nodes are all connected, and reports violations to its engine."""
 
-    def __init__(self, world: World, hosts: list[Host]) -> None:
+    def __init__(self, world: Environment, hosts: list[Host]) -> None:
         self.slowest_approval_ms = 0
         self.oldest_list_ms = 0
         self._world = world
@@ -97,4 +94,4 @@ class LivenessChecker:
 
 def _has_approved(host: Host, request_id: str) -> bool:
     proposals = host.store.state.requested(request_id)
-    return any(isinstance(known, Finished) and known.decision is Decision.APPROVED for known in proposals)
+    return any(isinstance(known, FinishedProposal) and known.decision is Decision.APPROVED for known in proposals)

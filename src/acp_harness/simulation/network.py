@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
 
+from acp_harness.simulation.host import Environment, Host
 from replication.ordering.messages import Message
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.host import Host
-    from acp_harness.simulation.world import World
 
 
 class Network:
     """Carries messages between hosts. A voter has one; one with a twin has two."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self.blocked: set[tuple[str, str]] = set()
         """Voters of whom the first cannot reach the second."""
         self.calm: frozenset[str] = frozenset()

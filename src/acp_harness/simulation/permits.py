@@ -11,26 +11,21 @@ from collections import Counter
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Raw
 
+from acp_harness.simulation.host import Environment, Host
 from replication._util.codec import encode
 from replication.consensus.model import VoteValue
-from replication.errors import PeerError
+from replication.errors import PeerError, VerificationError
 from replication.node.core import Core, NotSigningError
-from replication.node.permit_evaluator import PermitEvaluator
-from replication.node.rpc.permit_service import why_closed
-from replication.permits.collector import OpenCalls, VerdictCount
+from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
+from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.policy.engine import PolicyResult
 from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, read_request
-from replication.verify import VerificationError
 from replication.verify.permits import verify_permit
-
-if TYPE_CHECKING:
-    from acp_harness.simulation.host import Host
-    from acp_harness.simulation.world import World
 
 CHOICES: Final = {
     "read": PolicyResult(VoteValue.APPROVE),
@@ -48,11 +43,11 @@ PATIENCE_US: Final = 200_000
 class SimulatedEnforcer:
     """Asks all voters. `outcomes` counts the calls that are settled, by tool and by what the verdicts came to."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self._world = world
         self._cluster = world.genesis.cluster
         self._rng = random.Random(f"enforcer/{world.scenario.seed}")
-        self._calls = OpenCalls(self._cluster)
+        self._calls = PendingCalls(self._cluster)
         self._numbers = count()
         self._judges: dict[tuple[str, int], PermitEvaluator] = {}
         self._running: set[str] = set()
@@ -97,8 +92,8 @@ class SimulatedEnforcer:
         """Send a request to all voters; those that are up verdict in their next turn."""
         world = self._world
         voters = self._world.checkers.epoch
-        counted: VerdictCount = self._calls.open(request, voters, lambda: self._check(counted, voters, is_closed))
-        world.engine.after(PATIENCE_US, self._calls.refuse, voters.ids, "no verdict in time", [request.digest])
+        counted: VerdictCollector = self._calls.open(request, voters, lambda: self._check(counted, voters, is_closed))
+        world.engine.after(PATIENCE_US, self._calls.deny, voters.ids, "no verdict in time", [request.digest])
         for voter in voters.voters:
             for host in world.by_voter[voter.id]:
                 if host.is_faulty:
@@ -112,28 +107,30 @@ class SimulatedEnforcer:
 
     def judged(self, host: Host, raw: bytes, core: Core, now_ms: int) -> SignedVerdicts:
         """A correct voter's verdict, as `node.permits` comes by it. Raises MalformedError, NotSigningError."""
-        judge = PermitEvaluator(host.voter, self._cluster, partial(why_closed, core))
+        judge = PermitEvaluator(host.voter, self._cluster, partial(hold_reason, core))
         judge = self._judges.setdefault((host.endpoint, host.incarnation), judge)
         request = read_request(raw)
         choice = CHOICES.get(request.tool)
-        objection = judge.objection(request, [FAMILY], now_ms, core.application.epoch.rules.clock_bound_ms)
-        said: tuple[VerdictValue, str] = ("deny", objection) if objection else judge.verdict(request, choice, now_ms)
+        objection = judge.precheck(request, [FAMILY], now_ms, core.application.epoch.rules.max_clock_skew_ms)
+        said: tuple[VerdictValue, str] = (
+            (VerdictValue.DENY, objection) if objection else judge.verdict(request, choice, now_ms)
+        )
         return SignedVerdicts.by(host.key, self._cluster, (PermitVerdict.to(request, next(self._numbers), *said),))
 
     def hear(self, voter: Voter, raw: bytes) -> None:
         """Take in what a voter sends. After what is invalid the real enforcer ends the stream, with the same effect."""
         try:
-            self._calls.hear(voter, raw)
+            self._calls.receive(voter, raw)
         except PeerError as error:
-            self._calls.refuse([voter.id], str(error))
+            self._calls.deny([voter.id], str(error))
 
-    def _check(self, counted: VerdictCount, voters: Epoch, is_closed: bool) -> None:
+    def _check(self, counted: VerdictCollector, voters: Epoch, is_closed: bool) -> None:
         engine = self._world.engine
         request = counted.request
-        outcome = counted.outcome or "deny"
+        outcome = counted.outcome or VerdictValue.DENY
         self.outcomes[request.tool, outcome] += 1
         engine.fired[f"permits: {outcome}"] += 1
-        if outcome != "allow":
+        if outcome != VerdictValue.ALLOW:
             return
         if is_closed or request.tool != "read":
             engine.violate("permit", f"{request.agent} may {request.tool}{' though it is closed' * is_closed}")

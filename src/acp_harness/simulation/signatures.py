@@ -46,10 +46,10 @@ _REPLACED: Final[tuple[tuple[ModuleType, str, Any], ...]] = (
     (records, "verify", fast_verify),
     (permits, "verify", fast_verify),
     (epochs, "verify", fast_verify),
-    (epochs, "admit_public_key", lambda _key: None),
-    (devices, "admit_public_key", lambda _key: None),
-    (judge, "admit_public_key", lambda _key: None),
-    (genesis, "check_authority", lambda _pem: None),
+    (epochs, "validate_public_key", lambda _key: None),
+    (devices, "validate_public_key", lambda _key: None),
+    (judge, "validate_public_key", lambda _key: None),
+    (genesis, "check_ca", lambda _pem: None),
 )
 
 

@@ -40,7 +40,7 @@ from acp_harness.simulation.runner import spread
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.world import World
-from replication._util.codec import encode, name_of
+from replication._util.codec import encode, type_tag
 from replication.consensus.rules import max_byzantine_faults
 from replication.errors import CallerError
 from replication.ledger.admission import split_evidence
@@ -64,11 +64,11 @@ from replication.schema.records import (
 PAGE: Final = "page"
 """The answer to a request for committed blocks. It is a call of its own, and not a `Message`."""
 
-BATCH = name_of(SignedBatch)
-BALLOT = name_of(SignedBallot)
-ROOT = name_of(VerdictRoot)
+BATCH = type_tag(SignedBatch)
+BALLOT = type_tag(SignedBallot)
+ROOT = type_tag(VerdictRoot)
 
-KINDS: Final = (*(kind for kind in kinds(Message) if kind != name_of(CommandOffer)), BATCH, BALLOT, PAGE)
+KINDS: Final = (*(kind for kind in kinds(Message) if kind != type_tag(CommandOffer)), BATCH, BALLOT, PAGE)
 """Every kind of message. An offer counts as the kind of its command."""
 
 CLAIMED_HEIGHT: Final = 10**9
@@ -151,7 +151,7 @@ def strategies() -> dict[str, Strategy]:
     """Return all strategies by name."""
     timings = list(product((Tactic.WITHHOLD, Tactic.DELAY, Tactic.BUNDLE), KINDS))
     lies = [(None, False), (Strip.PAGES, True), (Strip.EVERYTHING, False), (Strip.EVERYTHING, True)]
-    outages = [f"{name_of(Signed)} {name_of(statement)}" for statement in (Prepare, Commit)]
+    outages = [f"{type_tag(Signed)} {type_tag(statement)}" for statement in (Prepare, Commit)]
     every: list[Strategy] = []
     for timing, lie, against_all, load in product(timings, lies, (False, True), (None, ROOT, BATCH)):
         every.append(Strategy(Seat.COORDINATOR, *timing, *lie, against_all, load))
@@ -182,8 +182,10 @@ class StrategicHost(Host):
     def begin(self) -> None:
         """Start the strategy. Until now the node has kept to the protocol, but for casting no votes."""
         replica: Any = self.core and self.core.replica
-        grounds = replica._grounds
-        replica._grounds = lambda: [] if replica.is_coordinator else grounds()  # it never gives up its own view
+        grounds = replica._suspicion_deadlines
+        replica._suspicion_deadlines = lambda: (
+            [] if replica.is_coordinator else grounds()
+        )  # it never gives up its own view
         if self._strategy.load is not None:
             self._add_load()
         if self._strategy.outage is not None:
@@ -260,7 +262,7 @@ class StrategicHost(Host):
         if requester not in self.world.victims:
             super().answer_fetch(requester, fetch, reply)
         elif self._uses(Tactic.DELAY, PAGE, requester):
-            self.engine.after(750 * fetch.patience_ms, self._send_page, fetch, reply)
+            self.engine.after(750 * fetch.timeout_ms, self._send_page, fetch, reply)
         elif self._strategy.tactic is Tactic.BUNDLE:
             self._held_fetches[requester].append((fetch, reply))
             if self._strategy.kind == PAGE:
@@ -299,7 +301,7 @@ class StrategicHost(Host):
 
     def _submit_root(self, ticket: Callable[..., None]) -> None:
         root = partial(VerdictRoot, self.world.genesis.cluster, first=next(self._numbers), size=1, root="ab" * 32)
-        self.put(lambda core, now_ms: core.say(ticket, root, now_ms))
+        self.put(lambda core, now_ms: core.submit_record(ticket, root, now_ms))
 
     def _submit_proposal(self, prefix: str, ticket: Callable[..., None]) -> None:
         proposal, disclosure = self._new_proposal(prefix, b'{"score":0.5}')
@@ -413,7 +415,7 @@ class _CorrectHost(Host):
 
     def _decide(self, core: Core, digest: str, target: str) -> None:
         if target.startswith(UNDECIDED):
-            self.put(lambda core, _: core.left_to_approvers(digest))
+            self.put(lambda core, _: core.policy_deferred(digest))
         else:
             super()._decide(core, digest, target)
 

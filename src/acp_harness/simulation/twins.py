@@ -33,7 +33,7 @@ from replication.errors import InvariantError, PeerError
 from replication.ledger.application import VotingApplication
 from replication.ledger.apply import apply_entry
 from replication.ledger.state import EmptyHistory, State
-from replication.ordering.equivocation import contradict
+from replication.ordering.equivocation import statements_conflict
 from replication.ordering.messages import Agenda, CommandOffer, Heartbeat, LastSigned, Message, TimeoutMessage
 from replication.ordering.replica import Output, Replica, Restored
 from replication.ordering.safety_rules import SafetyState
@@ -47,7 +47,7 @@ from replication.schema.records import (
     Signed,
     SignedBatch,
 )
-from replication.storage.database import founding_entry, founding_header
+from replication.storage.database import genesis_entry, genesis_header
 
 VOTERS: Final = 4
 PROCESSES: Final = VOTERS + 1
@@ -156,8 +156,8 @@ class _Cluster:
         """A process after a start without faults: it has heard from everyone."""
         voter = f"m{index % VOTERS}"
         state = State(self.genesis, EmptyHistory(), self.genesis.epoch)
-        apply_entry(state, founding_entry(self.genesis))
-        restored = Restored(founding_header(self.genesis), None, SafetyState())
+        apply_entry(state, genesis_entry(self.genesis))
+        restored = Restored(genesis_header(self.genesis), None, SafetyState())
         replica: Replica[Any] = Replica(
             voter, self.genesis.cluster, self.keys[voter], VotingApplication(state), restored
         )
@@ -165,9 +165,9 @@ class _Cluster:
         for peer in self.keys:
             if peer != voter:
                 replica.receive(peer, LastSigned(), START_MS)
-        replica.take()
+        replica.take_output()
         if is_twin:
-            replica._signer.silence = lambda _reason: None  # type: ignore[method-assign, assignment]
+            replica._safety.disable_signing = lambda _reason: None  # type: ignore[method-assign, assignment]
         return _TwinProcess(index, voter, replica, is_twin)
 
     # One round.
@@ -275,8 +275,8 @@ class _Cluster:
 
     def _carry_out(self, process: _TwinProcess) -> Output[Any]:
         """What is committed is compared, what is said is judged, what is sent is queued."""
-        out = process.replica.take()
-        process.replica.saved(process.replica.sign_state)
+        out = process.replica.take_output()
+        process.replica.mark_durable(process.replica.hard_state)
         for committed in out.committed:
             self._note(f"  {process.index} COMMITS {committed.block.height} {committed.block.hash[:8]}")
             process.blocks.append((committed.block, committed.certificate))
@@ -306,7 +306,7 @@ class _Cluster:
         said = own_statement(message, process.voter)
         if said is not None:
             for earlier in process.said:
-                if contradict(earlier, said):
+                if statements_conflict(earlier, said):
                     self._fail(process, f"one signature: {earlier.record} and {said.record}")
             process.said.append(said)
 

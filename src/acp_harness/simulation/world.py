@@ -21,7 +21,7 @@ from acp_harness.simulation.permits import SimulatedEnforcer
 from acp_harness.simulation.scenario import EpochChange, Healing, Scenario, TimedPartition, quorum_of
 from acp_harness.simulation.signatures import FastKey, fast_signatures
 from replication._util.codec import encode
-from replication.consensus.approval import GOVERNANCE, NOTHING_MORE, ActionRules
+from replication.consensus.approval import DEFAULT_APPROVAL_RULES, GOVERNANCE, ActionRules
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.ledger.admission import split_evidence
@@ -30,9 +30,9 @@ from replication.node.core import Core, Fetch
 from replication.ordering.messages import Message
 from replication.ordering.pacemaker import ReplicaSettings
 from replication.schema.epochs import Add, Remove, Replace, Voter, prove_possession
-from replication.schema.genesis import Founders, Genesis, build_genesis, parse_genesis
+from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.records import Proposal
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
 ROUND_MS: Final = 400
 ACTIONS: Final = ("quarantine", "restrict", "release", "terminate")
@@ -68,13 +68,13 @@ def found(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
         Voter(name, key.public_key, prove_possession(key, name, nonce), address=f"10.0.0.{place + 1}:7001")
         for place, (name, key) in enumerate(keys.items())
     )
-    approval = needing(2) if scenario.statements else NOTHING_MORE
+    approval = needing(2) if scenario.statements else DEFAULT_APPROVAL_RULES
     # For a quarantine the scenario's window is the full one, so that it closes. Other proposals expire at its end.
     actions = {**approval.actions, "quarantine": ActionRules(window_ms=scenario.window_ms)}
-    rules = Rules(max_active_proposals=200, approval=replace(approval, actions=actions))
+    rules = ClusterRules(max_active_proposals=200, approval=replace(approval, actions=actions))
     if scenario.checks_liveness:
-        rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS, fresh_interval_ms=FRESH_INTERVAL_MS)
-    founders = Founders("simulated", START_MS - 1_000, nonce, voters[: scenario.voters], rules, "no authority")
+        rules = replace(rules, max_status_list_age_ms=MAX_LIST_AGE_MS, attestation_interval_ms=FRESH_INTERVAL_MS)
+    founders = GenesisDocument("simulated", START_MS - 1_000, nonce, voters[: scenario.voters], rules, "no authority")
     return parse_genesis(build_genesis(founders))
 
 
@@ -311,7 +311,7 @@ class World:
             host.receive(sender, message)
 
     def fetch(self, host: Host, fetch: Fetch) -> None:
-        self.engine.after(1000 * fetch.patience_ms, host.fetched, fetch, [], 0)
+        self.engine.after(1000 * fetch.timeout_ms, host.fetched, fetch, [], 0)
         delay = self.network.delay_us(host.voter, fetch.peer)
         if delay is not None and fetch.peer in self.by_voter:
             peer = self.by_voter[fetch.peer][0]

@@ -1,0 +1,97 @@
+"""Patches that route a node's messages and database writes through the armed faults.
+
+Every signed statement that the node sends is also logged, so that the checks can examine everything a peer could have
+received.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partialmethod
+from typing import Any
+
+from acp_harness.faults.control import STATEMENTS_FILE, ArmedFault, FaultControl
+from acp_harness.simulation.checkers import own_statement
+from replication._util.codec import decode, encode
+from replication.node.core import Core
+from replication.node.driver import Driver
+from replication.node.peers import PeerConnections
+from replication.node.rpc.peer_service import PeerService
+from replication.ordering.messages import Message
+from replication.schema.records import Block, QuorumCertificate
+from replication.storage.database import Store, Write
+
+
+def patch_method(owner: type, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Return a decorator that replaces a method with a function that receives the original method after `self`."""
+    return lambda function: setattr(owner, name, partialmethod(function, getattr(owner, name)))
+
+
+def install_hooks(control: FaultControl) -> None:
+    """Patch the node's classes so that armed faults intercept sending, receiving, writing and block sync."""
+    sent_statements: set[bytes] = set()
+    original_send = PeerConnections.send
+
+    def send_and_log(to: str | None, message: Message) -> None:
+        control.reach("before-send")
+        statement = own_statement(message, control.driver.core.voter)
+        if statement is not None and (line := encode(statement)) not in sent_statements:
+            sent_statements.add(line)
+            control.write(STATEMENTS_FILE, line)
+        original_send(control.driver._connections, to, message)
+
+    def armed() -> list[ArmedFault]:
+        return control.armed if control.driver is not None else []
+
+    control.send = send_and_log
+
+    @patch_method(Driver, "start")
+    async def start(driver: Driver, method: Any) -> None:
+        control.driver = driver
+        await method(driver)
+
+    @patch_method(Core, "receive")
+    def receive(core: Core, method: Any, sender: str, message: Message, now_ms: int) -> None:
+        if not any(fault.ignores(sender, message) for fault in armed()):
+            method(core, sender, message, now_ms)
+
+    @patch_method(PeerConnections, "send")
+    def send(links: PeerConnections, _method: Any, to: str | None, message: Message) -> None:
+        if not armed():
+            send_and_log(to, message)
+            return
+        for receiver in [to] if to is not None else list(links._streams):
+            outgoing = [message]
+            for fault in armed():
+                outgoing = [changed for sent in outgoing for changed in fault.outgoing(receiver, sent)]
+            for sent in outgoing:
+                send_and_log(receiver, sent)
+
+    @patch_method(Store, "blocks")
+    def blocks(store: Store, method: Any, from_height: int, max_bytes: int) -> list[tuple[bytes, bytes]]:
+        page: list[tuple[bytes, bytes]] = method(store, from_height, max_bytes)
+        for fault in armed():
+            pairs = [(decode(block, Block), decode(proof, QuorumCertificate)) for block, proof in page]
+            page = [(encode(block), encode(proof)) for block, proof in fault.serve(pairs)]
+        return page
+
+    @patch_method(Store, "write")
+    def write(store: Store, method: Any, turn: Write) -> None:
+        points = ["safety-write"] * ("signed" in turn.hard_state) + ["commit"] * bool(turn.committed)
+        for point in points:
+            control.reach(f"before-{point}")
+        method(store, turn)
+        for point in points:
+            control.reach(f"after-{point}")
+
+    @patch_method(PeerConnections, "fetch_blocks")
+    async def fetch(links: PeerConnections, method: Any, peer: str, from_height: int) -> Any:
+        page = await method(links, peer, from_height)
+        if page[0]:
+            control.reach("while-catching-up")
+        return page
+
+    @patch_method(PeerService, "fetch_blocks")
+    async def serve(service: PeerService, method: Any, request: Any, context: Any) -> Any:
+        control.reach("while-serving-blocks")
+        return await method(service, request, context)

@@ -1,0 +1,164 @@
+"""The fuzzer's valid inputs, collected from a simulated cluster so that they are identical in every process."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from fractions import Fraction
+from functools import cache
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
+
+import msgspec
+from msgspec import Struct
+
+from acp_harness.simulation.attacks import command_of
+from acp_harness.simulation.host import Host
+from acp_harness.simulation.scenario import EpochChange, Faulty, NetworkFaults, Scenario
+from acp_harness.simulation.signatures import fast_signatures
+from acp_harness.simulation.world import World
+from replication._util.codec import encode
+from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.ordering.messages import Message
+from replication.schema.epochs import Remove, Replace, UpdateRules
+from replication.schema.genesis import Genesis
+from replication.schema.records import ApprovedChange
+from replication.schema.voting_rules import ClusterRules
+from replication.storage.proofs import decision_certificate, export_lines
+
+MESSAGES_PER_KIND: Final = 12
+"""The number of sample messages to keep of each message type."""
+
+SCENARIO: Final = Scenario(
+    seed=5,
+    voters=4,
+    spares=1,
+    faulty=(Faulty(3, ("double-vote", "equivocate")),),
+    network=NetworkFaults(drop_chance=0.1),
+    epochs=(EpochChange(1_200, "add", 4),),
+    proposals=40,
+    window_ms=1_000,
+    heartbeat_ms=50,
+    fault_ms=3_000,
+)
+
+RULES: Final = ClusterRules(
+    approval=ApprovalRules(
+        critical_actions=frozenset({"wipe"}),
+        groups={"human": frozenset({"m0", "m1"})},
+        requires={"human": 1},
+        actions={"wipe": ActionRules(Fraction(3, 4), {"human": 2}, True, window_ms=60_000, expiry_ms=90_000)},
+    ),
+)
+"""Voting rules in which every approval setting has a value."""
+
+
+@dataclass
+class Corpus:
+    """Valid encoded inputs for the fuzz targets.
+
+    `messages` is keyed by message type. `commands`, `stored` and `changes` are canonical JSON. `export` and
+    `certificates` are in the formats that a node returns.
+    """
+
+    genesis: Genesis
+    messages: dict[str, list[bytes]] = field(default_factory=lambda: defaultdict(list))
+    commands: list[bytes] = field(default_factory=list)
+    stored: list[bytes] = field(default_factory=list)
+    changes: list[bytes] = field(default_factory=list)
+    export: list[bytes] = field(default_factory=list)
+    certificates: list[bytes] = field(default_factory=list)
+
+    def add_message(self, message: Message) -> None:
+        """Add a message and its command to the corpus, unless the corpus already has enough samples."""
+        kept = self.messages[type(getattr(message, "record", message)).__name__]
+        if len(kept) < MESSAGES_PER_KIND:
+            kept.append(encode(message))
+        command = command_of(message)
+        if command is not None and len(self.commands) < 10 * MESSAGES_PER_KIND and command.raw not in self.commands:
+            self.commands.append(command.raw)
+
+
+@cache
+def build_corpus() -> Corpus:
+    """Run a simulated cluster once, and return the messages, stored values and proofs that it produced."""
+    with fast_signatures():
+        world = World(SCENARIO)
+        corpus = Corpus(world.genesis)
+        send = world.network.send
+
+        def send_and_record(source: Host, to: str, message: Message) -> None:
+            corpus.add_message(message)
+            send(source, to, message)
+
+        world.network.send = send_and_record  # type: ignore[method-assign, assignment]
+        world.run()
+        store = max((host.store for host in world.correct), key=lambda store: store.state.height)
+        height = store.state.height
+        corpus.export = list(export_lines(store, 0, height, height))
+        proofs = (decision_certificate(store, number) for number in range(1, store.state.proposals + 1))
+        corpus.certificates = [proof for proof in proofs if proof is not None][-6:]
+        corpus.stored = [
+            store.hard_state("signed"),
+            store.hard_state("checkpoint"),
+            *store.hard_state_with_prefix("body ").values(),
+        ]
+        for start in range(1, height, max(1, height // MESSAGES_PER_KIND)):
+            corpus.stored += store.blocks(start, 1)[0]
+        first = corpus.genesis.epoch.voters[0]
+        changes = UpdateRules(RULES), Remove(first.id), Replace(first.id, replace(first, weight=2))
+        applied = [entry.data for _, entry in store.entries(0, 10_000) if isinstance(entry.data, ApprovedChange)]
+        corpus.changes = [*map(encode, changes), *(bytes(change.change) for change in applied)]
+    return corpus
+
+
+def example(kind: Any) -> Any:
+    """Return a sample value of an API type, with every field set."""
+    if isinstance(kind, type) and issubclass(kind, Struct):
+        hints = get_type_hints(kind, include_extras=True)
+        return kind(**{name: example(hint) for name, hint in hints.items()})
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return min(kind, key=str)  # Keeps the enum fields of one value consistent.
+    if get_origin(kind) is Literal:
+        return get_args(kind)[0]
+    if get_origin(kind) is tuple:
+        return (example(get_args(kind)[0]),)
+    for value in (0.5, 5, "open", "prop-0001", "ab" * 32, "ab" * 16, b"abc", True, {"a": 1}):
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(value, kind, builtin_types=(bytes,))
+    return example(get_args(kind)[0])  # An optional type: use its first alternative.
+
+
+# A CA certificate and a node's TLS certificate issued by that CA. They are constants because generating ECDSA keys is
+# random, and the corpus must be identical in every process. The private keys were discarded.
+
+CA_CERTIFICATE: Final = b"""\
+-----BEGIN CERTIFICATE-----
+MIIBajCCARGgAwIBAgIUcHqBfhoDE51o7EwiW8W+FuWH4IEwCgYIKoZIzj0EAwIw
+EjEQMA4GA1UEAwwHZnV6emluZzAeFw0yNjExMjUwMDAwMDBaFw0zNjExMjIwMDAw
+MDBaMBIxEDAOBgNVBAMMB2Z1enppbmcwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNC
+AARUYjvL4yD6eh2Mwl3tZ7y9bLYgnwvK/+2ViuRJteFguvmvTIjqZiDr+b3KY7C0
+7GXB8798/7DB6kQQm/iRweBBo0UwQzAdBgNVHQ4EFgQU6yQkcqQSfjdw4+JuNKf4
+1WQGIOwwEgYDVR0TAQH/BAgwBgEB/wIBADAOBgNVHQ8BAf8EBAMCAQYwCgYIKoZI
+zj0EAwIDRwAwRAIgKoG//ncKi4EN9z1tHwpl2HtsWyansrp3C0EWbCJJ07QCIBVv
+iXEKSYKzw16tBVq2bl11tNXWP4nhqihkBt7k3iRD
+-----END CERTIFICATE-----
+"""
+
+NODE_CERTIFICATE: Final = b"""\
+-----BEGIN CERTIFICATE-----
+MIICHjCCAcOgAwIBAgIUFx+QrPoWbCr2wA886hwJTEfR+B8wCgYIKoZIzj0EAwIw
+EjEQMA4GA1UEAwwHZnV6emluZzAeFw0yNjExMjUwMDAwMDBaFw0yNzExMjUwMDAw
+MDBaMBYxFDASBgNVBAMMC25vZGUgbm9kZS0xMFkwEwYHKoZIzj0CAQYIKoZIzj0D
+AQcDQgAE91hORH7FXc1N5YUU6tN2GDE8Gl6TaXSJlMRCbyqhg5qXCGbwLfHk0cIu
+huczSj8rGEqJal+sLG5gp/t4EamzR6OB8jCB7zAdBgNVHQ4EFgQUDBivgUjsJp+a
+/PorB9WsM1Od+cUwDAYDVR0TAQH/BAIwADAOBgNVHQ8BAf8EBAMCB4AwHQYDVR0l
+BBYwFAYIKwYBBQUHAwEGCCsGAQUFBwMCMHAGA1UdEQRpMGeGUmFjcDovLzAwMDEw
+MjAzMDQwNTA2MDcwODA5MGEwYjBjMGQwZTBmMTAxMTEyMTMxNDE1MTYxNzE4MTkx
+YTFiMWMxZDFlMWYvbm9kZS9ub2RlLTGCEW5vZGUtMS5tZW1iZXIuYWNwMB8GA1Ud
+IwQYMBaAFOskJHKkEn43cOPibjSn+NVkBiDsMAoGCCqGSM49BAMCA0kAMEYCIQCg
+vBjuhEJThA2WLmJESeTWRujGXRjwvgO0s4DPrStxIwIhAOCkmW4yDJlgqeN1cknh
+iE56bwGueOdQ/OFaSWw58T7I
+-----END CERTIFICATE-----
+"""

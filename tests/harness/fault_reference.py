@@ -1,0 +1,208 @@
+"""Generation of the fault scenario reference page from the harness's types, docstrings and built-in scenarios."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import json
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from functools import cache
+from itertools import pairwise
+from typing import Any, get_args
+
+import msgspec
+from msgspec import Struct, structs
+from msgspec import inspect as types
+
+from acp_harness.faults import network_faults, node_faults, process_faults, storage_faults
+from acp_harness.faults.checks import CHECKS
+from acp_harness.faults.fault import Fault, Requirement
+from acp_harness.faults.outcome import Status
+from acp_harness.faults.scenario import (
+    FAULT_KINDS,
+    SELECTORS,
+    FaultScenario,
+    RandomFaults,
+    load_scenarios,
+    scenario_directory,
+)
+from acp_harness.faults.settings import ClusterSettings, Expectations, WorkloadSettings
+from acp_harness.simulation.attacks import ATTACKS
+
+TABLES: dict[str, type[Struct]] = {
+    "cluster": ClusterSettings,
+    "workload": WorkloadSettings,
+    "random": RandomFaults,
+    "expect": Expectations,
+}
+FAULT_SECTIONS = {
+    "Process faults": process_faults,
+    "Network faults": network_faults,
+    "Storage faults": storage_faults,
+    "Faults inside a node": node_faults,
+}
+ATTACK_NAMES: tuple[str, ...] = get_args(node_faults.AttackName)
+
+
+def render_reference() -> str:
+    """Return the Markdown reference of scenario keys, fault kinds, checks and built-in scenarios.
+
+    Raises:
+        LookupError: A scenario key has no docstring.
+    """
+    return "\n\n".join([*_file_format(), *_fault_kinds(), *_checks(), *_scenarios()]) + "\n"
+
+
+def _file_format() -> Iterator[str]:
+    yield "# Fault scenario reference"
+    yield (
+        "A fault scenario is a TOML file that `acp-harness run` executes on a temporary cluster. "
+        "For a tutorial, see the [fault injection guide](../operate/fault-injection.md)."
+    )
+    yield "## Scenario file"
+    yield "Unknown keys are errors."
+    yield _key_table(FaultScenario)
+    for name, table in TABLES.items():
+        yield f"### `[{name}]`"
+        yield _docstring(table)
+        yield _key_table(table)
+    yield "### `[[faults]]`"
+    yield "Each fault has a `kind`, the keys that are listed under [that kind](#fault-kinds), and these common keys."
+    yield _key_table(Fault)
+    yield "### Target selectors"
+    yield "A selector is resolved when the fault is injected."
+    yield _table(("Selector", "Nodes"), ((f"`{name}`", text) for name, text in SELECTORS.items()))
+
+
+def _fault_kinds() -> Iterator[str]:
+    yield "## Fault kinds"
+    yield "Some fault kinds require a cluster feature:"
+    yield _table(("Feature", "Description"), ((item, _attribute_doc(Requirement, item.name)) for item in Requirement))
+    for heading, module in FAULT_SECTIONS.items():
+        yield f"### {heading}"
+        for name, kind in FAULT_KINDS.items():
+            if kind.__module__ == module.__name__:
+                yield from _fault_kind(name, kind)
+    yield "### Byzantine attacks"
+    yield "These are the values for the `attacks` key of the [`byzantine`](#byzantine) fault."
+    rows = ((f"`{name}`", _docstring(ATTACKS[name]).split("\n\n")[0]) for name in ATTACK_NAMES)
+    yield _table(("Attack", "Description"), rows)
+
+
+def _fault_kind(name: str, kind: type[Fault]) -> Iterator[str]:
+    yield f"#### `{name}`"
+    yield _docstring(kind)
+    if kind.requires is not None:
+        yield f"Requires: {kind.requires}."
+    if kind.is_instantaneous:
+        yield "This fault is instantaneous, so it accepts neither `duration_seconds` nor `permanent`."
+    common = {field.name: field.default for field in structs.fields(Fault)}
+    inherited = [field.name for field in structs.fields(kind) if (field.name, field.default) in common.items()]
+    if len(inherited) < len(kind.__struct_fields__):
+        yield _key_table(kind, omit=inherited)
+
+
+def _checks() -> Iterator[str]:
+    yield "## Checks"
+    yield "Every run ends with the following checks."
+    yield _table(("Check", "Property"), ((f"`{name}`", _docstring(check)) for name, check in CHECKS.items()))
+    yield "A run has one of three results."
+    yield _table(("Result", "Meaning"), ((item.upper(), _attribute_doc(Status, item.name)) for item in Status))
+
+
+def _scenarios() -> Iterator[str]:
+    yield "## Built-in scenarios"
+    rows = (
+        (
+            f"`{scenario.name}`",
+            ", ".join(f"[`{kind}`](#{kind})" for kind in dict.fromkeys(fault.kind for fault in scenario.all_faults)),
+            scenario.description,
+        )
+        for scenario in load_scenarios(scenario_directory())
+    )
+    yield _table(("Scenario", "Faults", "Description"), rows)
+
+
+def _key_table(struct: type[Struct], omit: Collection[str] = ()) -> str:
+    """Return a table with the type, default and docstring of each field of a struct."""
+    rows = (
+        (f"`{field.name}`", _type(types.type_info(field.type)), _default(field), _attribute_doc(struct, field.name))
+        for field in structs.fields(struct)
+        if field.name not in omit
+    )
+    return _table(("Key", "Type", "Default", "Description"), rows)
+
+
+def _type(info: types.Type) -> str:
+    """Return the TOML type and the permitted values of a field."""
+    match info:
+        case types.IntType() | types.FloatType():
+            name = "integer" if isinstance(info, types.IntType) else "number"
+            if info.le is not None:
+                return f"{name}, {info.ge:.10g} to {info.le:.10g}"
+            return name if info.ge is None else f"{name}, at least {info.ge:.10g}"
+        case types.LiteralType() if set(info.values) == set(ATTACK_NAMES):
+            return "[attack names](#byzantine-attacks)"
+        case types.LiteralType():
+            return ", ".join(f"`{value}`" for value in info.values)
+        case types.EnumType():
+            return ", ".join(f"`{item.value}`" for item in info.cls)
+        case types.UnionType():
+            return " or ".join(dict.fromkeys(_type(item) for item in info.types if item != types.NoneType()))
+        case types.VarTupleType():
+            return f"array ({_type(info.item_type)})"
+        case types.TupleType():
+            return f"array of {len(info.item_types)} ({_type(info.item_types[0])})"
+        case types.StrType():
+            return "string"
+        case types.BoolType():
+            return "boolean"
+        case types.StructType() | types.DictType():
+            return "table"
+    raise TypeError(f"cannot describe the type {info}")
+
+
+def _default(field: structs.FieldInfo) -> str:
+    if field.required:
+        return "required"
+    value: Any = field.default_factory() if callable(field.default_factory) else field.default
+    if isinstance(value, Struct):
+        return "see below"
+    return "none" if value is None else f"`{json.dumps(msgspec.to_builtins(value))}`"
+
+
+def _docstring(item: object) -> str:
+    return inspect.cleandoc(item.__doc__ or "")
+
+
+def _attribute_doc(owner: type, name: str) -> str:
+    """Return the docstring of an attribute, searching the base classes if the class only overrides its default."""
+    for base in owner.__mro__:
+        if base.__module__.startswith("acp_harness.") and name in _attribute_docs(base):
+            return _attribute_docs(base)[name]
+    raise LookupError(f"{owner.__name__}.{name} has no docstring")
+
+
+@cache
+def _attribute_docs(owner: type) -> dict[str, str]:
+    """Return the string literals that follow the assignments in a class body, by attribute name."""
+    definition = ast.parse(inspect.getsource(owner)).body[0]
+    assert isinstance(definition, ast.ClassDef)
+    docs = {}
+    for statement, following in pairwise(definition.body):
+        match statement, following:
+            case (
+                ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]),
+                ast.Expr(value=ast.Constant(value=str(text))),
+            ):
+                docs[name] = text
+    return docs
+
+
+def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [columns, ["---"] * len(columns), *rows]
+    return "\n".join(f"| {' | '.join(_cell(cell) for cell in line)} |" for line in lines)
+
+
+def _cell(text: str) -> str:
+    return " ".join(text.split()).replace("|", "\\|")
