@@ -151,7 +151,8 @@ class CertificateAuthority:
         now = dt.datetime.now(dt.UTC)
         expires = expiry(certificate)
         subject = f"{identity.role.value} {identity.name}"
-        line = f"{fingerprint(certificate).hex()} {subject} {now:{_DATE_FORMAT}} {expires:{_DATE_FORMAT}} {signing_key.hex() or '-'}"
+        validity = f"{now:{_DATE_FORMAT}} {expires:{_DATE_FORMAT}}"
+        line = f"{fingerprint(certificate).hex()} {subject} {validity} {signing_key.hex() or '-'}"
         with wrap_write_errors(self._issued_log), self._issued_log.open("ab+") as stream:
             stream.seek(max(stream.tell() - 1, 0))
             lacks_newline = stream.read() not in (
@@ -202,7 +203,7 @@ def read_enrollment_file(file: Path) -> bytes:
 
 
 def parse_file(file: Path, parse: Callable[[bytes], T]) -> T:
-    """Read an enrollment file and parse it with `parse`. Errors are raised as `EnrollmentError` with the file's path."""
+    """Read and parse an enrollment file, or raise `EnrollmentError` with the file's path."""
     raw = read_enrollment_file(file)
     with prefix_errors(file, EnrollmentError):
         return parse(raw)

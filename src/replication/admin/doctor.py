@@ -424,9 +424,7 @@ def _check_membership(observed: Observations) -> Iterator[Finding]:
         if voter.faulty:
             yield _critical(
                 voter.id,
-                (
-                    f"the voter signed conflicting statements (equivocation proof in audit entry {voter.equivocation_entry})"
-                ),
+                (f"the voter signed conflicting statements (proof in audit entry {voter.equivocation_entry})"),
                 (
                     "Treat the voter's host as compromised. Inspect the proof with acp audit equivocations, then "
                     "give the voter a new key with acp admin voters replace."

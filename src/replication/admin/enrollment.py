@@ -450,7 +450,11 @@ def install(
     is_new = not paths.config.exists()
     renewed = files.certificate.exists()
     if join_request.role is Role.NODE:
-        config = _new_config(paths, join_request, policy, joins=not is_voter) if is_new else read_config(paths.config)
+        config = (
+            _new_config(paths, join_request, policy, join_existing=not is_voter)
+            if is_new
+            else read_config(paths.config)
+        )
         config = replace(config, **settings)
     with wrap_write_errors(node_dir):
         key.replace(files.tls_key)
@@ -470,7 +474,7 @@ def install(
 
 
 def _new_config(
-    node_dir: NodeDirectory, join_request: JoinRequest, policy: PolicySettings, *, joins: bool
+    node_dir: NodeDirectory, join_request: JoinRequest, policy: PolicySettings, *, join_existing: bool
 ) -> NodeConfig:
     """Build the configuration of a new node. A CEL policy is validated now, but a Python policy only at startup."""
     if node_dir.lock.exists():
@@ -483,7 +487,7 @@ def _new_config(
         policy = replace(policy, file=node_dir.policy.name)
     host, port = split_address(join_request.address)
     listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.
-    return NodeConfig(join_request.name, listen, policy, join_existing=joins, vote_allowlist=())
+    return NodeConfig(join_request.name, listen, policy, join_existing=join_existing, vote_allowlist=())
 
 
 def _verify_bundle(node_dir: Path, join_request: JoinRequest, genesis: Genesis, certificate: bytes) -> Identity:

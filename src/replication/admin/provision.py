@@ -209,4 +209,4 @@ def list_node_dirs(directory: Path) -> list[Path]:
         )
     node_dirs = [directory / voter for voter in load_genesis(genesis_file).epoch.ids]
     added = (file.parent for file in sorted(directory.glob("*/config.toml")) if file.parent not in node_dirs)
-    return [*node_dirs, *(node_dir for node_dir in added if read_config(node_dir / "config.toml").joins)]
+    return [*node_dirs, *(node_dir for node_dir in added if read_config(node_dir / "config.toml").join_existing)]

@@ -265,7 +265,7 @@ def _fits_converted(value: Any, schema: Any, root: _SchemaContext, path: str) ->
 
 
 def _is_exact(value: Any, schema: Mapping[str, Any]) -> bool:
-    """Return whether the tool certainly accepts a matching value unchanged, without converting it for another branch."""
+    """Return whether the tool certainly accepts a matching value without converting it for another branch."""
     kind = _JSON_TYPES.get(type(value), "")  # to a tool, 1.0 is not exactly an integer, nor 1 a number
     keywords = schema.keys() - {"enum", "const"} if kind == "boolean" else schema.keys()  # booleans are literals
     return keywords <= _KNOWN_KEYWORDS and kind in schema.get("type", kind)

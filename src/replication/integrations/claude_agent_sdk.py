@@ -1,19 +1,21 @@
 """Claude Agent SDK: `query(prompt=task, options=with_gate(ClaudeAgentOptions(...), gate, "agent-7"))`.
 
-Each tool call is denied, with the reason, so that the agent can say why it stops. A hook that fails would let the call
-through: `on_failure="block"` turns that round, and a Claude Code that is too old for it refuses to connect.
+If the gate denies the agent, each tool call is denied with the reason, so that the agent can explain why it stopped. By
+default a failing hook lets the call through, so the hook uses `on_failure="block"`. A Claude Code version that does not
+support this option fails to connect.
 
-A sub-agent is named `agent-7/TYPE/ID`, so a decision can be about one of them or all of a type. Hooks are not told
-which sub-agent started another: those stand side by side below `agent-7`.
+A sub-agent is named `agent-7/TYPE/ID`, so a hold can apply to one sub-agent or to all sub-agents of a type. Hooks
+cannot see which sub-agent started another, so all sub-agents are direct descendants of `agent-7`.
 
-Permits are asked for in the same hook, since `can_use_tool` never hears of tools that the settings allow. A call that
-waits for approvers is deferred: the run ends, with the call in `ResultMessage.deferred_tool_use`. Resume it at any time
-(`resume=`): that allows nothing, and it is deferred again until they have decided. Of calls that were deferred side by
-side, Claude Code resumes only the last. Calls of sub-agents, which it would not resume at all, wait in place.
+Permits are requested in the same hook, because `can_use_tool` is not called for tools that the settings allow. A call
+that needs human approval is deferred: the run ends, with the call in `ResultMessage.deferred_tool_use`. You can resume
+the run at any time (`resume=`). Resuming grants nothing: the call is deferred again until the approvers have decided.
+If parallel calls were deferred, Claude Code resumes only the last call. It never resumes the calls of sub-agents, so
+those calls block instead.
 
-Claude Code ignores "defer" when several calls reach it in one piece, and would then run an allowed tool. So a second
-hook says "ask", which brings the call to `can_use_tool`, where it waits. Your own `can_use_tool` is asked first. Hooks
-of yours must neither change the input of such tools nor allow a `PermissionRequest` for them.
+Claude Code ignores "defer" if it receives several calls in one batch, and would then run an allowed tool. A second hook
+therefore returns "ask", which sends the call to `can_use_tool`, where it waits. Your own `can_use_tool` callback runs
+first. Your own hooks must not change the input of these tools or allow a `PermissionRequest` for them.
 """
 
 from __future__ import annotations
@@ -52,12 +54,13 @@ def with_gate(
     """Return a copy of `options` that lets `agent` call tools only while the gate allows it."""
     checks = _ToolChecks(gate, agent, ToolFilter(**permit_options), options.can_use_tool)
     hooks = dict(options.hooks or {})
-    seconds = MAX_LIFETIME_MS / 1000 if permit_options else None  # as long as approvers may take
+    seconds = MAX_LIFETIME_MS / 1000 if permit_options else None  # The longest possible wait for approvers.
     matcher = HookMatcher(hooks=[checks.check_call, checks.force_prompt], timeout=seconds, on_failure="block")
     hooks["PreToolUse"] = [matcher, *hooks.get("PreToolUse", ())]
     if not permit_options:
         return replace(options, hooks=hooks)
-    if options.can_use_tool is None:  # the SDK would warn that ours misses allowed tools, which the hook sees
+    # The SDK would warn that the callback misses allowed tools, but the hook covers them.
+    if options.can_use_tool is None:
         warnings.filterwarnings("ignore", category=CanUseToolShadowedWarning)
     return replace(options, hooks=hooks, can_use_tool=checks.can_use_tool)
 

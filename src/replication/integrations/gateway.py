@@ -108,7 +108,7 @@ class GateService:
         tool = _single_header(headers, b"x-acp-tool")
         call_id = _single_header(headers, b"x-acp-call") or secrets.token_hex(16)
         try:
-            # The gateway passes on the agent's own bytes, so they have to be the very bytes that are judged.
+            # The gateway forwards the agent's original bytes, so the permit must cover exactly those bytes.
             arguments, presented = (
                 read_object(await _body(receive)),
                 b64decode(_single_header(headers, b"x-acp-permit")).decode(),
@@ -204,7 +204,8 @@ def _check_unambiguous_arguments(scope: Message, arguments: object) -> None:
         raise ValueError("the gateway must forward the complete body without a content encoding")
     values = [arguments]
     for value in values:
-        if isinstance(value, dict) and len({name.casefold() for name in value}) < len(value):  # one field for Go, .NET
+        # Go and .NET ignore the case of keys.
+        if isinstance(value, dict) and len({name.casefold() for name in value}) < len(value):
             raise ValueError("keys in the body must not differ only in case")
         values += value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
 

@@ -87,7 +87,8 @@ class GateExtension(Extension):
             raise permit_denied(agent, tool, "the server lists no such tool")
         fields = schema.get("properties", {})
         sent = params.arguments or {}
-        params.arguments = {name: _unpacked(sent[name], fields.get(name, {})) for name in sent}  # the handler's too
+        # The handler gets the same values.
+        params.arguments = {name: _unpacked(sent[name], fields.get(name, {})) for name in sent}
         call = agent, tool, normalize_arguments(agent, tool, params.arguments, schema)
         if (presented := (params.meta or {}).get(PERMIT_KEY)) is None:
             await permits.apermit(*call, context=context)

@@ -256,9 +256,9 @@ class McpVoter:
     async def _node(self) -> AsyncIterator[tuple[AsyncClient, str]]:
         """Yield a client for the voter's node and the voter's ID, and convert client errors to `ToolError`."""
         try:
-            handle = self._connection()
-            async with AsyncClient(handle, rounds=MAX_ATTEMPTS) as client:
-                yield client, handle.single().voter_id
+            config = self._connection()
+            async with AsyncClient(config, rounds=MAX_ATTEMPTS) as client:
+                yield client, config.single().voter_id
         except ReplicationError as error:
             fields = "".join(f" {name}: {problem}." for name, problem in getattr(error, "fields", ()))
             raise ToolError(printable(f"{error}{fields} [{error.reason}]")) from error

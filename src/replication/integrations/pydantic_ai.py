@@ -44,7 +44,8 @@ class GateCapability(AbstractCapability[Any]):
             wait = self._filter.wait or ctx.tool_call_approved
             try:
                 arguments = to_jsonable_python(args)  # validated, as the tool gets them
-                if arguments == call.args_as_dict():  # or not: those for an MCP server are converted there
+                # MCP arguments are not validated here, and the server converts them.
+                if arguments == call.args_as_dict():
                     arguments = normalize_arguments(self._agent, tool, arguments, tool_def.parameters_json_schema)
                 await permits.apermit(
                     self._agent, tool, arguments, wait=wait, call_id=call.tool_call_id, context=self._filter.context

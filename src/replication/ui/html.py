@@ -88,7 +88,7 @@ def templates(package: str) -> Environment:
 
 
 def join(parts: Iterable[object], separator: str = "") -> Markup:
-    """Escape and concatenate `parts`."""
+    """Escape each part as HTML, and join the parts with a separator."""
     return Markup(text(separator).join(map(text, parts)))
 
 
@@ -110,7 +110,7 @@ def save(path: Path, page: str) -> None:
 
 
 def verdict(word: str, style: str = "") -> Markup:
-    """Render a badge that is colored as passed, failed or not run. `style` selects the color if `word` is other text."""
+    """Render a badge that is colored as passed, failed or not run, according to `style` or else `word`."""
     return Markup(f'<span class="verdict {text((style or word).replace(" ", "-"))}">{text(word)}</span>')
 
 

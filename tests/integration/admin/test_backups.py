@@ -35,7 +35,9 @@ def no_passphrase() -> str:
 def _quick_passphrases() -> Iterator[None]:
     """Replace the deliberately slow key derivation with a fast hash."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(private_files, "_stretch", lambda passphrase, salt: sha256(salt + passphrase.encode()).digest())
+        patch.setattr(
+            private_files, "_derive_key", lambda passphrase, salt: sha256(salt + passphrase.encode()).digest()
+        )
         yield
 
 
@@ -63,7 +65,7 @@ class BackupSetup:
 
 @pytest.fixture(scope="module")
 def setup(tmp_path_factory: pytest.TempPathFactory) -> BackupSetup:
-    return BackupSetup(tmp_path_factory.mktemp("place"))
+    return BackupSetup(tmp_path_factory.mktemp("backups"))
 
 
 def files(node_dir: Path) -> dict[str, bytes]:
@@ -114,7 +116,7 @@ def another_genesis(setup: BackupSetup) -> bytes:
     ids=["settings", "rubbish", "too short", "genesis"],
 )
 def test_restore_rejects_a_modified_backup(setup: BackupSetup, edit: Callable[[BackupSetup], Path]) -> None:
-    with pytest.raises(OperatorError, match="passphrase is wrong, or somebody has changed the file"):
+    with pytest.raises(OperatorError, match="passphrase is wrong"):
         restore(edit(setup), setup.lost, lambda: PASSPHRASE)
     assert not setup.lost.exists()
 
@@ -171,21 +173,21 @@ def test_backup_and_restore_warn_about_a_policy_outside_the_node_directory(
     assert main(["node", "restore", str(tmp_path / "file"), "--node-dir", str(tmp_path / "new"), *given]) == 0
     stderr = capsys.readouterr().err
     assert f"{named} is outside the node directory" in stderr
-    assert f"The other nodes look for it at {read_config(node_dir.config).listen}." in stderr
+    assert f"The other nodes expect this node at {read_config(node_dir.config).listen}." in stderr
 
 
 def test_restore_reports_an_expired_tls_certificate(
     setup: BackupSetup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_path: Path) -> None:
+    def fail_check(_path: Path) -> None:
         raise OperatorError("the certificate expired")
 
-    monkeypatch.setattr("replication.admin.backups.check_node_dir", refuse)
+    monkeypatch.setattr("replication.admin.backups.check_node_dir", fail_check)
     assert restore(setup.file, tmp_path / "new", lambda: PASSPHRASE).problems == ("the certificate expired",)
 
 
 def test_backup_rejects_a_short_passphrase(setup: BackupSetup, tmp_path: Path) -> None:
-    with pytest.raises(KeyFileError, match="soon guessed"):
+    with pytest.raises(KeyFileError, match="too short"):
         back_up(setup.node_dir, tmp_path / "file", "short")
     assert not (tmp_path / "file").exists()
 
@@ -195,12 +197,12 @@ def test_backup_command_states_whether_the_backup_can_replace_a_lost_host(
 ) -> None:
     node_dir = ["--node-dir", str(setup.node_dir)]
     assert main(["node", "backup", str(tmp_path / "a"), *node_dir]) == ExitCode.USAGE
-    assert "--passphrase-file FILE, or leave the keys out with --data-only" in capsys.readouterr().err
+    assert "--passphrase-file FILE, or exclude the keys with --data-only" in capsys.readouterr().err
     assert main(["node", "backup", str(tmp_path / "a"), *node_dir, "--data-only"]) == 0
-    assert "without keys: this file alone cannot replace a lost host" in capsys.readouterr().err
+    assert "no keys, so it cannot replace a lost host" in capsys.readouterr().err
     write_private(tmp_path / "passphrase", PASSPHRASE.encode() + b"\n")
     given = ["--passphrase-file", str(tmp_path / "passphrase")]
     assert main(["node", "backup", str(tmp_path / "b"), *node_dir, *given]) == 0
-    assert "replaces a lost host" in capsys.readouterr().err
+    assert "To replace a lost host" in capsys.readouterr().err
     assert main(["node", "restore", str(tmp_path / "b"), "--node-dir", str(tmp_path / "new"), *given]) == 0
-    assert "trusted authorities are those of 20" in capsys.readouterr().err
+    assert "trusted CAs date from 20" in capsys.readouterr().err

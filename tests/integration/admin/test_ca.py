@@ -141,7 +141,7 @@ def test_trust_and_rotate_reject_invalid_input_without_changing_files(cluster: E
     assert (cluster.node / "tls" / "ca.crt").read_bytes() == before
     for _ in range(3):
         rotate(cluster.ca_dir)
-    with pytest.raises(OperatorError, match="at most 4 authorities"):
+    with pytest.raises(OperatorError, match="at most 4 certificates"):
         rotate(cluster.ca_dir)
 
 
@@ -180,7 +180,7 @@ def test_provisioned_cluster_directory_can_enroll_more_hosts(tmp_path: Path) -> 
         assert credential_paths(node_dir, role).tls_key.read_bytes() != before
     assert check_node_dir(directory / "node-2").tls.authorities == (directory / "ca" / "ca.crt").read_bytes()
     assert list_node_dirs(directory) == [directory / "node-1", directory / "node-2"], "acp up starts it too"
-    assert sorted(renew_clients(directory, 1)) == ["admin", "executor", "enforcer", "operator", "viewer"]
+    assert sorted(renew_clients(directory, 1)) == ["admin", "enforcer", "executor", "operator", "viewer"]
 
 
 def test_backup_preserves_the_trusted_ca_bundle(cluster: EnrolledCluster, tmp_path: Path) -> None:

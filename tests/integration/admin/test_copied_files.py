@@ -88,12 +88,12 @@ def test_revocation_list_with_changed_line_endings_keeps_every_entry(
     change: Callable[[bytes], bytes], tmp_path: Path
 ) -> None:
     """If a fingerprint were appended to an unterminated last line, its certificate would still be accepted."""
-    refused = tmp_path / "refused"
+    revoked = tmp_path / "revoked"
     own = tmp_path / "node.crt"
     own.write_bytes(create_ca("any")[0])
-    add_revoked(refused, own, f"{'ab' * 32} admin mallory")
-    add_revoked(transferred(refused, change), own, "cd" * 32)
-    assert read_revoked(refused) == {b"\xab" * 32, b"\xcd" * 32}
+    add_revoked(revoked, own, f"{'ab' * 32} admin mallory")
+    add_revoked(transferred(revoked, change), own, "cd" * 32)
+    assert read_revoked(revoked) == {b"\xab" * 32, b"\xcd" * 32}
 
 
 @each_way

@@ -129,7 +129,7 @@ def test_install_sets_and_preserves_the_vote_allowlist(setup: EnrollmentSetup) -
     node_dir = setup.root / "host-1"
     other = setup.root / "host-2"
     bundle = setup.bundle("node-1")
-    with pytest.raises(OperatorError, match="vote_allowlist = 'a b' is not legal"):
+    with pytest.raises(OperatorError, match="vote_allowlist = 'a b' is invalid"):
         install(node_dir, bundle, vote_allowlist=["alice", "a b"])
     assert not (node_dir / "config.toml").exists()
     install(node_dir, bundle)
@@ -171,7 +171,7 @@ def test_enrollment_after_genesis_supports_nodes_executors_and_clients(setup: En
         (lambda c: c.update(public_key="AA=="), "public_key"),
         (lambda c: c.update(role="viewer"), "Invalid address"),
         (lambda c: c.update(role="king"), "king"),
-        (lambda c: c.update(tls_request="nonsense"), "not a request for a certificate"),
+        (lambda c: c.update(tls_request="nonsense"), "not a certificate signing request"),
         (lambda c: c.pop("signature"), "invalid signature"),
         (lambda c: c.update(nonce="ff"), "nonce"),
         (lambda c: c.update(address="nowhere"), "HOST:PORT"),
@@ -224,7 +224,7 @@ def test_install_rejects_a_bundle_for_another_host_or_cluster(setup: EnrollmentS
         install(node_dir, setup.bundle("node-2"))
     other = EnrollmentSetup(tmp_path / "other")
     create_genesis(other.ca_dir, other.requests)
-    with pytest.raises(OperatorError, match="another cluster"):
+    with pytest.raises(OperatorError, match="different clusters"):
         install(node_dir, other.bundle("node-1"))
     assert not (node_dir / "config.toml").exists()
     with pytest.raises(OperatorError, match="no join request"):
@@ -235,7 +235,7 @@ def test_install_rejects_a_bundle_for_another_host_or_cluster(setup: EnrollmentS
     certificate = json.loads(other.bundle("node-1").read_text(encoding="utf-8"))["certificate"].encode()
     mixed = tmp_path / "mixed.json"
     mixed.write_bytes(encode_pretty(Bundle(genesis.raw.decode(), certificate.decode())))
-    with pytest.raises(OperatorError, match="not issued by this cluster's authority"):
+    with pytest.raises(OperatorError, match="not issued by this cluster's CA"):
         install(node_dir, mixed)
 
 
@@ -285,7 +285,7 @@ def test_sign_rejects_a_request_for_a_different_role(setup: EnrollmentSetup, rol
 
 def test_node_address_cannot_impersonate_another_voter(setup: EnrollmentSetup, tmp_path: Path) -> None:
     """A host chooses its own address, so it could use another voter's name as its host name."""
-    impostor = tmp_path / "liar"
+    impostor = tmp_path / "impostor"
     request_file = request(impostor, setup.invitation, Role.NODE, "node-5", "node-1:7004")
     install(impostor, sign(setup.ca_dir, request_file, Role.NODE)[1])
     certificate = x509.load_pem_x509_certificate((impostor / "tls" / "node.crt").read_bytes())
@@ -293,7 +293,9 @@ def test_node_address_cannot_impersonate_another_voter(setup: EnrollmentSetup, t
     assert names.get_values_for_type(x509.DNSName) == ["node-5.voter.acp"]
     fresh = EnrollmentSetup(tmp_path / "fresh")
     request_file = request(tmp_path / "node-4", fresh.invitation, Role.NODE, "node-4", "Node-1:7004")
-    with pytest.raises(OperatorError, match="node-4 has the address Node-1:7004, which bears the name of"):
+    with pytest.raises(
+        OperatorError, match="node-4 has the address Node-1:7004, whose host is the name of another voter"
+    ):
         create_genesis(fresh.ca_dir, [*fresh.requests, request_file])
 
 
@@ -322,16 +324,18 @@ def test_renew_locally_grants_only_the_identity_of_the_current_certificate(setup
     for kind in ("crt", "key"):
         shutil.copy(node_dir / "clients" / f"viewer.{kind}", node_dir / "clients" / f"admin.{kind}")
     edited(node_dir / "vera.join.json", lambda content: content.update(role="admin"))
-    with pytest.raises(OperatorError, match="for viewer vera, but .* for admin vera"):
+    with pytest.raises(OperatorError, match=r"for viewer vera, but .* for admin vera"):
         renew_locally(setup.ca_dir, node_dir)
     own, key = issue(*create_ca("test"), "00" * 32, Role.ADMIN, "vera")
     (node_dir / "clients" / "admin.crt").write_bytes(own)
     write_private(node_dir / "clients" / "admin.key", key)
-    with pytest.raises(OperatorError, match="not issued by this cluster's authority"):
+    with pytest.raises(OperatorError, match="not issued by this cluster's CA"):
         renew_locally(setup.ca_dir, node_dir)
     (node_dir / "clients" / "admin.crt").write_bytes((setup.ca_dir / "clients" / "admin.crt").read_bytes())
     edited(node_dir / "vera.join.json", lambda content: content.update(name="admin"))
-    with pytest.raises(OperatorError, match="not a pair"):  # certificates are public, keys are not
+    with pytest.raises(
+        OperatorError, match="does not match the TLS certificate"
+    ):  # certificates are public, keys are not
         renew_locally(setup.ca_dir, node_dir)
 
 

@@ -120,7 +120,12 @@ def test_sidecar_does_not_treat_gateway_connections_as_anonymous(fleet: Fleet) -
         return {}
 
     async def ask() -> None:
-        scope = {"headers": [(b"x-agent-id", b"agent-7")], "server": None, "client": None, "state": {"visit": visit}}
+        scope = {
+            "headers": [(b"x-agent-id", b"agent-7")],
+            "server": None,
+            "client": None,
+            "state": {"connection": visit},
+        }
         await GateService(Gate.from_directory(fleet.directory), "X-Agent-Id")(scope, receive, send)
 
     with socket() as connection:

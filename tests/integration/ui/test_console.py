@@ -59,7 +59,7 @@ def visitor(served: Served) -> Visitor:
 
 def test_sign_in_link_works_once_and_is_not_consumed_by_get(served: Served) -> None:
     visitor = Visitor(served.url)
-    secret = served.entrance.invite("somebody")
+    secret = served.entrance.invite("alice")
     assert visitor.ask("/").status == visitor.ask(PAGE).status == visitor.ask("/live").status == 403
     assert visitor.ask(f"/enter?link={secret}").status == 200  # A chat app's link preview.
     response = visitor.sign_in(secret)
@@ -217,11 +217,11 @@ def test_console_command_with_json_prints_a_working_sign_in_link(cluster: FakeCl
     ("options", "fragment"),
     [
         ("", "--node"),
-        ("--node node-1 --listen 0.0.0.0:8443", "needs both"),
+        ("--node node-1 --listen 0.0.0.0:8443", "requires both"),
         ("--origin http://a --listen unix:s", "must be https"),
         ("--origin https://a --listen a:1", "requires --tls-cert"),
-        ("--origin https://a --listen unix:s --node-dir {}/node-1", "no other power"),
-        ("--origin https://a --listen unix:s --role admin", "no other power"),
+        ("--origin https://a --listen unix:s --node-dir {}/node-1", "viewer certificate only"),
+        ("--origin https://a --listen unix:s --role admin", "viewer certificate only"),
         ("--origin https://a --listen a:1 --tls-cert c --proxy-header X-User", "could forge the header"),
         (
             "--origin https://a --listen unix:s --tls-cert {0}/node-1/tls/node.crt --tls-key {0}/node-1/tls/node.key "
@@ -288,7 +288,7 @@ def test_console_command_fails_if_port_is_in_use(cluster: FakeCluster, capsys: p
         port = str(taken.getsockname()[1])
         code = main(["console", "--dir", str(cluster.directory), "--node", "node-1", "--port", port])
     assert code == ExitCode.OPERATOR
-    assert "Another address is set with --port" in capsys.readouterr().err
+    assert "[CANNOT_LISTEN]" in capsys.readouterr().err
 
 
 def test_overview_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:

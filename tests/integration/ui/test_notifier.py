@@ -31,7 +31,7 @@ class FakeClient:
     """A fake cluster client with an in-memory set of proposals."""
 
     def __init__(self) -> None:
-        self.handle = SimpleNamespace(check=lambda: None, genesis=SimpleNamespace(cluster="c" * 64))
+        self.config = SimpleNamespace(check=lambda: None, genesis=SimpleNamespace(cluster="c" * 64))
         self.proposals: dict[str, ProposalInfo] = {}
         self.is_unreachable = False
 
@@ -51,16 +51,13 @@ class FakeClient:
     async def status(self) -> Any:
         if self.is_unreachable:
             raise UnavailableError("node-2 does not answer")
-        return SimpleNamespace(can_progress=True, node_id="node-2")
+        return SimpleNamespace(can_progress=True, node_id="node-2", approver_policy=None)
 
     async def voters(self) -> Membership:
         return Membership(0, 0, (), (ExecutorInfo("fence-1", bytes(32)),))
 
     async def epochs_for(self, _: ProposalInfo) -> None:
         return None
-
-    async def followers(self, _: ProposalInfo) -> str:
-        return ""
 
     async def get_proposal(self, name: str) -> ProposalInfo:
         return self.proposals[name]

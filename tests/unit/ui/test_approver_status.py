@@ -23,24 +23,24 @@ from replication.api.messages import (
 )
 from replication.client import AsyncClient
 from replication.errors import NotFoundError, UnavailableError
-from replication.ui.text.status import followers
+from replication.ui.text.status import describe_awaited_approvals
 
 
-def agreed(*statuses: object, seconds: float = 30) -> Any:
+def agreed(*responses: object, seconds: float = 30) -> Any:
     """Return the result of an agreed read if m1 to m4 give these responses in order. None means no response."""
     epoch = LedgerBuilder().epoch
 
     async def ask(_request: object, _seconds: float, node: str) -> object:
-        answer = statuses[epoch.ids.index(node)]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer or await asyncio.Event().wait()
+        response = responses[epoch.ids.index(node)]
+        if isinstance(response, Exception):
+            raise response
+        return response or await asyncio.Event().wait()
 
     client: Any = SimpleNamespace(
-        succession=lambda: SimpleNamespace(latest=epoch),
+        epoch_chain=lambda: SimpleNamespace(latest=epoch),
         follow_epochs=lambda *_, **__: asyncio.sleep(0),
-        _ask=ask,
-        handle=SimpleNamespace(discover_voters=True),
+        _call=ask,
+        config=SimpleNamespace(discover_voters=True),
     )
     return asyncio.run(AsyncClient.call_confirmed(client, GetProposalRequest("prop-0001"), seconds=seconds))
 
@@ -66,8 +66,8 @@ def test_diagnose_warns_if_one_operator_can_cast_a_quorum_of_votes(names: str, o
     assert [finding.message for finding in diagnose(observations(statuses))] == expected
 
 
-def approver(name: str, *places: str) -> ApproverInfo:
-    return ApproverInfo(name, (DeviceInfo(b"", "phone", places),), 1, ("oncall",))
+def approver(name: str, *trust_domains: str) -> ApproverInfo:
+    return ApproverInfo(name, (DeviceInfo(b"", "phone", trust_domains),), 1, ("oncall",))
 
 
 @pytest.mark.parametrize(
@@ -86,13 +86,13 @@ def test_approver_status_names_the_approvers_that_nodes_wait_for(needed: int, vo
     approvers = [approver("anna", "https://one"), approver("bob", "https://one"), approver("carl", "https://two")]
     values = {"+": VoteValue.APPROVE, "-": VoteValue.REJECT}
     approvals = tuple(ApprovalInfo(vote[1:], values[vote[0]], "", 0, b"", 1) for vote in votes.split())
-    follows = dict.fromkeys(("m1", "m2"), ApproverPolicyInfo("oncall", needed, 2)) | {
+    approver_policies = dict.fromkeys(("m1", "m2"), ApproverPolicyInfo("oncall", needed, 2)) | {
         "m3": ApproverPolicyInfo("fabricated", 1, 1)
     }
-    findings = followers(replace(OPEN, approvals=approvals), follows, approvers, 1)
-    assert findings.startswith(f"Group oncall decides for m1, m2: {expected}") if expected else not findings
-    assert "fabricated" not in findings
-    assert not followers(replace(OPEN, action="governance"), follows, approvers, 1)
+    text = describe_awaited_approvals(replace(OPEN, approvals=approvals), approver_policies, approvers, 1)
+    assert text.startswith(f"Group oncall decides for m1, m2: {expected}") if expected else not text
+    assert "fabricated" not in text
+    assert not describe_awaited_approvals(replace(OPEN, action="governance"), approver_policies, approvers, 1)
 
 
 def test_diagnose_warns_if_approver_group_has_one_trust_domain() -> None:

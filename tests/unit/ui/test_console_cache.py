@@ -15,7 +15,7 @@ class CancellationSwallowingClient:
     """A fake client whose calls swallow the first cancellation, as a call that completes at that moment can."""
 
     def __init__(self) -> None:
-        self.handle = SimpleNamespace(genesis=None)
+        self.config = SimpleNamespace(genesis=None)
 
     def __getattr__(self, name: str) -> Any:
         async def call(*_: object, **__: object) -> AuditHead:

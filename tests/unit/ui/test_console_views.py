@@ -22,6 +22,7 @@ from replication.api.messages import (
     VoteValue,
 )
 from replication.consensus.approval import ApprovalRules
+from replication.schema.records import TallyCause
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.console import views
 from replication.ui.console.cache import SubmittedVote
@@ -36,7 +37,7 @@ OWN_VOTE = VoteInfo("node-2", VoteValue.APPROVE, "", 0, 5, 17)
 
 
 def decided(decision: Decision, **more: Any) -> ProposalInfo:
-    tally = TallyInfo(decision, 2, 0, 0, 2, 2, True, 2, 0, "1/2", False, "settled", 18)
+    tally = TallyInfo(decision, 2, 0, 0, 2, 2, True, 2, 0, "1/2", False, TallyCause.SETTLED, 18)
     facts = {
         "status": ProposalStatus.DECIDED,
         "decision": decision,

@@ -29,7 +29,7 @@ SETTINGS = NotifySettings(("json://127.0.0.1",))
 
 
 @pytest.mark.parametrize(
-    ("proposal", "is_undone", "told", "after_seconds", "message_text"),
+    ("proposal", "awaits_receipt", "sent", "after_seconds", "expected"),
     [
         (OPEN, False, "", 9, None),  # Policies may still vote.
         (OPEN, False, "", 10, "vote-needed"),

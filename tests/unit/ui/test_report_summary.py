@@ -195,7 +195,7 @@ def test_report_data_rejects_invalid_vote_values_and_too_many_voters() -> None:
 
 def test_collecting_entries_from_truncated_export_raises_verification_error() -> None:
     recorder = rich_record()
-    with pytest.raises(VerificationError, match="breaks off"):
+    with pytest.raises(VerificationError, match="ends at block"):
         verify_export(ExportedEntries(10).watch(recorder.book.export()[:-1]), recorder.genesis)
 
 

@@ -19,6 +19,7 @@ from replication.api.messages import (
     VoterInfo,
     VoteValue,
 )
+from replication.schema.records import TallyCause
 from replication.ui.text.status import (
     ago,
     duration,
@@ -102,7 +103,7 @@ def test_outlook_predicts_no_approval_if_proposal_expires_before_its_window_clos
     ],
 )
 def test_no_quorum_reason_explains_each_cause(cause: str, quorum_met: bool, expected: str) -> None:
-    tally = TallyInfo(Decision.NO_QUORUM, 2, 1, 0, 4, 3, quorum_met, 2, 1, "1/2", False, cause, 9)
+    tally = TallyInfo(Decision.NO_QUORUM, 2, 1, 0, 4, 3, quorum_met, 2, 1, "1/2", False, TallyCause(cause), 9)
     assert expected in no_quorum_reason(tally)
     assert no_quorum_reason(replace(tally, decision=Decision.REJECTED)) == ""
 

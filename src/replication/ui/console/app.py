@@ -211,7 +211,9 @@ class ConsoleApp(ABC):
             raise HTTPException(404, "Proposal not found.") from None
 
     def _awaits_vote(self, proposal: ProposalInfo, user: ConsoleUser) -> bool:
-        if user.approver and not views.vote_counts(proposal, user.approver, self._cache.rules, self._cache.follows):
+        if user.approver and not views.vote_counts(
+            proposal, user.approver, self._cache.rules, self._cache.approver_policies
+        ):
             return False
         return status.find_vote(proposal, user.voter) is None
 

@@ -24,7 +24,7 @@ from replication.errors import ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe_proposal
-from replication.ui.text.status import MAX_LISTED_PROPOSALS, followers
+from replication.ui.text.status import MAX_LISTED_PROPOSALS, describe_awaited_approvals
 from replication.verify import EpochChain
 
 T = TypeVar("T")
@@ -75,7 +75,7 @@ class ConsoleCache:
         self.cluster = "" if genesis is None else genesis.cluster
         self.epochs: EpochChain | None = None if genesis is None else client.epoch_chain()
         self.approvers: tuple[messages.ApproverInfo, ...] = ()
-        self.follows: dict[str, messages.ApproverPolicyInfo] = {}
+        self.approver_policies: dict[str, messages.ApproverPolicyInfo] = {}
         """The self-reported policy of each voter that uses the `approvers` policy."""
         self.open: tuple[ProposalInfo, ...] = ()
         self.recent_decisions: tuple[ProposalInfo, ...] = ()
@@ -101,11 +101,13 @@ class ConsoleCache:
     def description(self, proposal: ProposalInfo) -> Description:
         return describe_proposal(proposal, self.epochs)
 
-    def followers(self, proposal: ProposalInfo) -> str:
+    def describe_awaited_approvals(self, proposal: ProposalInfo) -> str:
         """Describe the approvals that nodes with the `approvers` policy are waiting for."""
         if self.epochs is None:
             return ""
-        return followers(proposal, self.follows, self.approvers, self.epochs.latest.max_faulty)
+        return describe_awaited_approvals(
+            proposal, self.approver_policies, self.approvers, self.epochs.latest.max_faulty
+        )
 
     async def ask(self, request: messages.Request[T]) -> T:
         """Send a request to the voter's own node or, in the approver console, require f + 1 matching responses."""
@@ -219,7 +221,7 @@ class ConsoleCache:
             await asyncio.sleep(MIN_REFRESH_SECONDS)
 
     async def _refresh(self) -> None:
-        if self.follows or not self.voter:
+        if self.approver_policies or not self.voter:
             await self.read_approvers()  # Every agreed request also updates `epochs`.
         if self.voter and self.epochs is not None:
             await self.client.epoch()
@@ -255,8 +257,8 @@ class ConsoleCache:
                     }
                 before = self.overview
                 self.overview = merge(statuses) if statuses else None
-                policies = self.follows | {node: status.approver_policy for node, status in statuses.items()}
-                self.follows = {node: policy for node, policy in policies.items() if policy}
+                policies = self.approver_policies | {node: status.approver_policy for node, status in statuses.items()}
+                self.approver_policies = {node: policy for node, policy in policies.items() if policy}
                 previous_sizes = sizes
                 sizes = {node: getattr(status.voter(node), "audit_size", 0) for node, status in statuses.items()}
                 if sizes != previous_sizes or self.read_error:  # The watched node may withhold new entries.

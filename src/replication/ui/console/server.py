@@ -76,12 +76,12 @@ def random_loopback_address(port: int = 0) -> ConsoleAddress:
 
 
 async def serve(
-    handle: ClientConfig, access: SessionStore | ConsoleDirectory, address: ConsoleAddress, ready: Callable[[], object]
+    config: ClientConfig, access: SessionStore | ConsoleDirectory, address: ConsoleAddress, ready: Callable[[], object]
 ) -> None:
     """Serve a console until the task is canceled.
 
     Args:
-        handle: The client configuration for the cluster.
+        config: The client configuration for the cluster.
         access: A `SessionStore` for a voter console, or a `ConsoleDirectory` for the approver console.
         address: The listen address and TLS settings.
         ready: A function that is called once the console is listening.
@@ -93,10 +93,10 @@ async def serve(
     file = address.socket_file
     with _listen_at_file(file) if file else listen_at(address.listen, "--port or --listen") as listener:
         # Without retries, pages show immediately that the node is down or cannot commit a vote.
-        async with AsyncClient(handle, rounds=1) as client:
+        async with AsyncClient(config, rounds=1) as client:
             app: VoterApp | ApproverApp
             if isinstance(access, SessionStore):
-                cache = ConsoleCache(client, handle.single().voter_id)
+                cache = ConsoleCache(client, config.single().voter_id)
                 app = VoterApp(cache, access, address.url)
             else:
                 access.pin_origin(address.url)

@@ -63,7 +63,7 @@ def describe_deciders(
     deciders = "Any voter" if rules.allow_vote_change else f"Only {pending_voters(proposal, membership)}"
     text = describe_missing(proposal.missing) or f"{deciders} can still change the outcome."
     text = f"{text} {awaited}".strip()
-    return re.sub(rf" {re.escape(voter)}(?=[, ]|\.(?: |$))", r"\g<0> (you)", text) if voter else text
+    return re.sub(rf"(?<=[ (]){re.escape(voter)}(?=[, )]|\.(?: |$))", r"\g<0> (you)", text) if voter else text
 
 
 def voters_with(proposal: ProposalInfo, value: str) -> list[str]:
@@ -73,11 +73,14 @@ def voters_with(proposal: ProposalInfo, value: str) -> list[str]:
 
 
 def vote_counts(
-    proposal: ProposalInfo, approver: ApproverInfo, rules: ClusterRules, follows: Mapping[str, ApproverPolicyInfo]
+    proposal: ProposalInfo,
+    approver: ApproverInfo,
+    rules: ClusterRules,
+    approver_policies: Mapping[str, ApproverPolicyInfo],
 ) -> bool:
     """Return whether an approver's vote on a proposal counts toward a voting rule or a node's policy."""
     groups = {rule.group for rule in rules.approval.group_rules(proposal.action)}
-    groups |= {policy.group for policy in follows.values() if policy.applies_to(proposal.action)}
+    groups |= {policy.group for policy in approver_policies.values() if policy.applies_to(proposal.action)}
     return bool(groups & {*approver.groups}) or any(
         f"@{approver.name}" in requirement.voters for requirement in proposal.missing
     )
@@ -87,7 +90,7 @@ def rows(
     proposal: ProposalInfo,
     membership: Membership | None,
     overview: ClusterOverview | None,
-    follows: Mapping[str, ApproverPolicyInfo],
+    approver_policies: Mapping[str, ApproverPolicyInfo],
 ) -> list[VoterRow]:
     """Build the vote table: a row for each current voter, and for each approver or former voter who voted."""
     voters = [] if membership is None else [voter.id for voter in membership.voters]
@@ -112,7 +115,7 @@ def rows(
         elif proposal.decided:
             voter_rows.append(VoterRow(voter_id, "did not vote", "faint"))
         else:
-            policy = follows.get(voter_id)
+            policy = approver_policies.get(voter_id)
             voter_rows.append(
                 _pending_row(voter_id, overview, policy if policy and policy.applies_to(proposal.action) else None)
             )

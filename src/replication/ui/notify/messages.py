@@ -40,7 +40,7 @@ _AT = "@\N{FULLWIDTH COMMERCIAL AT}"
 _COLON = ":\N{FULLWIDTH COLON}"
 _SLASH = "/\N{FULLWIDTH SOLIDUS}"
 _DOT: Final = ".\N{FULLWIDTH FULL STOP}\N{IDEOGRAPHIC FULL STOP}\N{HALFWIDTH IDEOGRAPHIC FULL STOP}\N{ONE DOT LEADER}"
-"""Characters that separate host name labels (RFC 3490), and one that Unicode normalization turns into a dot."""
+"""The characters that separate host name labels (RFC 3490), and U+2024, which normalizes to a dot."""
 
 _MENTION_OR_LINK: Final = re.compile(
     rf"[{_AT}<]|(?<=[\]{_AT}<])\(|[{_COLON}](?=[{_SLASH}]{{2}})|(?<=\w)[{_DOT}](?=[^\W\d]|\d+[{_DOT}])"
@@ -140,14 +140,14 @@ class Notification:
         proposal: The affected proposal, or None for an event about the whole cluster.
         problem: The cause of a `CLUSTER_UNAVAILABLE` event.
         epochs: The verified epochs, which are used to describe a governance change.
-        followers: The approvals that the node is waiting for, if it uses the `approvers` policy.
+        awaited_approvals: The approvals that the node is waiting for, if it uses the `approvers` policy.
     """
 
     event: EventType
     proposal: ProposalInfo | None = None
     problem: str = ""
     epochs: EpochChain | None = None
-    followers: str = ""
+    awaited_approvals: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,7 +247,7 @@ class NotificationBuilder:
                 "signed: " + ", ".join(f"{approval.approver} {approval.value}s" for approval in proposal.approvals)
             )
         if not proposal.decided:
-            requirements = outlook(proposal, now_ms, membership), notification.followers
+            requirements = outlook(proposal, now_ms, membership), notification.awaited_approvals
             lines += [line.replace("@", "") for line in requirements]  # Approver names must not become chat mentions.
         elif proposal.approved:
             lines.append(f"executed: {execution_status(proposal, membership) or 'by the cluster itself'}")

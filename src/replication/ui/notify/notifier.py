@@ -37,6 +37,7 @@ from replication.ui.notify.messages import (
     NotificationBuilder,
     NotifySettings,
 )
+from replication.ui.text.status import describe_awaited_approvals
 
 POLL_INTERVAL_SECONDS: Final = 1.0
 """The interval between polls of the node. The cost of a poll depends only on the number of open proposals."""
@@ -291,6 +292,14 @@ class Notifier:
         logger.info("sent notification to %s: %s", service.name, title)
         return True
 
+    async def _awaited_approvals(self, proposal: ProposalInfo) -> str:
+        """Describe the human approvals that the responding node reports it is waiting for, or return ""."""
+        if proposal.decided or (status := await self._client.status()).approver_policy is None:
+            return ""
+        return describe_awaited_approvals(
+            proposal, {status.node_id: status.approver_policy}, await self._client.approvers(), status.f
+        )
+
     async def _with_details(self, notification: Notification) -> Notification:
         """Return a notification with the proposal's evidence and receipts, which list responses omit."""
         if notification.proposal is not None:
@@ -298,6 +307,6 @@ class Notifier:
                 proposal = await self._client.get_proposal(notification.proposal.id)
                 if proposal.decided == notification.proposal.decided:  # Otherwise the next poll reports the decision.
                     epochs = await self._client.epochs_for(proposal)
-                    behind = await self._client.followers(proposal)
-                    return Notification(notification.event, proposal, epochs=epochs, followers=behind)
+                    awaited = await self._awaited_approvals(proposal)
+                    return Notification(notification.event, proposal, epochs=epochs, awaited_approvals=awaited)
         return notification

@@ -260,7 +260,7 @@ class ReportData:
 
     @cached_property
     def blocs(self) -> tuple[list[tuple[str, ...]], bool]:
-        """The voting blocs, and whether the search for them was complete."""
+        """The groups of voters that almost always agree, and whether the search for these groups was complete."""
         comparable_rates = {
             voter: {
                 other: rate if self.common(voter, other) >= BLOC_PROPOSALS else 0.0 for other, rate in rates.items()

@@ -14,6 +14,7 @@ from replication.schema.records import (
     AddDevice,
     Approval,
     ApprovedChange,
+    AuditEventType,
     CommittedBallot,
     Data,
     DeviceStatement,
@@ -44,11 +45,12 @@ def read_entry(entry_info: EntryInfo) -> Entry:
     try:
         # mypy rejects a union as type[T].
         data = cast("Data", decode(encode(entry_info.data), Data))  # type: ignore[arg-type]
-    except MalformedError as error:
+        event_type = AuditEventType(entry_info.event_type)
+    except (MalformedError, ValueError) as error:
         raise ResponseError(f"the node returned a malformed audit entry {entry_info.sequence}: {error}") from error
     return Entry(
         entry_info.sequence,
-        entry_info.event_type,
+        event_type,
         entry_info.proposal_id,
         entry_info.actor_id,
         data,

@@ -81,9 +81,9 @@ def describe_missing(missing: Sequence[UnmetCondition]) -> str:
     return f"Needs {_describe_requirements(missing)}." if missing else ""
 
 
-def followers(
+def describe_awaited_approvals(
     proposal: ProposalInfo,
-    follows: Mapping[str, ApproverPolicyInfo],
+    approver_policies: Mapping[str, ApproverPolicyInfo],
     approvers: Sequence[ApproverInfo],
     max_faulty: int,
 ) -> str:
@@ -93,7 +93,7 @@ def followers(
     to, and groups without enrolled approvers are omitted.
     """
     nodes: dict[ApproverPolicyInfo, list[str]] = {}
-    for node, policy in sorted(follows.items()):
+    for node, policy in sorted(approver_policies.items()):
         if not proposal.decided and policy.applies_to(proposal.action) and proposal.vote_of(node) is None:
             nodes.setdefault(policy, []).append(node)
     sentences = []

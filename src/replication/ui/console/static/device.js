@@ -1,4 +1,4 @@
-// This device's Ed25519 key. WebCrypto makes it and signs with it, and gives its private half to no script.
+// This device's Ed25519 key. WebCrypto generates the key and signs with it, and no script can export the private key.
 // A form with `data-record` is sent with that record, completed from its fields and signed (`records.DeviceSigned`).
 "use strict";
 
