@@ -183,9 +183,21 @@ def from_builtins(value: object, kind: type[T]) -> T:
     try:
         converted = msgspec.convert(value, kind, dec_hook=_decode_hook)
     except msgspec.ValidationError as error:
-        raise ValueError(str(error).replace("`$.", "`")) from error
+        message = str(error).replace("`$.", "`")
+        raise ValueError(message + _enum_hint(kind, message.rpartition(" - at ")[2].strip("`"))) from error
     _reject_unknown_keys(value, msgspec.to_builtins(converted, enc_hook=_encode_hook), "")
     return converted
+
+
+def _enum_hint(kind: Any, path: str) -> str:
+    """Return a message suffix with the valid values if the field at a dotted path is an enum, else an empty string."""
+    field_type = msgspec.inspect.type_info(kind)
+    for key in path.split("."):
+        fields = {field.encode_name: field.type for field in getattr(field_type, "fields", ())}
+        field_type = fields.get(key, msgspec.inspect.AnyType())
+    if not isinstance(field_type, msgspec.inspect.EnumType):
+        return ""
+    return f"; it must be one of {', '.join(str(member.value) for member in field_type.cls)}"
 
 
 def _reject_unknown_keys(given: object, known: object, prefix: str) -> None:
@@ -197,4 +209,4 @@ def _reject_unknown_keys(given: object, known: object, prefix: str) -> None:
 
 
 def _type_name(kind: Any) -> str:
-    return kind.__name__.lower() if isinstance(kind, type) else "record"
+    return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", kind.__name__).lower() if isinstance(kind, type) else "record"

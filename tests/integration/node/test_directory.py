@@ -226,7 +226,7 @@ def test_check_node_dir_with_world_writable_parent_raises_unless_on_loopback(nod
     node_dir.path.parent.chmod(0o777)
     check_node_dir(node_dir.path)
     write_config(node_dir.config, NodeConfig("node-1", "0.0.0.0:7001"))
-    with pytest.raises(KeyFileError, match=r"can be written by other users, who could exchange .* chmod go-w"):
+    with pytest.raises(KeyFileError, match=r"can be written by other users, who could replace .* chmod go-w"):
         check_node_dir(node_dir.path)
     node_dir.path.parent.chmod(0o1777)
     check_node_dir(node_dir.path)
@@ -245,7 +245,7 @@ def test_check_node_dir_with_external_policy_writable_by_other_users_raises(
     rules.chmod(0o644)
     check_node_dir(node_dir.path)
     tmp_path.chmod(0o777)
-    with pytest.raises(KeyFileError, match=r"can be written by other users, who could exchange .*rules\.toml"):
+    with pytest.raises(KeyFileError, match=r"can be written by other users, who could replace .*rules\.toml"):
         check_node_dir(node_dir.path)
 
 
@@ -324,7 +324,7 @@ def test_open_node_dir_with_tls_certificate_from_untrusted_ca_raises(
 def test_open_node_dir_with_another_clusters_ca_file_raises(node_dir: NodeDirectory, other_cluster: Cluster) -> None:
     node_dir.ca_certificate_file.write_bytes(other_cluster.ca_certificate)
     with (
-        pytest.raises(roles.CertificateForeignError, match=r"bring this cluster's ca\.crt"),
+        pytest.raises(roles.CertificateForeignError, match=r"install this cluster's ca\.crt"),
         open_node_dir(node_dir.path),
     ):
         pass
@@ -337,7 +337,7 @@ def test_check_node_dir_with_tls_certificate_outside_its_validity_raises(
     cluster.issue(node_dir, not_before=now - 29 * DAY)
     assert check_node_dir(node_dir.path).config.id == "node-1"
     cluster.issue(node_dir, not_before=now - 31 * DAY)
-    with pytest.raises(roles.CertificateExpiredError, match=r"node\.crt: the certificate expired"):
+    with pytest.raises(roles.CertificateExpiredError, match=r"node\.crt: .* expired"):
         check_node_dir(node_dir.path)
     cluster.issue(node_dir, not_before=now + DAY)
     with pytest.raises(roles.CertificateNotYetValidError):
@@ -349,7 +349,7 @@ def test_open_node_dir_with_mismatched_tls_key_raises(node_dir: NodeDirectory, c
     cluster.issue(node_dir)
     node_dir.tls_certificate.write_bytes(certificate)
     with (
-        pytest.raises(roles.CertificateMalformedError, match=r"node\.key: .* not a pair"),
+        pytest.raises(roles.CertificateMalformedError, match=r"node\.key: .* does not match"),
         open_node_dir(node_dir.path),
     ):
         pass

@@ -40,10 +40,10 @@ def new_world(*faulty: int, voters: int = 4, **scenario: Any) -> Any:
     world: Any = SmallWorld(voters, is_unanimous=True, window_ms=0, **scenario)
     world.decide()
     world.pass_ms(6_000)  # Let the block requests from startup finish.
-    world.guilty = frozenset(world.names[place] for place in faulty)
-    for place in faulty:
-        world.host(place).is_faulty = True
-        world.host(place)._decide = lambda *_: None
+    world.guilty = frozenset(world.names[index] for index in faulty)
+    for index in faulty:
+        world.host(index).is_faulty = True
+        world.host(index)._decide = lambda *_: None
     return world
 
 
@@ -58,9 +58,9 @@ def intercept(world: Any, change: Callable[[str, str, Message], Message | None])
     world.send = intercepted
 
 
-def submit_filler(world: Any, place: int) -> None:
+def submit_filler(world: Any, index: int) -> None:
     """Make a voter submit a command that causes a block but affects no proposal."""
-    host = world.host(place)
+    host = world.host(index)
     root = partial(VerdictRoot, world.genesis.cluster, first=world.engine.now_us, size=1, root="ab" * 32)
     host.put(lambda core, now_ms: core.submit_record(lambda *_: None, root, now_ms))
 
@@ -141,8 +141,8 @@ def test_fetched_block_without_evidence_does_not_replace_the_prepared_block() ->
     """Otherwise all correct nodes could lose the evidence, and none of them could ever vote."""
     world = new_world(0)
     strip_pages(world.host(0))
-    for place in (1, 2, 3):
-        world.host(place)._decide = lambda *_: None
+    for index in (1, 2, 3):
+        world.host(index)._decide = lambda *_: None
 
     def withhold_commit_certificates(sender: str, _receiver: str, message: Message) -> Message | None:
         if sender == "m0" and isinstance(message, Heartbeat) and message.latest is not None:
@@ -155,7 +155,7 @@ def test_fetched_block_without_evidence_does_not_replace_the_prepared_block() ->
     world.until(lambda: all(core.application.state.open for core in world.cores))
     world.pass_ms(50)  # until the block is on every disk
     [item] = world.core(1).application.state.open.values()
-    assert all(world.host(place).store.disclosures.get(item.number) for place in (1, 2, 3))
+    assert all(world.host(index).store.disclosures.get(item.number) for index in (1, 2, 3))
 
 
 def test_votes_are_combined_into_few_ballots_while_ballots_are_delayed() -> None:
@@ -178,8 +178,8 @@ def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> Non
     agents.
     """
     world = new_world(0, 1, voters=7)
-    for place in (0, 1):
-        replica = world.core(place).replica
+    for index in (0, 1):
+        replica = world.core(index).replica
         replica._decide = lambda _certificate: None
     world.core(1).replica._propose = lambda: None
 
@@ -221,8 +221,8 @@ def test_honest_coordinator_is_not_replaced_when_each_node_has_a_different_overd
 
 def test_node_without_the_evidence_of_an_open_proposal_reports_it() -> None:
     world = new_world(0)
-    for place in (0, 1, 2):
-        strip_pages(world.host(place))
+    for index in (0, 1, 2):
+        strip_pages(world.host(index))
     intercept(world, lambda _sender, to, message: message if to != "m3" or isinstance(message, Heartbeat) else None)
     world.propose(1)
     world.until(lambda: bool(world.core(3).missing_evidence))

@@ -11,25 +11,25 @@ from replication._util.listener import MAX_CONNECTIONS, MIN_CONNECTIONS, RESERVE
 
 PROGRAM = """
 import resource, sys
-from replication._util.listener import room_for_connections
+from replication._util.listener import connection_limit
 resource.setrlimit(resource.RLIMIT_NOFILE, (int(sys.argv[1]), int(sys.argv[2])))
-print(room_for_connections(), resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+print(connection_limit(), resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 """
-WANTED = MAX_CONNECTIONS + RESERVED_FILES
+REQUIRED_FILES = MAX_CONNECTIONS + RESERVED_FILES
 
 
 @pytest.mark.parametrize(
-    ("soft", "hard", "room", "after"),
+    ("soft", "hard", "limit", "after"),
     [
-        (256, 4096, MAX_CONNECTIONS, WANTED),
+        (256, 4096, MAX_CONNECTIONS, REQUIRED_FILES),
         (256, 1024, 1024 - RESERVED_FILES, 1024),
         (64, 128, MIN_CONNECTIONS, 128),
         (4000, 4096, MAX_CONNECTIONS, 4000),
     ],
 )
-def test_connection_limit_follows_from_the_raised_open_file_limit(soft: int, hard: int, room: int, after: int) -> None:
+def test_connection_limit_follows_from_the_raised_open_file_limit(soft: int, hard: int, limit: int, after: int) -> None:
     run = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(soft), str(hard)], capture_output=True, text=True, check=True
     )
-    assert run.stdout.split() == [str(room), str(after)]
-    assert ("Raise the hard limit" in run.stderr) == (room < MAX_CONNECTIONS)
+    assert run.stdout.split() == [str(limit), str(after)]
+    assert ("Raise the hard limit" in run.stderr) == (limit < MAX_CONNECTIONS)

@@ -66,7 +66,7 @@ def test_offer_with_tampered_evidence_is_rejected_and_original_still_commits(tam
     now_ms = world.host(0).local_ms()
     for waiting in (0, 1):
         for core in world.cores[:2]:
-            with pytest.raises(PeerError, match="attached"):
+            with pytest.raises(PeerError, match="attach"):
                 core.receive("m2", tamper(offer), now_ms)
             assert core.replica.pending_count == waiting
             core.receive("m3", offer, now_ms)
@@ -81,9 +81,9 @@ def test_agenda_and_block_with_tampered_evidence_are_rejected(tamper: Tamper) ->
     now_ms = world.host(0).local_ms()
     message = proposed(world, command)
     for core in (world.core(1), world.core(3)):  # m3 has the correct evidence and has executed the block.
-        with pytest.raises(PeerError, match="attached"):
+        with pytest.raises(PeerError, match="attach"):
             core.receive("m0", Agenda(1, (tamper(CommandOffer.of(command)),)), now_ms)
-        with pytest.raises(PeerError, match="attached"):
+        with pytest.raises(PeerError, match="attach"):
             core.receive("m0", replace(message, block=tamper(message.block)), now_ms)
         assert (core.take_policy_requests(), core.replica.hard_state.prepare) == ([], None)
 
@@ -114,7 +114,7 @@ def test_locked_block_keeps_its_evidence_across_view_change_despite_tampered_cop
     )
     world.host(2).receive("m0", lock)
     world.core(1).receive("m0", lock, now_ms + 20)  # The next coordinator lacks the block and requests it.
-    with pytest.raises(PeerError, match="attached"):
+    with pytest.raises(PeerError, match="attach"):
         world.core(1).receive("m0", tamper(message.block), now_ms + 20)
     world.pass_ms(20)
     world.host(2).reboot()  # From here on, the evidence exists only on disk.

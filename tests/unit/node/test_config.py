@@ -85,50 +85,49 @@ def test_node_config_is_immutable() -> None:
         ("", "missing required field `id`"),
         ('id = "node-1"\n', "missing required field `listen`"),
         ("id = 1\n", "Expected `str`, got `int` - at `id`"),
-        ('id = ""\nlisten = "a:1"\n', "id = '' is not legal"),
-        ('id = "a b"\nlisten = "a:1"\n', "id = 'a b' is not legal: a name is 1 to 64 characters"),
-        ('id = ".."\nlisten = "a:1"\n', "id = '..' is not legal"),
-        (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is not legal: a name is 1 to 64 characters"),
+        ('id = ""\nlisten = "a:1"\n', "id = '' is invalid"),
+        ('id = "a b"\nlisten = "a:1"\n', "id = 'a b' is invalid: it must be 1 to 64 characters"),
+        ('id = ".."\nlisten = "a:1"\n', "id = '..' is invalid"),
+        (f'id = "{"x" * 65}"\nlisten = "a:1"\n', "is invalid: it must be 1 to 64 characters"),
         (
             "listn = 1\n" + HEAD,
-            "`listn` is not known; known are id, join_existing, status_list, listen, log, vote_allowlist, monitoring, peers, "
-            "permits, policy",
+            "unknown key `listn`; valid keys are id, join_existing, listen, log, monitoring, peers, permits, policy",
         ),
         ("policy = 'cel'\n" + HEAD, "Expected `object`, got `str` - at `policy`"),
         ("vote_allowlist = 'alice'\n" + HEAD, "got `str` - at `vote_allowlist`"),
         ("vote_allowlist = [1]\n" + HEAD, "got `int` - at `vote_allowlist"),
-        ("vote_allowlist = ['a b']\n" + HEAD, "vote_allowlist = 'a b' is not legal"),
+        ("vote_allowlist = ['a b']\n" + HEAD, "vote_allowlist = 'a b' is invalid"),
         (HEAD + "[[timing]]\n", "got `array` - at `timing`"),
         ("peers = 1\n" + HEAD, "got `int` - at `peers`"),
         ("log = 1\n" + HEAD, "got `int` - at `log`"),
         (
             HEAD + "[policy]\nkin = 'cel'\n",
-            "`policy.kin` is not known; known are approve, changes, entry, file, group, kind, reject",
+            "unknown key `policy.kin`; valid keys are entry, file, group, kind",
         ),
         (
             HEAD + "[policy]\nkind = 'cell'\n",
-            "kind = 'cell' is not legal: it must be one of manual, cel, python",
+            "'cell' - at `policy.kind`; it must be one of manual, cel, python",
         ),
         (HEAD + "[policy]\nkind = ['cel']\n", "at `policy.kind`"),
-        (HEAD + "[policy]\nkind = 'cel'\n", 'file = None is not legal: a policy of kind "cel" needs it'),
-        (HEAD + "[policy]\nkind = 'cel'\nfile = ''\n", "file = '' is not legal"),
-        (HEAD + '[policy]\nkind = "cel"\nfile = "a\\u0000b"\n', "file = 'a\\x00b' is not legal"),
+        (HEAD + "[policy]\nkind = 'cel'\n", 'file = None is invalid: a policy of kind "cel" needs it'),
+        (HEAD + "[policy]\nkind = 'cel'\nfile = ''\n", "file = '' is invalid"),
+        (HEAD + '[policy]\nkind = "cel"\nfile = "a\\u0000b"\n', "file = 'a\\x00b' is invalid"),
         (HEAD + "[policy]\nkind = 'cel'\nfile = 'x'\nentry = 'm:f'\n", 'policy of kind "cel" does not use it'),
-        (HEAD + "[policy]\nfile = 'x'\n", "file = 'x' is not legal: a policy of kind \"manual\" does not"),
-        (HEAD + "[policy]\nkind = 'python'\n", 'entry = None is not legal: a policy of kind "python" needs it'),
+        (HEAD + "[policy]\nfile = 'x'\n", "file = 'x' is invalid: a policy of kind \"manual\" does not"),
+        (HEAD + "[policy]\nkind = 'python'\n", 'entry = None is invalid: a policy of kind "python" needs it'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'module'\n", 'it must be "package.module:callable"'),
         (HEAD + "[policy]\nkind = 'python'\nentry = 'a..b:c'\n", 'it must be "package.module:callable"'),
-        (HEAD + "[timing]\nrepeat = 200\n", "`timing.repeat` is not known; known are idle_timeout_ms"),
-        (HEAD + "[log]\nlevel = 'verbose'\n", "level = 'verbose' is not legal: it must be one of debug, info"),
+        (HEAD + "[timing]\nrepeat = 200\n", "unknown key `timing.repeat`; valid keys are idle_timeout_ms"),
+        (HEAD + "[log]\nlevel = 'verbose'\n", "level = 'verbose' is invalid: it must be one of debug, info"),
         (HEAD + "[log]\nlevel = 'INFO'\n", "at `log`"),
         (HEAD + "[log]\nformat = 'xml'\n", "it must be one of text, json"),
-        (HEAD + "[log]\nlevle = 'info'\n", "`log.levle` is not known"),
-        (HEAD + "[peers]\n'node 2' = 'a:1'\n", "peers = 'node 2' is not legal: a name"),
+        (HEAD + "[log]\nlevle = 'info'\n", "unknown key `log.levle`"),
+        (HEAD + "[peers]\n'node 2' = 'a:1'\n", "peers = 'node 2' is invalid: it must be 1 to"),
         (HEAD + "[peers]\nnode-2 = 7002\n", "got `int` - at `peers"),
-        (HEAD + "[peers]\nnode-2 = 'host'\n", "peers.node-2 = 'host' is not legal: it must be host:port"),
+        (HEAD + "[peers]\nnode-2 = 'host'\n", "peers.node-2 = 'host' is invalid: it must be host:port"),
         (HEAD + "[peers]\nnode.2 = 'a:1'\n", "peers"),
-        (HEAD + "[peers]\nnode-1 = 'a:1'\n", "peers.node-1 = 'a:1' is not legal: it is this node itself"),
-        ('id = "node-1"\nlisten = "7001"\n', "listen = '7001' is not legal: it must be host:port"),
+        (HEAD + "[peers]\nnode-1 = 'a:1'\n", "peers.node-1 = 'a:1' is invalid: it is this node itself"),
+        ('id = "node-1"\nlisten = "7001"\n', "listen = '7001' is invalid: it must be host:port"),
     ],
 )
 def test_parse_config_with_invalid_text_names_the_file_and_the_problem(text: str, fragment: str) -> None:
@@ -144,8 +143,8 @@ def test_timing_key_accepts_only_integers_in_its_range(name: str) -> None:
     for value in (low, high):
         assert getattr(parse_config(f"{HEAD}[timing]\n{name} = {value}\n", "x").timing, name) == value
     for bad in (low - 1, high + 1, -1):
-        legal = f"{name} = {bad} is not legal: it must be a whole number from {low} to {high} - at `timing`"
-        with pytest.raises(ConfigError, match=legal):
+        message = f"{name} = {bad} is invalid: it must be an integer from {low} to {high} - at `timing`"
+        with pytest.raises(ConfigError, match=message):
             parse_config(f"{HEAD}[timing]\n{name} = {bad}\n", "x")
     for wrong in ("800.0", "true", '"800"', "1e3", "[1]"):
         with pytest.raises(ConfigError, match="at `timing"):
@@ -306,7 +305,7 @@ def test_settings_constructor_with_invalid_value_raises_config_error() -> None:
         lambda: MonitoringSettings("9101"),
         lambda: NodeConfig("node-1", "a:1", peers={"node-1": "a:2"}),
     ):
-        with pytest.raises(ConfigError, match="is not legal"):
+        with pytest.raises(ConfigError, match="is invalid"):
             make()
 
 

@@ -259,12 +259,12 @@ class LocalVoter:
 
     @property
     def has_early_votes(self) -> bool:
-        """Whether early votes wait for a ballot."""
+        """Whether any early votes are waiting to be put into a ballot."""
         return bool(self._unsent_early)
 
     @property
     def has_ordinary_votes(self) -> bool:
-        """Whether ordinary votes wait for a ballot."""
+        """Whether any ordinary votes are waiting to be put into a ballot."""
         return bool(self._unsent_ordinary)
 
     @property
@@ -273,9 +273,9 @@ class LocalVoter:
         return sum(any(not vote.height for vote in votes) for votes in self._ballots.values())
 
     def unrecorded_since_ms(self) -> list[int]:
-        """Return, for each vote on an open proposal that the audit log lacks, since when it could have been ordered.
+        """Return the time since which each of this voter's uncommitted votes on an open proposal has been waiting.
 
-        This compares the votes with the committed state, and not with the queues, so it also reports a lost vote.
+        This compares the votes with the committed state rather than with the queues, so it also reports a lost vote.
         """
         times_ms = []
         for digest, item in self._application.state.open.items():
@@ -285,12 +285,12 @@ class LocalVoter:
         return times_ms
 
     def requeue_ballot(self, ballot: str) -> None:
-        """Stop tracking a ballot, and queue those of its votes again that can still count."""
+        """Stop tracking a ballot, and requeue its votes that can still count."""
         for vote in self._ballots.pop(ballot):
             self._queue(vote)
 
     def begin_epoch(self) -> None:
-        """Queue the votes again that the audit log lacks, because the ballots of the previous epoch are void."""
+        """Requeue the uncommitted votes at the start of an epoch, because the previous epoch's ballots are invalid."""
         self._ballots.clear()
         for item in self._application.state.open.values():
             self._resubmit_vote(item)
@@ -331,7 +331,7 @@ class LocalVoter:
             (self._unsent_early if vote.height else self._unsent_ordinary)[vote.proposal] = vote
 
     def _can_still_count(self, vote: Vote) -> bool:
-        """Return whether this is the voter's current vote, and a later block can still record it."""
+        """Return whether a vote is this voter's current vote and can still be committed in a later block."""
         tracked = self._known.get(vote.proposal)
         if tracked is None or tracked.vote != vote:
             return False
@@ -342,7 +342,8 @@ class LocalVoter:
         digest = item.proposal.digest
         tracked = self._known.get(digest)
         if tracked is None:
-            tracked = self._known[digest] = VoteState(item.proposal.proposer, item.proposal.created_ms)
+            tracked = VoteState(item.proposal.proposer, item.proposal.created_ms)
+            self._known[digest] = tracked
             if self._has_policy and self._voter not in item.votes:
                 self._request_policy(item.proposal)
         elif not tracked.is_open:
@@ -357,7 +358,8 @@ class LocalVoter:
         if tracked is None or (vote := tracked.vote) is None or self._is_recorded(vote):
             return
         if vote.height and vote.value == VoteValue.APPROVE:
-            tracked.vote = self.writes[f"vote {digest}"] = None
+            tracked.vote = None
+            self.writes[f"vote {digest}"] = None
             if self._has_policy:
                 self._request_policy(item.proposal)
         # Revisions are counted for each key, so after a key change the voter starts again at 0.

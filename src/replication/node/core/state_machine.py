@@ -182,7 +182,7 @@ class Core:
         """Open proposals that the policy will evaluate once their evidence has been fetched."""
         self._peers: set[str] = set()
         self._fetching: Fetch | None = None
-        """The request for new blocks that is in flight. Requests for evidence run beside it."""
+        """The block request that is in flight, if any. Evidence requests run independently."""
         self._peers_not_ahead: set[str] = set()
         """Peers that reported no newer block. With f + 1 such peers, this node has caught up with at least one honest
         voter.
@@ -309,11 +309,9 @@ class Core:
         try:
             if not is_worth_parsing(raw, self.replica.epoch, self.replica.wanted):
                 return []
-            message, prepared, seen = (
-                read_message(raw),
-                self.replica.hard_state.prepare,
-                len(self.replica.out.announced),
-            )
+            message = read_message(raw)
+            prepared = self.replica.hard_state.prepare
+            seen = len(self.replica.out.announced)
             self.receive(sender, message, now_ms)
             # A stale or repeated block is charged to its sender, because any peer can put others' commands into a
             # block.
@@ -351,7 +349,9 @@ class Core:
         """
         if fetch.is_for_evidence:
             blocks = [block for block, _ in page]
-            self._disclosed |= self._retention.answered(fetch.peer, fetch.height, blocks, self.replica.height, now_ms)
+            self._disclosed |= self._retention.handle_response(
+                fetch.peer, fetch.height, blocks, self.replica.height, now_ms
+            )
             return len(page)
         if fetch is not self._fetching:
             return len(page)  # The request has already timed out.

@@ -22,7 +22,7 @@ from replication._util.codec import MalformedError, decode, encode
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.logs import log_level, set_log_level
 from replication._util.ratelimit import RateLimiter
-from replication.api import convert, messages
+from replication.api import messages
 from replication.api.messages import EntryInfo, ProposalInfo
 from replication.consensus.approval import PERMIT
 from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, canonical_json
@@ -88,7 +88,7 @@ class ClientService:
         self._genesis = genesis
         self._driver = driver
         self._core = driver.core
-        self._may_vote = vote_allowlist
+        self._vote_allowlist = vote_allowlist
         self._status = status
         self._status_list = StatusListService(driver)
         self._requested_ms: dict[str, int] = {}
@@ -115,7 +115,7 @@ class ClientService:
 
     async def propose(self, request: messages.ProposeRequest, caller: Caller) -> ProposalInfo:
         """Submit a proposal. If `wait_for_decision` is set, return only after the proposal is decided."""
-        self._may_vote.reject_other_nodes(caller)
+        self._vote_allowlist.reject_other_nodes(caller)
         if request.action == PERMIT:
             raise field_error(
                 "action", "cannot be permit. Request permits with PermitClient instead.", RpcReason.INVALID_ACTION
@@ -211,7 +211,7 @@ class ClientService:
 
     async def cast_vote(self, request: messages.CastVoteRequest, caller: Caller) -> ProposalInfo:
         """Cast this voter's vote on a proposal. Repeating the same vote has no effect."""
-        self._may_vote.require(caller)
+        self._vote_allowlist.require(caller)
         proposal = await self._proposal(request.proposal_id)
         if proposal.evidence is None and not proposal.decided:
             raise RequestRejectedError(
@@ -236,7 +236,7 @@ class ClientService:
 
     async def close_proposal(self, request: messages.CloseProposalRequest, caller: Caller) -> ProposalInfo:
         """End voting on one of this voter's proposals. The caller needs the same permission as for voting."""
-        self._may_vote.require(caller)
+        self._vote_allowlist.require(caller)
         proposal = await self._proposal(request.proposal_id)
         if proposal.proposer_id != self._voter:
             raise RequestRejectedError(
@@ -356,9 +356,11 @@ class ClientService:
         return messages.ProposalPage(items, next_cursor or lowest)
 
     async def list_holds(self, request: messages.ListHoldsRequest, _caller: Caller) -> messages.Holds:
-        """List the holds on an agent and on its parents. Raises NoQuorumError if this node may be out of date."""
+        """Return the holds on an agent and on its parents, or raise `NoQuorumError` if this node may be out of date."""
         if not is_family(request.target):
-            raise field_error("target", f"must be {EVERY_TARGET}, or a name of {AGENT_FORM}", RpcReason.INVALID_TARGET)
+            raise field_error(
+                "target", f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}", RpcReason.INVALID_TARGET
+            )
         # The client builds a release from this response, and may submit it to another node.
         if problem := not_ready_reason(self._status()):
             raise NoQuorumError(f"The holds may be out of date: {problem}. Use another node.")
@@ -617,7 +619,7 @@ def _evidence(request: messages.ProposeRequest) -> bytes:
         evidence = canonical_json(request.evidence or {}, MAX_EVIDENCE_DEPTH)
     except ValueError as error:
         raise field_error(
-            "evidence_json", f"must be {convert.LEGAL['evidence']}: {error}", RpcReason.INVALID_EVIDENCE
+            "evidence_json", f"is not a valid JSON object: {error}", RpcReason.INVALID_EVIDENCE
         ) from error
     if len(evidence) > MAX_EVIDENCE_BYTES:
         problem = (

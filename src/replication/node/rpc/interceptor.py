@@ -205,7 +205,8 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             handler = await continuation(handler_call_details)
             if handler is None:
                 return self._unknown_method_handler
-            wrapped = self._handlers[method] = self._wrap(method, handler)
+            wrapped = self._wrap(method, handler)
+            self._handlers[method] = wrapped
         return wrapped
 
     def check_certificate_of(self, caller: Caller) -> None:

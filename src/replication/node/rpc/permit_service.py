@@ -143,10 +143,11 @@ class PermitService:
 
     # -------------------------------------------------------------------------------------------------------- answering
 
-    async def ask(self, messages: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
+    async def request_permits(self, messages: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         """Stream verdicts on permit requests as they complete, so that a slow request does not delay others."""
         stream = _Stream(caller_of(context).identity)
-        reader = self._readers[stream] = asyncio.create_task(self._read(stream, messages))
+        reader = asyncio.create_task(self._read(stream, messages))
+        self._readers[stream] = reader
         reader.add_done_callback(lambda _: stream.changed.set())
         try:
             while not reader.cancelled():

@@ -78,7 +78,8 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         details["votes"] = tuple(
             _vote(_data(entry, CommittedBallot).ballot, entry.sequence, record.digest) for entry in ballot_entries
         )
-        details["approvals"], close = _approvals(store, _data(tally, Tally).approvals), _data(tally, Tally).close
+        details["approvals"] = _approvals(store, _data(tally, Tally).approvals)
+        close = _data(tally, Tally).close
         details["tally"] = tally and _copy_into(
             messages.TallyInfo,
             tally.data,

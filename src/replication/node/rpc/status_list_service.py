@@ -62,10 +62,8 @@ class StatusListService:
         Raises:
             NodeStoppingError: The node is shutting down.
         """
-        changed, replica = (
-            self._driver.status_list_changed,
-            self._driver.core.replica,
-        )  # Get the event before the read, so that no change is missed.
+        changed = self._driver.status_list_changed  # Get the event before the read, so that no change is missed.
+        replica = self._driver.core.replica
         raw = await self._driver.read(lambda store: self._files.read(store, replica.fresh, name))
         if name != HEAD_FILE or raw is None or not wait_seconds:
             return raw

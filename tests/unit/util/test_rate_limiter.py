@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from replication._util import ratelimit
 from replication._util.ratelimit import RateLimiter
-from replication.node import quotas
 
 
 def test_rate_limiter_after_burst_delays_at_fixed_rate() -> None:
@@ -44,7 +44,7 @@ def test_rate_limiter_after_refund_allows_the_full_burst() -> None:
 
 
 def test_rate_limiter_with_many_keys_keeps_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "MAX_REMEMBERED", 3)
+    monkeypatch.setattr(ratelimit, "MAX_TRACKED_NAMES", 3)
     limiter = RateLimiter(1, 1, 60.0)
     for name in "abcdefgh":
         limiter.reserve(name, 0.0)
