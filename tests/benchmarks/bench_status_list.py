@@ -21,10 +21,10 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.nginx import NGINX, mirror
 from tests.support.real_cluster import until
 from tests.support.recorder import Recorder, make_genesis
-from tests.support.status_lists import files_of, write_list
+from tests.support.status_lists import build_status_list_files, write_status_list
 
 from replication.admin.addresses import pick_free_ports
-from replication.gate.gate import Gate, GateState
+from replication.gate.gate import AgentStatus, Gate
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.records import Vote
 from replication.storage.database import Store
@@ -46,27 +46,29 @@ def measure_node(status_list: int) -> LedgerBuilder:
     )
     connection = sqlite3.connect(":memory:", isolation_level=None)
     Store.format(connection, genesis, SafetyState())
-    book = LedgerBuilder(genesis=genesis, keys=Recorder(genesis).book.keys, store=Store.attach(connection, genesis))
+    builder = LedgerBuilder(
+        genesis=genesis, keys=Recorder(genesis).builder.keys, store=Store.attach(connection, genesis)
+    )
 
     def report(count: int) -> None:
-        block = milliseconds(lambda number: book.decide(target=f"one-{number}", by="node-1"), 50)
+        block = milliseconds(lambda number: builder.decide(target=f"one-{number}", by="node-1"), 50)
         start = milliseconds(lambda _: Store.attach(connection, genesis))
         print(f"{count:,} status_list: {block:.1f} ms to sign and keep a decision, {start:,.0f} ms to open the ledger")
 
     report(0)
     for first in range(0, status_list, BATCH):
-        proposals = [book.proposal(target=f"agent-{first + number}", by="node-1") for number in range(BATCH)]
+        proposals = [builder.proposal(target=f"agent-{first + number}", by="node-1") for number in range(BATCH)]
         votes = [Vote(proposal.digest, "approve") for proposal in proposals]
-        book.block(book.batch(*proposals), *(book.ballot(voter, *votes) for voter in book.epoch.ids[:3]))
-        book.committed.clear()
-    assert sum(bucket.count for bucket in book.store.state.listing.buckets) >= status_list
+        builder.block(builder.batch(*proposals), *(builder.ballot(voter, *votes) for voter in builder.epoch.ids[:3]))
+        builder.committed.clear()
+    assert sum(bucket.count for bucket in builder.store.state.status_list.buckets) >= status_list
     report(status_list)
-    return book
+    return builder
 
 
-def measure_host(book: LedgerBuilder, directory: Path, stack: ExitStack) -> None:
-    (directory / "genesis.json").write_bytes(book.genesis.raw)
-    write_list(files := files_of(book), directory / "list")
+def measure_host(builder: LedgerBuilder, directory: Path, stack: ExitStack) -> None:
+    (directory / "genesis.json").write_bytes(builder.genesis.raw)
+    write_status_list(files := build_status_list_files(builder), directory / "list")
     (port,) = pick_free_ports(1)
     stack.enter_context(mirror(directory / "list", f"127.0.0.1:{port}"))
     pid = follow(stack, directory, port, directory / "gate")
@@ -75,25 +77,25 @@ def measure_host(book: LedgerBuilder, directory: Path, stack: ExitStack) -> None
     size = sum(map(len, files.values()))
     print(f"  a new follower: {size / 1e6:.1f} MB fetched, {used:.1f} s, {int(memory) / 1024:.0f} MiB of memory")
 
-    gate = Gate.of(directory)
+    gate = Gate.from_directory(directory)
     first, later = (milliseconds(lambda _: gate.require("crew/researcher/2"), times) for times in (1, 20_000))
     print(f"  a gate, three levels deep: {first:.1f} ms the first question, then {1000 * later:.1f} us")
 
-    book.decide(target="crew", by="node-1")
-    write_list(new := dict(files_of(book).items() - files.items()), directory / "list")
-    until(lambda: gate.check("crew/researcher/2").state is GateState.QUARANTINED, "the gate is closed")
+    builder.decide(target="crew", by="node-1")
+    write_status_list(new := dict(build_status_list_files(builder).items() - files.items()), directory / "list")
+    until(lambda: gate.check("crew/researcher/2").status is AgentStatus.QUARANTINED, "the gate is closed")
     size = sum(map(len, new.values()))
     used = processor_seconds(pid) - used
     print(f"  one more latch: {size / 1e3:.0f} kB and {1000 * used:.0f} ms for each follower")
 
 
 def main() -> None:
-    book = measure_node(int(sys.argv[1]) if sys.argv[1:] else 100_000)
+    builder = measure_node(int(sys.argv[1]) if sys.argv[1:] else 100_000)
     if NGINX is None:
         print("NOT RUN: the follower needs nginx")
         return
     with TemporaryDirectory(prefix="bench-status_list-") as directory, ExitStack() as stack:
-        measure_host(book, Path(directory), stack)
+        measure_host(builder, Path(directory), stack)
 
 
 if __name__ == "__main__":

@@ -13,8 +13,8 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import until
 from tests.support.served_console import Visitor, served_console
 
-from replication.client import open_directory
-from replication.client.errors import ConflictError
+from replication.client import ClientConfig
+from replication.errors import ConflictError
 from replication.ledger.quotas import DAY_MS
 from replication.node.directory import check_node_dir
 from replication.storage.database import Store, Write
@@ -27,17 +27,17 @@ def test_old_evidence_is_erased_and_needed_evidence_is_fetched(make_cluster: Mak
         founded_ns = time.time_ns() - 365 * DAY_MS * 10**6
         patch.setattr(time, "time_ns", lambda: founded_ns)
         cluster = make_cluster(start=False)
-    book = LedgerBuilder(
+    builder = LedgerBuilder(
         genesis=cluster.genesis, keys={node: check_node_dir(cluster.node_dir(node)).signing_key for node in cluster.ids}
     )
-    book.decide("quarantine", by="node-1", evidence={"mail": "to erika"})
-    book.decide("restrict", by="node-1", evidence={"tools": "read only"})
-    book.now_ms += 365 * DAY_MS
-    book.block(book.batch(book.proposal(by="node-1")))
-    stripped = [replace(one, block=replace(one.block, attachments=())) for one in book.committed]
+    builder.decide("quarantine", by="node-1", evidence={"mail": "to erika"})
+    builder.decide("restrict", by="node-1", evidence={"tools": "read only"})
+    builder.now_ms += 365 * DAY_MS
+    builder.block(builder.batch(builder.proposal(by="node-1")))
+    stripped = [replace(one, block=replace(one.block, attachments=())) for one in builder.committed]
     for node in cluster.ids:
         with closing(Store.open(cluster.node_dir(node) / "data" / "ledger.db", cluster.genesis)) as store:
-            store.write(Write(stripped if node == "node-4" else book.committed))
+            store.write(Write(stripped if node == "node-4" else builder.committed))
 
     def on_disk(text: bytes) -> bool:
         return any(
@@ -47,7 +47,7 @@ def test_old_evidence_is_erased_and_needed_evidence_is_fetched(make_cluster: Mak
     assert on_disk(b"to erika")
     cluster.start_one("node-4")
     with cluster.client() as client:
-        with pytest.raises(ConflictError, match="casts no vote"):
+        with pytest.raises(ConflictError, match="until it has fetched the evidence"):
             client.vote("prop-0003", "approve", node="node-4")
         for node in cluster.ids[:3]:
             cluster.start_one(node)
@@ -57,9 +57,9 @@ def test_old_evidence_is_erased_and_needed_evidence_is_fetched(make_cluster: Mak
         (tmp_path / "decision.json").write_text(client.certificate("prop-0001").text)
     assert "Erased" in cluster.acp("show", "1").out
     assert "erased" in cluster.acp("verify", str(tmp_path / "decision.json")).out
-    cluster.acp("report", "--html", str(tmp_path / "page.html"))
+    cluster.acp("audit", "report", "--html", str(tmp_path / "page.html"))
     assert all(words in (tmp_path / "page.html").read_text() for words in ("was erased", "read only"))
-    with served_console(open_directory(cluster.directory).only("node-2")) as served:
+    with served_console(ClientConfig.from_directory(cluster.directory).only("node-2")) as served:
         visitor = Visitor(served.url)
         visitor.sign_in(served.secret)
         assert "Erased" in visitor.ask("/proposals/prop-0001").text

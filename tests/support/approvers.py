@@ -62,27 +62,29 @@ class Phone:
         )
 
 
-def enrolled(book: LedgerBuilder, approver: str, origin: str = "", label: str = "phone") -> Phone:
+def enrolled(builder: LedgerBuilder, approver: str, origin: str = "", label: str = "phone") -> Phone:
     """Create a device and commit the proposal that enrolls it."""
-    phone = Phone(book.genesis.cluster, approver, origin, label)
-    book.decide("governance", approver, evidence=phone.enrollment)
+    phone = Phone(builder.genesis.cluster, approver, origin, label)
+    builder.decide("governance", approver, evidence=phone.enrollment)
     return phone
 
 
-def approvers_book() -> LedgerBuilder:
+def sample_approver_ledger() -> LedgerBuilder:
     """Build a ledger that contains every kind of approver activity.
 
     Proposal 4 is decided by anna and bob under voting rules that have since been replaced.
     """
-    book = LedgerBuilder(rules=ClusterRules(approval=needing(2)), key=real_key)
-    anna, bob, carl = (enrolled(book, name, "https://one.example") for name in ("anna", "bob", "carl"))
+    builder = LedgerBuilder(rules=ClusterRules(approval=needing(2)), key=real_key)
+    anna, bob, carl = (enrolled(builder, name, "https://one.example") for name in ("anna", "bob", "carl"))
     laptop = Phone(anna.cluster, "anna", label="laptop")
-    proposal = book.proposal("terminate", requested_by="dora")
-    book.block(book.batch(proposal), *book.votes(proposal, "m1 m2 m3", requested_by="emil"))
-    book.block(book.relay(anna.adds(laptop, book.store.state.approvers["anna"].sequence)))
-    book.block(book.relay(anna.approval(proposal.digest, "reject")), book.relay(carl.approval(proposal.digest)))
-    book.block(book.relay(laptop.removes(anna, book.store.state.approvers["anna"].sequence)))
-    book.change(UpdateRules(ClusterRules(approval=needing(3))))
-    book.decide("governance", "carl", evidence=RemoveApprover("carl"))
-    book.block(*(book.relay(device.approval(proposal.digest, reason="seen")) for device in (bob, laptop)))
-    return book
+    proposal = builder.proposal("terminate", requested_by="dora")
+    builder.block(builder.batch(proposal), *builder.votes(proposal, "m1 m2 m3", requested_by="emil"))
+    builder.block(builder.relay(anna.adds(laptop, builder.store.state.approvers["anna"].sequence)))
+    builder.block(
+        builder.relay(anna.approval(proposal.digest, "reject")), builder.relay(carl.approval(proposal.digest))
+    )
+    builder.block(builder.relay(laptop.removes(anna, builder.store.state.approvers["anna"].sequence)))
+    builder.change(UpdateRules(ClusterRules(approval=needing(3))))
+    builder.decide("governance", "carl", evidence=RemoveApprover("carl"))
+    builder.block(*(builder.relay(device.approval(proposal.digest, reason="seen")) for device in (bob, laptop)))
+    return builder

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.support.recorder import Recorder, make_genesis
-from tests.support.status_lists import files_of, write_list
+from tests.support.status_lists import build_status_list_files, write_status_list
 
 from replication.verify.status_list import HEAD_FILE
 
@@ -22,11 +22,11 @@ class Fleet:
     @property
     def options(self) -> list[str]:
         """What tells `acp` where the gate is."""
-        return ["--gate", str(self.directory / "gate"), "--dir", str(self.directory)]
+        return ["--gate-dir", str(self.directory / "gate"), "--dir", str(self.directory)]
 
     def refresh(self) -> None:
         """Bring the directory up to date."""
-        write_list(files_of(self.record.book), self.directory / "gate")
+        write_status_list(build_status_list_files(self.record.builder), self.directory / "gate")
 
     def decide(self, action: str, target: str, evidence: object = None) -> str:
         """Have it approved; the proposal's id."""

@@ -1,8 +1,8 @@
 """Builds a ledger block by block as a correct cluster would, and forges modified copies for verifier tests.
 
-    book = LedgerBuilder()
-    proposal = book.decide("quarantine", "agent-7")
-    verify_export(book.export(), book.genesis)
+    builder = LedgerBuilder()
+    proposal = builder.decide("quarantine", "agent-7")
+    verify_export(builder.export(), builder.genesis)
 
 The real ledger executes every block and a quorum of keys signs it. Only the ordering protocol is omitted. Use the
 `fast_signatures` fixture, or pass `key=real_key`.
@@ -165,7 +165,7 @@ class LedgerBuilder:
             self.disclosures[disclosure.salted] = disclosure
         return Proposal(by, action=action, target=target, evidence=signed, **fields)
 
-    def say(self, voter: str, kind: type[Record], **fields: Any) -> Signed[Any]:
+    def sign(self, voter: str, kind: type[Record], **fields: Any) -> Signed[Any]:
         """Return a record for the current epoch, signed by the given voter."""
         return Signed.by(voter, self.keys[voter], kind(self.genesis.cluster, self.epoch.number, **fields))
 
@@ -193,21 +193,21 @@ class LedgerBuilder:
 
     def receipt(self, executor: str, proposal: Proposal, outcome: str = "succeeded", detail: str = "") -> Signed[Any]:
         """Return a receipt signed by a voter or an executor."""
-        return self.say(
+        return self.sign(
             executor, Receipt, proposal=proposal.digest, outcome=outcome, detail=detail, executed_ms=self.now_ms
         )
 
     def relay(self, statement: Any, by: str = "m1") -> Signed[Any]:
         """Return a command in which a voter relays a device's statement."""
-        return self.say(by, Relay, statement=statement)
+        return self.sign(by, Relay, statement=statement)
 
     def close(self, proposal: Proposal, by: str = "") -> Signed[Any]:
         """Return a request to close a proposal, signed by the proposer unless `by` is given."""
-        return self.say(by or proposal.proposer, Close, proposal=proposal.digest)
+        return self.sign(by or proposal.proposer, Close, proposal=proposal.digest)
 
     def rejoin(self, voter: str, nonce: str = "cd" * 32) -> Signed[Any]:
         """Return a join request from a new voter or from a voter that lost its disk."""
-        return self.say(voter, Rejoin, incarnation=nonce)
+        return self.sign(voter, Rejoin, incarnation=nonce)
 
     def voter(self, name: str, **more: Any) -> Voter:
         """Return the voter identity for a key, including a proof of possession."""
@@ -309,24 +309,27 @@ class Forgery:
     call `lines`.
     """
 
-    book: LedgerBuilder
+    builder: LedgerBuilder
     blocks: list[tuple[Header, list[Entry]]]
 
     @classmethod
-    def of(cls, book: LedgerBuilder) -> Forgery:
+    def of(cls, builder: LedgerBuilder) -> Forgery:
         """Return an editable copy of a ledger's audit log."""
         return cls(
-            book,
-            [(book.store.block(height)[0].header, book.store.entries_of(height)) for height in range(book.height + 1)],
+            builder,
+            [
+                (builder.store.block(height)[0].header, builder.store.entries_of(height))
+                for height in range(builder.height + 1)
+            ],
         )
 
-    def place(self, sequence: int) -> tuple[int, int]:
+    def locate(self, sequence: int) -> tuple[int, int]:
         """Return the height of the block that contains an audit entry, and the entry's index in that block."""
-        return self.book.store.locate(sequence)
+        return self.builder.store.locate(sequence)
 
     def swap(self, sequence: int, **changes: Any) -> None:
         """Replace fields of the audit entry with the given sequence number."""
-        height, index = self.place(sequence)
+        height, index = self.locate(sequence)
         entries = self.blocks[height][1]
         entries[index] = replace(entries[index], **changes)
 
@@ -347,14 +350,14 @@ class Forgery:
             root = merkle_root([bytes.fromhex(entry.hash) for entry in rechained]).hex()
             new_header = replace(header, parent=parent, height=height, entries=root, size=size, head=head)
             parent = new_header.hash
-            commit = certify(new_header, self.book.epochs[header.epoch], self.book.keys) if height else None
+            commit = certify(new_header, self.builder.epochs[header.epoch], self.builder.keys) if height else None
             signed = (entry.data.item.evidence for entry in rechained if isinstance(entry.data, InclusionProof))
-            known = self.book.disclosures
+            known = self.builder.disclosures
             held = tuple(known[digest] for digest in signed if isinstance(digest, SaltedDigest) and digest in known)
             block_lines.append(
                 encode(ExportedBlock(tuple(rechained), commit, None if height else new_header, held)) + b"\n"
             )
-        first = Export(self.book.genesis.cluster, len(self.blocks) - 1, size, head)
+        first = Export(self.builder.genesis.cluster, len(self.blocks) - 1, size, head)
         return [encode(first) + b"\n", *block_lines]
 
 
@@ -372,43 +375,45 @@ EVERY_RULE = ClusterRules(
 )
 
 
-def rich_book(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
+def sample_ledger(key: Callable[[str], Signer] = FastKey) -> LedgerBuilder:
     """Build a ledger that contains every kind of event.
 
     The ledger covers each tally cause and decision, changed votes, early votes, an equivocation proof, receipts, an
     executor, and voters that join, leave and rejoin.
     """
 
-    book = LedgerBuilder(5, rules=EVERY_RULE, key=key)
-    first = book.decide("quarantine", "agent-7")
-    book.block(book.receipt("m2", first, "failed", "no answer"), book.receipt("m2", first))
-    book.decide("release", "agent-7", reject=True, by="m2")
-    windowed = book.proposal("restrict", "agent-8", window_ms=500, by="m3")
-    closed = book.proposal("terminate", "agent-9", by="m4")
-    expiring = book.proposal("escalate", "agent-9", by="m4", expiry_ms=700)
-    lingering = book.proposal("pause-all", "*", by="m5", evidence={"score": 0.75, "names": ["a", "b"]})
-    book.block(*(book.batch(proposal) for proposal in (windowed, closed)), book.batch(lingering), book.batch(expiring))
-    both = book.ballot("m1", Vote(windowed.digest, "approve"), Vote(closed.digest, "reject", "not sure"))
-    book.block(both, *book.votes(windowed, reject="m2"), *book.votes(lingering, approve="m1 m2"))
-    book.block(
-        book.ballot("m2", Vote(windowed.digest, "approve", "I was wrong", revision=1)),
-        *book.votes(windowed, approve="m3"),
+    builder = LedgerBuilder(5, rules=EVERY_RULE, key=key)
+    first = builder.decide("quarantine", "agent-7")
+    builder.block(builder.receipt("m2", first, "failed", "no answer"), builder.receipt("m2", first))
+    builder.decide("release", "agent-7", reject=True, by="m2")
+    windowed = builder.proposal("restrict", "agent-8", window_ms=500, by="m3")
+    closed = builder.proposal("terminate", "agent-9", by="m4")
+    expiring = builder.proposal("escalate", "agent-9", by="m4", expiry_ms=700)
+    lingering = builder.proposal("pause-all", "*", by="m5", evidence={"score": 0.75, "names": ["a", "b"]})
+    builder.block(
+        *(builder.batch(proposal) for proposal in (windowed, closed)), builder.batch(lingering), builder.batch(expiring)
     )
-    book.block(book.close(closed))
-    book.block(book.batch(book.proposal("release", "agent-8", window_ms=100, by="m2")))
-    book.block(*book.votes(lingering, approve="m5", voted_ms=book.now_ms))
-    again = book.ballot("m5", Vote(lingering.digest, "reject"))
-    book.block(again, after_ms=600)  # A conflicting vote with the same revision produces an equivocation proof.
-    book.block(after_ms=1000)
-    book.change(Add(book.voter("x1", weight=2)))
-    book.block(book.rejoin("x1"))
-    book.block(*book.votes(lingering, reject="x1 m3"))
-    book.change(AddExecutor(book.executor("x2")))
-    last = book.decide("quarantine", "agent-10", by="x1")
-    book.block(book.receipt("x2", last, "partial", "half of it"), book.receipt("x2", last))
-    book.change(Remove("m2"))
-    book.block(book.rejoin("m1", "ef" * 32), after_ms=70_000)
-    book.change(Replace("m3", book.voter("m3", weight=3, address="10.0.0.3:7001")))
-    book.block(book.batch(book.proposal("terminate", "agent-10", by="m4")))
-    book.decide("release", "agent-10", by="m1")  # This ends the quarantine and the open terminate proposal.
-    return book
+    both = builder.ballot("m1", Vote(windowed.digest, "approve"), Vote(closed.digest, "reject", "not sure"))
+    builder.block(both, *builder.votes(windowed, reject="m2"), *builder.votes(lingering, approve="m1 m2"))
+    builder.block(
+        builder.ballot("m2", Vote(windowed.digest, "approve", "I was wrong", revision=1)),
+        *builder.votes(windowed, approve="m3"),
+    )
+    builder.block(builder.close(closed))
+    builder.block(builder.batch(builder.proposal("release", "agent-8", window_ms=100, by="m2")))
+    builder.block(*builder.votes(lingering, approve="m5", voted_ms=builder.now_ms))
+    again = builder.ballot("m5", Vote(lingering.digest, "reject"))
+    builder.block(again, after_ms=600)  # A conflicting vote with the same revision produces an equivocation proof.
+    builder.block(after_ms=1000)
+    builder.change(Add(builder.voter("x1", weight=2)))
+    builder.block(builder.rejoin("x1"))
+    builder.block(*builder.votes(lingering, reject="x1 m3"))
+    builder.change(AddExecutor(builder.executor("x2")))
+    last = builder.decide("quarantine", "agent-10", by="x1")
+    builder.block(builder.receipt("x2", last, "partial", "half of it"), builder.receipt("x2", last))
+    builder.change(Remove("m2"))
+    builder.block(builder.rejoin("m1", "ef" * 32), after_ms=70_000)
+    builder.change(Replace("m3", builder.voter("m3", weight=3, address="10.0.0.3:7001")))
+    builder.block(builder.batch(builder.proposal("terminate", "agent-10", by="m4")))
+    builder.decide("release", "agent-10", by="m1")  # This ends the quarantine and the open terminate proposal.
+    return builder

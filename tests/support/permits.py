@@ -1,4 +1,4 @@
-"""Permits for tests: signed with the keys of a `LedgerBuilder`, or given by a real cluster with the rules of a bank."""
+"""Permits for tests, signed with a `LedgerBuilder`'s keys or issued by a real cluster with a bank's policy."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from replication.admin.provision import configure
 from replication.api.messages import ProposalInfo
 from replication.consensus.families import covers
 from replication.node.config import PermitSettings
-from replication.policy.settings import PolicySettings
-from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
 
 RULES = """\
 [[rule]]
@@ -44,41 +44,43 @@ when = 'evidence.context.trusted && voter in ["node-3", "node-4"]'
 vote = "approve"
 reason = "a trusted run"
 """
-"""From 1,000 to 5,000 approvers are wanted; in a trusted run, by two of the voters only."""
+"""A bank's policy. Amounts from 1,000 to 5,000 need human approval, but in a trusted run only at two voters."""
 
 
-def request_for(cluster: str, now_ms: int, amount: int = 900, /, **other: Any) -> PermitRequest:
-    """agent-7 wants to pay."""
+def request_for(cluster: str, now_ms: int, amount: int = 900, /, **overrides: Any) -> PermitRequest:
+    """Return a permit request in which agent-7 calls the tool `pay`."""
     arguments = Raw(encode({"amount": amount}))
     call_id = secrets.token_hex(16)
     return replace(
-        PermitRequest(cluster, "enforcer", "agent-7", "pay", arguments, Raw(b"{}"), call_id, now_ms), **other
+        PermitRequest(cluster, "enforcer", "agent-7", "pay", arguments, Raw(b"{}"), call_id, now_ms), **overrides
     )
 
 
 def signed(
-    book: LedgerBuilder, voter: str, request: PermitRequest, value: Any = "allow", number: int = 7
+    builder: LedgerBuilder, voter: str, request: PermitRequest, value: Any = "allow", number: int = 7
 ) -> SignedVerdicts:
-    """A batch in which this verdict is the first of three."""
-    others = (PermitVerdict.to(replace(request, call_id="other"), number + step, "allow", "") for step in (1, 2))
+    """Return a signed batch of three verdicts, of which the first is on `request`."""
+    others = (
+        PermitVerdict.to(replace(request, call_id="other"), number + step, VerdictValue.ALLOW, "") for step in (1, 2)
+    )
     verdicts = (PermitVerdict.to(request, number, value, ""), *others)
-    return SignedVerdicts.by(book.keys[voter], book.genesis.cluster, verdicts)
+    return SignedVerdicts.by(builder.keys[voter], builder.genesis.cluster, verdicts)
 
 
-def permit_for(book: LedgerBuilder, request: PermitRequest, values: str = "yes yes yes") -> Permit:
-    """With the verdicts of the first voters."""
-    said = zip(book.epoch.ids, values.split(), strict=False)
-    return Permit(request, {voter: signed(book, voter, request, value).proof(0) for voter, value in said})
+def permit_for(builder: LedgerBuilder, request: PermitRequest, values: str = "allow allow allow") -> Permit:
+    """Return a permit with one verdict from `values` for each of the first voters."""
+    verdicts = zip(builder.epoch.ids, values.split(), strict=False)
+    return Permit(request, {voter: signed(builder, voter, request, value).proof(0) for voter, value in verdicts})
 
 
 @contextmanager
-def bank_cluster(directory: Path, record_seconds: int = 1, **more: Any) -> Iterator[Cluster]:
-    """Four voters with `RULES`, and their gate."""
+def bank_cluster(directory: Path, commit_interval_seconds: int = 1, **more: Any) -> Iterator[Cluster]:
+    """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(RULES)
-    policy = PolicySettings("cel", str(directory / "rules.toml"))
+    policy = PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
     with made_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
-            configure(cluster.node_dir(node), permits=PermitSettings(record_seconds=record_seconds))
+            configure(cluster.node_dir(node), permits=PermitSettings(commit_interval_seconds=commit_interval_seconds))
         cluster.start()
         cluster.keep_gate()
         yield cluster
@@ -86,24 +88,24 @@ def bank_cluster(directory: Path, record_seconds: int = 1, **more: Any) -> Itera
 
 @contextmanager
 def gateway_service(cluster: Cluster, *options: str) -> Iterator[Path]:
-    """`acp gate --permits`; its socket."""
-    place = cluster.directory / "permits.sock"
+    """Run the sidecar (`acp gate --permits`), and yield the path of its Unix socket."""
+    socket_path = cluster.directory / "permits.sock"
     log = cluster.directory / f"gateway-{secrets.token_hex(4)}.log"
-    words = ("gate", "--dir", str(cluster.directory), "--permits", f"unix:{place}", *options)
-    process = acp_processes.start(*words, log=log)
+    arguments = ("gate", "--dir", str(cluster.directory), "--permits", f"unix:{socket_path}", *options)
+    process = acp_processes.start(*arguments, log=log)
     try:
-        until(lambda: log.exists() and "answering at" in log.read_text(), "the gateway service verdicts")
-        yield place
+        until(lambda: log.exists() and "answering at" in log.read_text(), "the sidecar is listening")
+        yield socket_path
     finally:
         process.terminate()
         process.wait(30)
 
 
 def approvers_decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
-    """The approvers of as many voters as it takes vote on the oldest call of an agent, or of one below it."""
+    """Cast manual votes on the oldest pending tool call of an agent or its sub-agents until the call is decided."""
 
     def calls(node: str) -> list[ProposalInfo]:
-        return [one for one in client.list_proposals("open", node=node) if covers(agent, one.target)]
+        return [proposal for proposal in client.list_proposals("open", node=node) if covers(agent, proposal.target)]
 
     with cluster.client() as client:
         for node in cluster.ids:

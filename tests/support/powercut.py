@@ -160,7 +160,8 @@ def recording(recorder: Recorder, sqlite: Any) -> Iterator[None]:
         fsync(descriptor)
         recorder.directory_synced()
 
-    os.replace, os.fsync = replacing, syncing  # type: ignore[assignment]
+    os.replace = replacing  # type: ignore[assignment]
+    os.fsync = syncing  # type: ignore[assignment]
     try:
         yield
     finally:
@@ -224,8 +225,9 @@ class Platter:
             versions.append(content[: change.offset] + change.data + content[change.offset + len(change.data) :])
 
     def cuts(self, random: Random, most: int) -> Iterator[Disk]:
-        """Yield disk states for a power cut at this point: with all unsynced data, with none, and `most` random
-        mixtures.
+        """Yield possible disk states after a power cut at this point.
+
+        The states contain all unsynced data, no unsynced data, and `most` random mixtures.
         """
         picks: list[Callable[[Sequence[bytes]], bytes]] = [lambda versions: versions[-1], lambda versions: versions[0]]
         picks += [lambda versions: _mixed(versions, random)] * most

@@ -1,4 +1,4 @@
-"""Builds published status lists from a `LedgerBuilder`, including the quorum's attestation, without running a cluster."""
+"""Builds published status lists from a `LedgerBuilder`, signed by a quorum, without running a cluster."""
 
 from __future__ import annotations
 
@@ -19,33 +19,34 @@ from replication.verify import EpochChain
 from replication.verify.status_list import HEAD_FILE, file_name, read_bucket, read_head
 
 
-def quorum_of(
-    book: LedgerBuilder, record: HeadAttestation, signers: Iterable[str] = ()
+def sign_attestation(
+    builder: LedgerBuilder, record: HeadAttestation, signers: Iterable[str] = ()
 ) -> QuorumCertificate[HeadAttestation]:
     """Return an attestation signed by `signers`, or by a quorum if no signers are given."""
-    names = list(signers) or book.epoch.ids[: book.epoch.quorum]
-    return QuorumCertificate(record, {name: Signed.by(name, book.keys[name], record).signature for name in names})
+    names = list(signers) or builder.epoch.ids[: builder.epoch.quorum]
+    return QuorumCertificate(record, {name: Signed.by(name, builder.keys[name], record).signature for name in names})
 
 
-def fresh_of(book: LedgerBuilder, header: Header) -> QuorumCertificate[HeadAttestation]:
+def attest_head(builder: LedgerBuilder, header: Header) -> QuorumCertificate[HeadAttestation]:
     """Return a quorum's attestation that a block is the latest, dated by this host's clock."""
-    epoch = book.epoch
+    epoch = builder.epoch
     now_ms = int(cache.wall_ms())
-    return quorum_of(
-        book, HeadAttestation(book.genesis.cluster, epoch.number, epoch.digest, header.height, header.hash, now_ms)
+    return sign_attestation(
+        builder,
+        HeadAttestation(builder.genesis.cluster, epoch.number, epoch.digest, header.height, header.hash, now_ms),
     )
 
 
-def files_of(book: LedgerBuilder, status_list: StatusList | None = None) -> dict[str, bytes]:
+def build_status_list_files(builder: LedgerBuilder, status_list: StatusList | None = None) -> dict[str, bytes]:
     """Return all status list files by name. If `status_list` is given, the quorum signs it instead of the real list."""
     node = StatusListFiles()
-    header = book.store.head()[0]
-    head = read_head(node.read(book.store, None, HEAD_FILE) or b"")
+    header = builder.store.head()[0]
+    head = read_head(node.read(builder.store, None, HEAD_FILE) or b"")
     if status_list is None:
-        status_list = book.store.state.status_list
+        status_list = builder.store.state.status_list
     else:
         header = replace(header, state=status_list.root)
-        head = replace(head, commit=certify(header, book.epoch, book.keys))
+        head = replace(head, commit=certify(header, builder.epoch, builder.keys))
     files = {file_name("bucket", bucket.digest): bucket.text for bucket in status_list.walk()}
     names = [file_name("epochs", head.epochs)] + [
         file_name("restriction", item.restriction.digest)
@@ -54,25 +55,25 @@ def files_of(book: LedgerBuilder, status_list: StatusList | None = None) -> dict
         for item in items
         if isinstance(item, Hold) and isinstance(item.restriction, SaltedDigest)
     ]
-    files |= {name: node.read(book.store, None, name) or b"" for name in names}
+    files |= {name: node.read(builder.store, None, name) or b"" for name in names}
     files[file_name("digests", status_list.root)] = encode(status_list.digests)
-    return {**files, HEAD_FILE: encode(replace(head, attestation=fresh_of(book, header)))}
+    return {**files, HEAD_FILE: encode(replace(head, attestation=attest_head(builder, header)))}
 
 
-def names_beside(name: str, number: int) -> list[str]:
+def names_in_same_bucket(name: str, number: int) -> list[str]:
     """Return `number` names that fall into the same status list bucket as `name`."""
     bucket = bucket_of(name)
     candidates = (f"x{index}" for index in count())
     return list(islice((other for other in candidates if bucket_of(other) == bucket), number))
 
 
-def pin_of(book: LedgerBuilder) -> str:
+def latest_pin(builder: LedgerBuilder) -> str:
     """Return the pin of the latest epoch, as `acp status` prints it for new hosts."""
-    (links,) = (raw for name, raw in files_of(book).items() if name.startswith("epochs"))
-    return EpochChain.read(links, book.genesis).pins[-1]
+    (links,) = (raw for name, raw in build_status_list_files(builder).items() if name.startswith("epochs"))
+    return EpochChain.read(links, builder.genesis).pins[-1]
 
 
-def write_list(files: dict[str, bytes], directory: Path) -> None:
+def write_status_list(files: dict[str, bytes], directory: Path) -> None:
     """Write status list files to a directory without verifying them."""
     directory.mkdir(exist_ok=True)
     others = {name: raw for name, raw in files.items() if name != HEAD_FILE}

@@ -112,7 +112,9 @@ class Journal:
 
     def undelivered(self) -> list[tuple[str, Attempt]]:
         """Return the digest and latest attempt of each decision whose latest receipt still needs to be delivered."""
-        return self._select("ended_ms > 0 AND NOT is_delivered AND id IN (SELECT MAX(id) FROM attempts GROUP BY digest)")
+        return self._select(
+            "ended_ms > 0 AND NOT is_delivered AND id IN (SELECT MAX(id) FROM attempts GROUP BY digest)"
+        )
 
     def start_attempt(self, digest: str) -> None:
         """Record that a new attempt to execute a decision is starting."""

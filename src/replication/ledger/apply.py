@@ -68,7 +68,7 @@ def apply_entry(state: State, entry: Entry) -> None:
     state.head = entry.hash
     data = entry.data
     if isinstance(data, InclusionProof):
-        _open(state, entry, data)
+        _apply_proposal(state, entry, data)
     elif isinstance(data, CommittedBallot):
         state.block.effects.ballots[entry.sequence] = data
         for index, proposal_id in enumerate(data.proposals):
@@ -82,7 +82,7 @@ def apply_entry(state: State, entry: Entry) -> None:
         counted = sum(map(bool, data.proposals))
         charge(state, data.ballot.signer, 2 * len(entry.line) - counted * BYTES_PER_VOTE)
     elif isinstance(data, Tally):
-        _finish(state, entry, data)
+        _apply_tally(state, entry, data)
     elif isinstance(data, Equivocation):
         state.faulty[data.accused] = entry.sequence
         state.block.effects.accused.append(data.accused)
@@ -102,7 +102,7 @@ def apply_entry(state: State, entry: Entry) -> None:
         _apply_signed(state, entry, data)
 
 
-def follow(state: State, header: Header, entries: Sequence[Entry]) -> State:
+def replay_block(state: State, header: Header, entries: Sequence[Entry]) -> State:
     """Return the state after a stored block.
 
     Raises:
@@ -164,11 +164,13 @@ def _apply_device_statement(state: State, entry: Entry, statement: DeviceStateme
 
 def _set_approver(state: State, name: str, approver: Approver | None) -> None:
     """Add, update or remove an approver. Removing a device also cancels its votes on open proposals."""
-    state.approvers = {other: value for other, value in state.approvers.items() if other != name}
+    approvers = {other: value for other, value in state.approvers.items() if other != name}
     if approver is None:
         state.status_list = state.status_list.without(Approver, name)
     else:
-        state.approvers[name], state.status_list = approver, state.status_list.with_item(approver)
+        approvers[name] = approver
+        state.status_list = state.status_list.with_item(approver)
+    state.approvers = approvers
     for digest, item in state.open.items():
         if name in item.approvals and (approver is None or approver.device(item.approvals[name].key) is None):
             # Canceling a vote cannot settle a proposal, so the proposal is not marked as touched.
@@ -177,7 +179,8 @@ def _set_approver(state: State, name: str, approver: Approver | None) -> None:
             )
 
 
-def _open(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
+def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
+    """Add a newly committed proposal to the open proposals and their indexes, and charge its proposer."""
     proposal = proof.item
     batch = cast("Batch", proof.signed.record)
     # The block stores the whole batch even if only one proposal takes effect, so charge for the batch once.
@@ -205,7 +208,7 @@ def _open(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
     state.block.owned.add(digest)
     insort(state.deadlines, (item.deadline[0], item.number, digest))
     _count_open(state, proposal, 1)
-    _lock(state, item)
+    _lock_target(state, item)
     if proposal.action in HOLD_ACTIONS:
         state.proposed_holds[proposal.target] = (*state.proposed_holds.get(proposal.target, ()), digest)
     state.requests[proposal.request_id] = (*state.requests.get(proposal.request_id, ()), digest)
@@ -221,21 +224,23 @@ def _count_open(state: State, proposal: Proposal, delta: int) -> None:
         state.open_counts[proposer, proposal.action == GOVERNANCE] += delta
 
 
-def _lock(state: State, item: OpenProposal) -> None:
+def _lock_target(state: State, item: OpenProposal) -> None:
     proposal = item.proposal
     key = (item.proposal.proposer, item.proposal.target)
     if state.epoch.rules.approval.lock_targets and proposal.target and proposal.action != PERMIT:
         state.locks[key] = (*state.locks.get(key, ()), item.id)
 
 
-def _finish(state: State, entry: Entry, tally: Tally) -> None:
+def _apply_tally(state: State, entry: Entry, tally: Tally) -> None:
+    """Move a proposal from open to finished, and apply its effects if it was approved."""
     item = state.open.pop(tally.proposal)
     proposal = item.proposal
     del state.deadlines[bisect_left(state.deadlines, (item.deadline[0], item.number, tally.proposal))]
     _count_open(state, proposal, -1)
     _remove_from(state.locks, (proposal.proposer, proposal.target), item.id)
     _remove_from(state.proposed_holds, proposal.target, tally.proposal)
-    finished = state.block.results[tally.proposal] = FinishedProposal.by(proposal, item.batch, item.entry, entry, tally)
+    finished = FinishedProposal.from_tally(proposal, item.batch, item.entry, entry, tally)
+    state.block.results[tally.proposal] = finished
     state.block.effects.decided.append(tally)
     if finished.status == "executed":
         state.block.effects.executed.append(tally.proposal)
@@ -303,19 +308,23 @@ def _begin_epoch(state: State, change: Approvable | Join) -> None:
         setattr(state, name, {author: value for author, value in getattr(state, name).items() if author in staying})
     state.keys_since |= {voter.id: new.number for voter in new.voters if voter.id not in kept}
     if isinstance(change, Join):
-        state.incarnations[change.id], state.rejoined_ms[change.id] = change.incarnation, state.time_ms
+        state.incarnations[change.id] = change.incarnation
+        state.rejoined_ms[change.id] = state.time_ms
     if new.rules != old.rules:
         oldest = min((item.epoch for item in state.open.values()), default=new.number)
         state.former_rules = tuple(
             former for former in (*state.former_rules, (old.number, old.rules)) if former[0] >= oldest
         )
-    state.epoch, state.base_height, state.recorded_view = new, state.height, 0
+    state.epoch = new
+    state.base_height = state.height
+    state.recorded_view = 0
     state.locks = {}
     for digest, item in state.open.items():
-        _lock(state, item)
+        _lock_target(state, item)
         proposal = item.proposal
         poll = new.poll(proposal.action, proposal.target, proposal.proposer, state.rules_of(item.epoch))
-        recounted = state.open[digest] = replace(item, poll=poll, votes={})
+        recounted = replace(item, poll=poll, votes={})
+        state.open[digest] = recounted
         recounted.count_approvals(item.approvals)
         for voter_id, recorded in item.votes.items():
             # §17.7: a key may have been replaced because it was stolen, so votes signed with a replaced key are

@@ -18,8 +18,9 @@ class Reason(StrEnum):
     EPOCH_ENDED = "EPOCH_ENDED"
     """The command was signed for an epoch that has ended or is ending. Submit the command again."""
     UNKNOWN_ACTION = "UNKNOWN_ACTION"
-    """The voting rules do not define the proposed action. Check the spelling, or add the action with `acp admin rules
-    propose`.
+    """The voting rules do not define the proposed action.
+
+    Check the spelling, or add the action with `acp admin rules propose`.
     """
     PROPOSAL_TOO_OLD = "PROPOSAL_TOO_OLD"
     """The proposal is more than 10 minutes old, or was already rejected when its batch was committed.
@@ -66,8 +67,9 @@ class Reason(StrEnum):
     """The proposal is not in the node's audit log. Check the proposal ID, or try again after the proposal is committed.
     """
     PROPOSAL_NOT_OPEN = "PROPOSAL_NOT_OPEN"
-    """The proposal has already been decided, released or superseded. Create a new proposal if the action is still
-    needed.
+    """The proposal has already been decided, released or superseded.
+
+    Create a new proposal if the action is still needed.
     """
     PROPOSAL_EXPIRED = "PROPOSAL_EXPIRED"
     """The proposal expired without a decision. Create a new proposal if the action is still needed."""
@@ -119,14 +121,14 @@ class Reason(StrEnum):
     Correct the problem that the message names, then sign a new request.
     """
     VERDICTS_OUT_OF_ORDER = "VERDICTS_OUT_OF_ORDER"
-    """A segment of a voter's verdict log overlaps verdict numbers that are already committed, or exceeds the largest
-    number.
+    """A segment of a voter's verdict log has numbers that are already committed or are too large.
 
     The node skips the segment. Check that the node's clock is correct and that no second node uses the same voter key.
     """
     INTERNAL_RULE_ERROR = "INTERNAL_RULE_ERROR"
-    """The ledger raised an unexpected exception while processing the command. Report this as a bug, and include the
-    message.
+    """The ledger raised an unexpected exception while processing the command.
+
+    Report this as a bug, and include the error message.
     """
 
 

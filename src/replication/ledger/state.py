@@ -73,7 +73,7 @@ class OpenProposal:
     """The Merkle root of the batch that contained the proposal."""
     subjects: frozenset[str]
     """The subjects that a governance proposal changes. Another approved change to any of them supersedes it (§17.7)."""
-    deadline: tuple[int, str]
+    deadline: tuple[int, TallyCause]
     """The block time at which voting ends, and the cause of the resulting tally. See `deadline_of`."""
     votes: dict[str, RecordedVote] = field(default_factory=dict)
     """The latest vote of each voter, by voter ID."""
@@ -83,7 +83,8 @@ class OpenProposal:
     def copy(self) -> OpenProposal:
         """Return an independent copy of the open proposal, in time proportional to the number of votes."""
         duplicate = copy(self)
-        duplicate.poll, duplicate.votes = self.poll.copy(), self.votes.copy()
+        duplicate.poll = self.poll.copy()
+        duplicate.votes = self.votes.copy()
         return duplicate
 
     def count(self, recorded: RecordedVote, *, is_faulty: bool) -> None:
@@ -98,7 +99,7 @@ class OpenProposal:
         self.poll.approvers = {APPROVER + name: VOTE_VALUES[approval.value] for name, approval in approvals.items()}
 
 
-def deadline_of(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple[int, str]:
+def deadline_of(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple[int, TallyCause]:
     """Return the block time at which voting on a proposal ends, and the cause: "window" or "expired" (§17.5).
 
     When a window closes, the votes that are present decide. A proposer could use a short window to exclude the slower
@@ -170,7 +171,7 @@ class FinishedProposal(Struct, frozen=True):
         return parse_proposal_id(self.id)
 
     @classmethod
-    def by(cls, proposal: Proposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> FinishedProposal:
+    def from_tally(cls, proposal: Proposal, batch: str, proposed: int, entry: Entry, tally: Tally) -> FinishedProposal:
         """Build a finished proposal from a proposal and its tally.
 
         Args:
@@ -473,11 +474,11 @@ class State:
         The block is barred if it has voided the proposal. It is also barred if the proposal is a governance proposal
         and the block has already approved an epoch change, because the voters of the new epoch then decide (§17.7).
         """
-        return (self.block.epoch_change is not None and item.proposal.action == GOVERNANCE) or self.voided(
+        return (self.block.epoch_change is not None and item.proposal.action == GOVERNANCE) or self.void_cause(
             item
         ) is not None
 
-    def voided(self, item: OpenProposal) -> str | None:
+    def void_cause(self, item: OpenProposal) -> TallyCause | None:
         """Return the cause for which this block ends an open proposal without a decision, or None if it does not.
 
         If the proposal stayed open, a faulty voter could withhold the last vote and later undo the newer decision.

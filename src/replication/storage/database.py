@@ -38,7 +38,7 @@ from replication.consensus.analysis import AgreementCounts
 from replication.consensus.approval import GOVERNANCE
 from replication.crypto.merkle import Tree, leaf_hash, merkle_root
 from replication.errors import InvariantError, OperatorError, StorageError
-from replication.ledger.apply import apply_entry, follow
+from replication.ledger.apply import apply_entry, replay_block
 from replication.ledger.execution import Execution
 from replication.ledger.state import CHECKPOINT_FIELDS, CLUSTER_ACTOR, FinishedProposal, RecordedReceipt, State
 from replication.ordering.messages import check_certificate
@@ -432,7 +432,7 @@ class Store:
     def _replay(self, height: int) -> None:
         """Apply a stored block to the state and verify the hashes of its audit entries."""
         entries = self.entries_of(height)
-        self.state = follow(self.state, self.block(height)[0].header, entries)
+        self.state = replay_block(self.state, self.block(height)[0].header, entries)
         self.counts.add(self.state)
         self._recent.clear()  # The index is ahead of the replay, so lookups cached during this block are now stale.
         self._unfinished.clear()
@@ -607,7 +607,7 @@ class Store:
         if not isinstance(tally := entry.data, Tally):
             raise StoreDamagedError(f"audit entry {tally_sequence} in {self.path} is not a tally")
         proposal = cast("Proposal", proof.item)
-        finished = FinishedProposal.by(proposal, proof.signed.record.root, row.entry, entry, tally)
+        finished = FinishedProposal.from_tally(proposal, proof.signed.record.root, row.entry, entry, tally)
         receipts = tuple(self.receipt_of(sequence) for sequence in row.reports if sequence < self.state.size)
         # During the replay at startup, the index is ahead of the state, so later receipts must not count yet.
         is_done = proposal.action == GOVERNANCE or any(receipt.outcome == "succeeded" for receipt in receipts)

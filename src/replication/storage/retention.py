@@ -101,11 +101,14 @@ class Retention:
             if is_expired:
                 self._erase_ms = now_ms
                 return None
-            progress.requested_ms, progress.available_ms = now_ms, now_ms + progress.timeout_ms + REQUEST_TIMEOUT_MS
+            progress.requested_ms = now_ms
+            progress.available_ms = now_ms + progress.timeout_ms + REQUEST_TIMEOUT_MS
             return peer, height, progress.timeout_ms
         return None
 
-    def answered(self, peer: str, height: int, blocks: Sequence[Block], top: int, now_ms: int) -> dict[int, bytes]:
+    def handle_response(
+        self, peer: str, height: int, blocks: Sequence[Block], top: int, now_ms: int
+    ) -> dict[int, bytes]:
         """Process a peer's response and return the evidence to store, by proposal number.
 
         Args:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from replication._util.codec import encode
-from replication.ledger.apply import apply_entry, follow
+from replication.ledger.apply import apply_entry, replay_block
 from replication.ledger.state import EmptyHistory, State
 from replication.ordering.messages import check_certificate
 from replication.schema.records import (
@@ -59,7 +59,7 @@ class _Scrubber:
         block, certificate = store.block(height)
         header = block.header
         entries = store.entries_of(height)
-        draft = follow(self._state, header, entries)
+        draft = replay_block(self._state, header, entries)
         if store.query("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
             raise ValueError(f"block {height} is indexed under the wrong first audit entry")
         if (header.height, header.parent) != (height, self._parent) or not block.is_whole:

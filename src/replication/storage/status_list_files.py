@@ -52,7 +52,8 @@ class StatusListFiles:
         """Return the status list file with the given name, or None. `attestation` must be for the last block."""
         if name == HEAD_FILE:
             if (version := status_list_version(store.state, attestation)) != self._version:
-                self._version, self._head = version, self._new_head(store, attestation)
+                self._head = self._new_head(store, attestation)
+                self._version = version
             return self._head
         if (match := IMMUTABLE_FILE.fullmatch(name)) and match[1] == "restriction":
             return store.restriction(match[2])

@@ -138,8 +138,9 @@ class VerdictLog:
         return self._usage[enforcer] < 3 * (max_bytes - self._total)
 
     def next_number(self, now_ms: int, recorded_end: int) -> int:
-        """Return the number for the next verdict. `recorded_end` is the number after the voter's last committed
-        verdict.
+        """Return the number for the next verdict.
+
+        `recorded_end` is the number after the voter's last committed verdict.
         """
         if self._open is not None:
             return self._open.first + self._open.size

@@ -43,7 +43,7 @@ def test_verify_accepts_proofs_with_changed_line_endings(
     decided = recorder.decide("restrict", "agent-1")
     certificate, record, genesis = (tmp_path / name for name in ("decision.json", "record.jsonl", "genesis.json"))
     certificate.write_bytes(recorder.certificate(decided) + b"\n")
-    record.write_bytes(b"".join(recorder.book.export()))
+    record.write_bytes(b"".join(recorder.builder.export()))
     genesis.write_bytes(recorder.genesis.raw)
     for file in (certificate, record, genesis):
         transferred(file, change)

@@ -103,9 +103,11 @@ def test_status_with_stopped_node_uses_height_reported_by_peers(acp: Run, fake: 
 def test_status_when_nodes_withhold_epochs_reports_latest_epoch(
     acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    book = fake.recorder().book
-    book.decide("governance", "", by="node-1", evidence=UpdateRules(replace(book.epoch.rules, allow_vote_change=True)))
-    monkeypatch.setattr(fake.state, "epochs", tuple(map(encode, epoch_proofs(book.store, 1))))
+    builder = fake.recorder().builder
+    builder.decide(
+        "governance", "", by="node-1", evidence=UpdateRules(replace(builder.epoch.rules, allow_vote_change=True))
+    )
+    monkeypatch.setattr(fake.state, "epochs", tuple(map(encode, epoch_proofs(builder.store, 1))))
     monkeypatch.setattr(fake.state, "withholding_epochs", {"node-1", "node-4"})
     assert acp("status", "--json").json["epoch_pin"].startswith("1:")
 
@@ -151,7 +153,7 @@ def test_propose_reads_evidence_from_file_and_stdin(acp: Run, tmp_path: Path, mo
         ("null", "must be a JSON object"),
         ("{", "Expecting property name"),
         ('{"a": NaN}', "NaN"),
-        ('{"a": 1, "a": 2}', "stands twice"),
+        ('{"a": 1, "a": 2}', "has a duplicate key"),
         ("{" * 10_000, "must be a JSON object"),
         ('{"a": "' + "x" * 65_536 + '"}', "65536 bytes"),
     ],
@@ -213,7 +215,7 @@ def test_receipt_on_terminal_warns_that_it_executes_nothing(acp: Run, monkeypatc
     assert (run.code, "does not execute the action" in run.err) == (ExitCode.INTERRUPTED, True)
     assert acp("show", "prop-0001", "--json").json["receipts"] == []
     shown = acp(*record, "--yes").out
-    assert re.search(r"carried out +yes, reported by node-1 \(not an executor\)", shown)
+    assert re.search(r"executed +yes, reported by node-1 \(not an executor\)", shown)
 
 
 def simulate_terminal(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
@@ -388,7 +390,7 @@ def test_commands_with_all_nodes_stopped_exit_with_unavailable_code(acp: Run, fa
             fake.start(voter)
     assert (result.code, status.code) == (ExitCode.UNAVAILABLE, ExitCode.UNAVAILABLE)
     assert (result.out, status.out) == ("", "")
-    assert "Is the node running?" in result.err
+    assert "Check that the node is" in result.err
 
 
 def test_show_with_malformed_response_is_an_internal_error(acp: Run, fake: FakeCluster) -> None:

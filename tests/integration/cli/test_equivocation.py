@@ -20,13 +20,13 @@ Run = Callable[..., tuple[int, list[dict[str, Any]]]]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
-    """Yield a cluster in which node-2 equivocated in the first epoch, and node-5 in the second after replacing node-4."""
+    """Yield a cluster in which node-2 equivocated in epoch 0, and node-5 in epoch 1 after replacing node-4."""
     with FakeCluster(tmp_path_factory.mktemp("fake") / "cluster") as fake:
         record = fake.recorder()
-        record.lie("node-2")
-        record.book.keys["node-5"] = key_of("node-5")
-        record.change(Replace("node-4", record.book.voter("node-5", address="localhost:7")))
-        record.lie("node-5")
+        record.equivocate("node-2")
+        record.builder.keys["node-5"] = key_of("node-5")
+        record.change(Replace("node-4", record.builder.voter("node-5", address="localhost:7")))
+        record.equivocate("node-5")
         fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
         yield fake
 

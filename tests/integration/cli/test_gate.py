@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from tests.support.fleet import Fleet
 from tests.support.recorder import Recorder, key_of
-from tests.support.status_lists import files_of, write_list
+from tests.support.status_lists import build_status_list_files, write_status_list
 
 from replication.cli.main import ExitCode, main
 from replication.schema.epochs import Replace
@@ -32,7 +32,8 @@ def test_gate_reports_agent_status_in_output_and_exit_code(tmp_path: Path, capsy
     assert main(arguments) == ExitCode.CONFLICT
     assert re.sub("[0-9]+ s", "0 s", capsys.readouterr().out) == (
         "BLOCKED: agent-7 is terminated: "
-        "prop-0002 decided to terminate every agent and prop-0001 decided to quarantine it (the status list is 0 s old)\n"
+        "prop-0002 decided to terminate every agent and prop-0001 decided to quarantine it "
+        "(the status list is 0 s old)\n"
     )
     assert main((*arguments, "--json")) == ExitCode.CONFLICT
     document = json.loads(capsys.readouterr().out)
@@ -43,9 +44,9 @@ def test_verify_with_later_epochs_rejects_retired_keys(tmp_path: Path, capsys: p
     """Check that signatures of retired keys verify with the genesis file alone, but not with --epochs."""
     record = Recorder()
     attacker = Recorder()
-    newcomer = Recorder(keys={"node-1": key_of("new")}).book.voter("node-1", address="a:1")
+    newcomer = Recorder(keys={"node-1": key_of("new")}).builder.voter("node-1", address="a:1")
     record.change(Replace("node-1", newcomer))
-    record.book.keys["node-1"] = key_of("new")
+    record.builder.keys["node-1"] = key_of("new")
     newer = tmp_path / "newer.json"
     older = tmp_path / "older.json"
     exported = tmp_path / "record.jsonl"
@@ -53,15 +54,15 @@ def test_verify_with_later_epochs_rejects_retired_keys(tmp_path: Path, capsys: p
     for _ in range(5):
         attacker.block()
     older.write_bytes(attacker.certificate(attacker.decide("release", "agent-7")))
-    exported.write_bytes(b"".join(attacker.book.export()))
+    exported.write_bytes(b"".join(attacker.builder.export()))
     (tmp_path / "genesis.json").write_bytes(record.genesis.raw)
-    write_list(files_of(record.book), tmp_path / "gate")
+    write_status_list(build_status_list_files(record.builder), tmp_path / "gate")
     for file in (older, exported):
         arguments = ("verify", str(file), "--genesis", str(tmp_path / "genesis.json"))
         assert main(arguments) == 0
         for epochs in (newer, tmp_path / "gate", *tmp_path.glob("gate/epochs-*")):
             assert main((*arguments, "--epochs", str(epochs))) == ExitCode.VERIFICATION
-            assert "keys have signed this" in capsys.readouterr().err
+            assert "retired keys signed" in capsys.readouterr().err
         assert main((*arguments, "--epochs", str(tmp_path / "none"))) == ExitCode.OPERATOR
 
 

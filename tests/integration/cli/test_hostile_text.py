@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 from tests.integration.cli.fake_cluster import FakeCluster
-from tests.support.recorder import Recorder, enrich
+from tests.support.recorder import Recorder, add_sample_history
 
 from replication._util.escape import RESULT_MARKER
 from replication.api.convert import from_message
@@ -110,7 +110,7 @@ ROWS = {
 
 SILENT = {
     *("admin approvers add-device", "admin approvers remove", "admin approvers enroll"),
-    *("proposal certificate", "admin rules show", "verify", "node restore"),
+    *("proposal certificate", "admin rules show", "verify", "node restore", "node log-level"),
     *("admin enroll genesis", "admin enroll install", "admin enroll key", "admin enroll sign"),
     *(
         "admin voters add",
@@ -144,7 +144,7 @@ def poisoned(value: Any, *, is_free: bool) -> Any:
 def poison(message: Message) -> None:
     """Append hostile text to every string in a response that is not listed in `KEPT`."""
     for field, value in message.ListFields():
-        if field.name in KEPT:
+        if field.name in KEPT and field.message_type is None:
             continue
         if field.message_type is not None:
             for inner in value if field.is_repeated else [value]:
@@ -163,12 +163,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
     """Yield a fake cluster whose audit log contains an entry of every type."""
     with FakeCluster(tmp_path_factory.mktemp("byzantine_cluster") / "cluster") as fake:
         record = fake.recorder()
-        enrich(record)
+        add_sample_history(record)
         # otherwise the report would request this open proposal
         record.vote("prop-0007", node_1="approve", node_2="approve")
-        record.lie("node-2")
+        record.equivocate("node-2")
         record.rejoin("node-3", "ab" * 32)
-        record.opened(2)
+        record.start_view(2)
         fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
         fake.state.answered = EVIL[:200]
         fake.state.muted_for = {"node-2": 1_000}

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support.html_page import Page
-from tests.support.recorder import rich_record
+from tests.support.recorder import sample_recorder
 
 from replication.cli.main import ExitCode, main
 
@@ -19,9 +19,9 @@ from replication.cli.main import ExitCode, main
 def exported(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory that contains an audit log export and its genesis file."""
     directory = tmp_path_factory.mktemp("exported")
-    record = rich_record()
+    record = sample_recorder()
     (directory / "genesis.json").write_bytes(record.genesis.raw)
-    (directory / "record.jsonl").write_bytes(b"".join(record.book.export()))
+    (directory / "record.jsonl").write_bytes(b"".join(record.builder.export()))
     return directory
 
 

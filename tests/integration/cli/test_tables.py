@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.integration.cli.fake_cluster import FakeCluster
-from tests.support.recorder import enrich
+from tests.support.recorder import add_sample_history
 
 from acp_harness.__main__ import main as harness_main
 from replication.cli.main import main
@@ -25,10 +25,10 @@ STYLES = re.compile(r"\x1b\[[\d;]*m")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
     with FakeCluster(tmp_path_factory.mktemp("tables") / "cluster") as fake:
         record = fake.recorder()
-        enrich(record)
+        add_sample_history(record)
         # otherwise the report would request this open proposal
         record.vote("prop-0007", node_1="approve", node_2="approve")
-        record.lie("node-2")
+        record.equivocate("node-2")
         fake.state.muted_for = {"node-2": 1_000}
         fake.state.entries, fake.state.epochs = record.entries(), record.epochs()
         fake.state.closes_ms = 4_000_000_000_000
@@ -47,7 +47,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         ("audit", "log"),
         ("audit", "equivocations"),
         ("audit", "report"),
-        ("report", "--voter", "node-1"),
+        ("audit", "report", "--voter", "node-1"),
         ("faults",),
         ("list",),
         ("policy", "test", str(EXAMPLES / "incidents.jsonl"), *POLICY),

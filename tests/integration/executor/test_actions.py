@@ -71,7 +71,10 @@ def test_command_after_timeout_is_killed_with_its_children() -> None:
 
 
 def test_command_with_leftover_child_returns_promptly_and_kills_child(tmp_path: Path) -> None:
-    """The child keeps the output open. It also holds a FIFO, which reaches end-of-file when the child dies."""
+    """A child process that keeps the command's output open must not delay the result.
+
+    The child also holds a FIFO, which reaches end-of-file when the child dies.
+    """
     os.mkfifo(tmp_path / "alive")
     alive = os.open(tmp_path / "alive", os.O_RDONLY | os.O_NONBLOCK)
     script = f"exec 3>{tmp_path}/alive; sleep 600 & echo isolated"
@@ -159,7 +162,7 @@ def test_webhook_handler_sends_max_concurrent_requests_on_single_cpu(
 def test_webhook_with_unreachable_host_reports_failure() -> None:
     result = asyncio.run(_act(send_webhook("http://127.0.0.1:9/", 5)))
     assert result.outcome is FAILED
-    assert "did not answer" in result.detail
+    assert "the request to 127.0.0.1 failed" in result.detail
 
 
 @pytest.mark.parametrize("url", ["ftp://x/", "file:///etc/passwd", "agent", "http://"])

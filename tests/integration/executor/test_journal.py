@@ -183,7 +183,9 @@ def test_journal_in_use_rejects_second_executor(path: Path, is_new: bool) -> Non
     if not is_new:
         with Journal(path):
             pass
-    program = "import pathlib, sys; from replication.executor.journal import Journal; Journal(pathlib.Path(sys.argv[1]))"
+    program = (
+        "import pathlib, sys; from replication.executor.journal import Journal; Journal(pathlib.Path(sys.argv[1]))"
+    )
     with Journal(path):
         with pytest.raises(JournalError, match="in use by another executor"):
             Journal(path)

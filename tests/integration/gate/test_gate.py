@@ -1,4 +1,4 @@
-"""What a gate answers from its directory, and that whatever is wrong there closes it."""
+"""The agent statuses that a gate reports, and that a gate fails closed if its directory is corrupt or forged."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 from tests.support.ledger_builder import LedgerBuilder, certify
-from tests.support.status_lists import files_of, quorum_of, write_list
+from tests.support.status_lists import build_status_list_files, sign_attestation, write_status_list
 
 from replication._util.codec import encode
+from replication.errors import AgentBlockedError
 from replication.gate.cache import StatusListCache, StatusListUnusableError
-from replication.gate.gate import Gate, GateClosedError, GateState
+from replication.gate.gate import AgentStatus, Gate
 from replication.schema.epochs import AddExecutor, Remove
 from replication.schema.status_list import EMPTY
 from replication.verify.status_list import HEAD_FILE, read_head
@@ -24,188 +25,190 @@ from replication.verify.status_list import HEAD_FILE, read_head
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-def gate_after(book: LedgerBuilder, directory: Path, *decisions: str) -> Gate:
+def gate_after(builder: LedgerBuilder, directory: Path, *decisions: str) -> Gate:
     for line in decisions:
-        book.decide(*line.split(), evidence={"of": line})
-    write_list(files_of(book), directory)
-    return Gate(book.genesis, directory)
+        builder.decide(*line.split(), evidence={"of": line})
+    write_status_list(build_status_list_files(builder), directory)
+    return Gate(builder.genesis, directory)
 
 
 @pytest.mark.parametrize(
-    ("actions", "state"),
+    ("actions", "status"),
     [
-        ("", "free"),
+        ("", "active"),
         ("quarantine", "quarantined"),
         ("terminate", "terminated"),
         ("quarantine restrict", "quarantined"),
         ("restrict quarantine", "quarantined"),
         ("terminate quarantine restrict", "terminated"),
-        ("terminate release", "free"),
+        ("terminate release", "active"),
     ],
 )
-def test_what_an_action_does(actions: str, state: str, tmp_path: Path) -> None:
+def test_gate_reports_agent_status_after_sequence_of_decisions(actions: str, status: str, tmp_path: Path) -> None:
     gate = gate_after(LedgerBuilder(), tmp_path, *(f"{action} agent-7" for action in actions.split()))
-    assert gate.check("agent-7").state == state
-    assert gate.check("agent-70").state is GateState.FREE
-    if state in ("free", "restricted"):
-        assert gate.require("agent-7").is_open
+    assert gate.check("agent-7").status == status
+    assert gate.check("agent-70").status is AgentStatus.ACTIVE
+    if status in ("active", "restricted"):
+        assert gate.require("agent-7").allowed
     else:
-        with pytest.raises(GateClosedError, match=r"agent-7 may not run: prop-000. decided to \w+ it"):
+        with pytest.raises(AgentBlockedError, match=r"agent-7 may not run: prop-000. decided to \w+ it"):
             gate.require("agent-7")
 
 
-def test_other_actions_and_rejections_change_nothing(tmp_path: Path) -> None:
-    book = LedgerBuilder()
-    book.decide("terminate", reject=True)
-    assert gate_after(book, tmp_path, "escalate agent-7").check("agent-7").state is GateState.FREE
+def test_gate_ignores_rejected_proposals_and_actions_that_create_no_hold(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    builder.decide("terminate", reject=True)
+    assert gate_after(builder, tmp_path, "escalate agent-7").check("agent-7").status is AgentStatus.ACTIVE
 
 
 @pytest.mark.parametrize(
-    ("decisions", "state", "why"),
+    ("decisions", "status", "reason"),
     [
         (["quarantine *", "release crew/2"], "quarantined", "prop-0001 decided to quarantine every agent"),
         (["quarantine crew/2", "release *"], "quarantined", "prop-0001 decided to quarantine it"),
         (["terminate crew", "restrict crew/2"], "terminated", "prop-0001 decided to terminate crew"),
         (["terminate *", "quarantine crew"], "terminated", "every agent and prop-0002 decided to quarantine crew"),
-        (["terminate crew/2/a", "terminate crew/3"], "free", "no decision"),
+        (["terminate crew/2/a", "terminate crew/3"], "active", "no hold"),
     ],
 )
 def test_gate_with_several_holds_reports_the_strictest(
-    decisions: list[str], state: str, why: str, tmp_path: Path
+    decisions: list[str], status: str, reason: str, tmp_path: Path
 ) -> None:
-    answer = gate_after(LedgerBuilder(), tmp_path, *decisions).check("crew/2")
-    assert (answer.state.value, why in answer.why) == (state, True)
-    assert [hold.proposal_id for hold in answer.holds] == re.findall("prop-[0-9]+", answer.why)
+    result = gate_after(LedgerBuilder(), tmp_path, *decisions).check("crew/2")
+    assert (result.status.value, reason in result.reason) == (status, True)
+    assert [hold.proposal_id for hold in result.holds] == re.findall("prop-[0-9]+", result.reason)
 
 
-def test_restrictions_add_up(tmp_path: Path) -> None:
-    answer = gate_after(LedgerBuilder(), tmp_path, "restrict *", "restrict crew").require("crew/2")
-    assert answer.restrictions == ({"of": "restrict crew"}, {"of": "restrict *"})
+def test_gate_combines_restrictions_of_parent_and_wildcard(tmp_path: Path) -> None:
+    result = gate_after(LedgerBuilder(), tmp_path, "restrict *", "restrict crew").require("crew/2")
+    assert result.restrictions == ({"of": "restrict crew"}, {"of": "restrict *"})
 
 
 def test_gate_with_two_restrictions_on_one_agent_applies_both(tmp_path: Path) -> None:
-    book = LedgerBuilder()
-    book.decide("restrict", "agent-7", evidence={"deny": "shell"})
-    book.decide("restrict", "agent-7", evidence={"deny": "mail"})
-    assert gate_after(book, tmp_path).require("agent-7").restrictions == ({"deny": "shell"}, {"deny": "mail"})
+    builder = LedgerBuilder()
+    builder.decide("restrict", "agent-7", evidence={"deny": "shell"})
+    builder.decide("restrict", "agent-7", evidence={"deny": "mail"})
+    assert gate_after(builder, tmp_path).require("agent-7").restrictions == ({"deny": "shell"}, {"deny": "mail"})
 
 
 @pytest.mark.parametrize("name", ["", "*", " agent-7", "agent-7\n", "ägent", "a//b", "a/../b", "a" * 257, "\ud800"])
-def test_a_name_that_no_agent_can_have(name: str, tmp_path: Path) -> None:
+def test_gate_with_invalid_agent_name_reports_unverifiable(name: str, tmp_path: Path) -> None:
     gate = gate_after(LedgerBuilder(), tmp_path)
-    assert gate.check_all().is_open
-    assert gate.check(name).state is GateState.UNVERIFIABLE
+    assert gate.check_all().allowed
+    assert gate.check(name).status is AgentStatus.UNVERIFIABLE
 
 
-def test_it_fails_closed(tmp_path: Path) -> None:
-    """Each file in turn is missing, cut short, or exchanged for each other, those of the empty list included."""
-    book = LedgerBuilder()
-    before = files_of(book)
-    gate_after(book, tmp_path, "restrict agent-7")
-    files = files_of(book)
-    write_list(before | files, tmp_path)
+def test_gate_with_missing_or_corrupt_file_reports_unverifiable(tmp_path: Path) -> None:
+    """Each file in turn is deleted, truncated, or replaced with every other file of this and of the empty status list."""
+    builder = LedgerBuilder()
+    before = build_status_list_files(builder)
+    gate_after(builder, tmp_path, "restrict agent-7")
+    files = build_status_list_files(builder)
+    write_status_list(before | files, tmp_path)
     del before[HEAD_FILE]
     for name, raw in files.items():
         for other in {None, b"", raw[:-1], *files.values(), *before.values()} - {raw}:
             (tmp_path / name).unlink() if other is None else (tmp_path / name).write_bytes(other)
-            assert Gate(book.genesis, tmp_path).check("agent-7").state is GateState.UNVERIFIABLE, (name, other)
+            assert Gate(builder.genesis, tmp_path).check("agent-7").status is AgentStatus.UNVERIFIABLE, (name, other)
         (tmp_path / name).write_bytes(raw)
-    assert Gate(book.genesis, tmp_path).check("agent-7").is_open
-    assert not Gate(LedgerBuilder(5).genesis, tmp_path).check("agent-7").is_open
+    assert Gate(builder.genesis, tmp_path).check("agent-7").allowed
+    assert not Gate(LedgerBuilder(5).genesis, tmp_path).check("agent-7").allowed
 
 
-def test_a_directory_that_nobody_has_brought_up_to_date(tmp_path: Path) -> None:
+def test_gate_without_status_list_blocks_agent(tmp_path: Path) -> None:
     gate = Gate(LedgerBuilder().genesis, tmp_path / "none")
-    assert (gate.check("agent-7").is_open, gate.age_seconds()) == (False, None)
-    with pytest.raises(StatusListUnusableError, match="acp status-list"):
+    assert (gate.check("agent-7").allowed, gate.age_seconds()) == (False, None)
+    with pytest.raises(StatusListUnusableError, match="acp service follow"):
         gate.voters()
 
 
-def _resigned(book: LedgerBuilder, head: Any, *signers: str, **changes: Any) -> Any:
-    return replace(head, fresh=quorum_of(book, replace(head.fresh.record, **changes), signers))
+def _resigned(builder: LedgerBuilder, head: Any, *signers: str, **changes: Any) -> Any:
+    return replace(head, attestation=sign_attestation(builder, replace(head.attestation.record, **changes), signers))
 
 
 FORGERIES: dict[str, Callable[[LedgerBuilder, Any], Any]] = {
-    "FRESH has 2 signatures": lambda book, head: _resigned(book, head, "m1", "m2"),
-    "is no voter": lambda book, head: _resigned(book, head, "m1", "m2", "x1"),
-    "signature of m1 does not": lambda book, head: _resigned(book, head, cluster="0" * 64),
+    "FRESH has 2 signatures": lambda builder, head: _resigned(builder, head, "m1", "m2"),
+    "is no voter": lambda builder, head: _resigned(builder, head, "m1", "m2", "x1"),
+    "signature of m1 does not": lambda builder, head: _resigned(builder, head, cluster="0" * 64),
     "does not verify": lambda _, head: replace(
-        head, fresh=replace(head.fresh, record=replace(head.fresh.record, time_ms=1))
+        head, attestation=replace(head.attestation, record=replace(head.attestation.record, time_ms=1))
     ),
-    "about another block": lambda book, head: replace(head, commit=book.store.block(1)[1]),
+    "about another block": lambda builder, head: replace(head, commit=builder.store.block(1)[1]),
     "another block than": lambda _, head: replace(head, commit=None),
-    "no quorum has signed": lambda _, head: replace(head, commit=None, fresh=None),
-    "s old, and may be 60 s": lambda _, head: replace(head, fresh=None),
-    "block 2 has 1 signatures": lambda book, head: replace(
-        head, commit=certify(replace(head.commit.record.header, state=EMPTY.root), book.epoch, book.keys, ["m1"])
+    "no quorum has signed": lambda _, head: replace(head, commit=None, attestation=None),
+    "s old, and the limit is 60 s": lambda _, head: replace(head, attestation=None),
+    "block 2 has 1 signatures": lambda builder, head: replace(
+        head, commit=certify(replace(head.commit.record.header, state=EMPTY.root), builder.epoch, builder.keys, ["m1"])
     ),
 }
 
 
-@pytest.mark.parametrize("why", FORGERIES)
-def test_a_forged_head(why: str, tmp_path: Path) -> None:
-    book = LedgerBuilder()
-    gate = gate_after(book, tmp_path, "release agent-7", "quarantine agent-7")
-    (tmp_path / HEAD_FILE).write_bytes(encode(FORGERIES[why](book, read_head(files_of(book)[HEAD_FILE]))))
-    answer = gate.check("agent-7")
-    assert (answer.state, why in answer.why) == (GateState.UNVERIFIABLE, True), answer.why
+@pytest.mark.parametrize("reason", FORGERIES)
+def test_gate_with_forged_head_file_reports_unverifiable(reason: str, tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    gate = gate_after(builder, tmp_path, "release agent-7", "quarantine agent-7")
+    (tmp_path / HEAD_FILE).write_bytes(
+        encode(FORGERIES[reason](builder, read_head(build_status_list_files(builder)[HEAD_FILE])))
+    )
+    result = gate.check("agent-7")
+    assert (result.status, reason in result.reason) == (AgentStatus.UNVERIFIABLE, True), result.reason
 
 
-def test_a_directory_that_is_rolled_back_opens_nothing(tmp_path: Path) -> None:
-    book = LedgerBuilder()
-    old = files_of(book)
-    gate = gate_after(book, tmp_path, "quarantine agent-7")
-    assert not gate.check("agent-7").is_open
-    write_list(old, tmp_path)
-    assert gate.check("agent-7").state is GateState.QUARANTINED
+def test_gate_with_rolled_back_directory_keeps_agent_quarantined(tmp_path: Path) -> None:
+    builder = LedgerBuilder()
+    old = build_status_list_files(builder)
+    gate = gate_after(builder, tmp_path, "quarantine agent-7")
+    assert not gate.check("agent-7").allowed
+    write_status_list(old, tmp_path)
+    assert gate.check("agent-7").status is AgentStatus.QUARANTINED
 
 
-def test_a_link_that_is_withheld_is_missed(tmp_path: Path) -> None:
-    """The same keys sign before and after it, so only the digest in FRESH tells."""
-    book = LedgerBuilder()
-    old = files_of(book)
-    book.change(AddExecutor(book.executor("x1")))
-    head = replace(read_head(files_of(book)[HEAD_FILE]), epochs=read_head(old[HEAD_FILE]).epochs)
-    write_list({**old, HEAD_FILE: encode(head)}, tmp_path)
-    assert "FRESH is not of the voters" in Gate(book.genesis, tmp_path).check("agent-7").why
-    book.block(book.rejoin("m1"))
-    assert gate_after(book, tmp_path).voters().digest == book.epoch.digest
+def test_gate_detects_withheld_epoch_proof(tmp_path: Path) -> None:
+    """The same keys sign in both epochs, so only the epoch digest in the head attestation reveals the gap."""
+    builder = LedgerBuilder()
+    old = build_status_list_files(builder)
+    builder.change(AddExecutor(builder.executor("x1")))
+    head = replace(read_head(build_status_list_files(builder)[HEAD_FILE]), epochs=read_head(old[HEAD_FILE]).epochs)
+    write_status_list({**old, HEAD_FILE: encode(head)}, tmp_path)
+    assert "FRESH is not of the voters" in Gate(builder.genesis, tmp_path).check("agent-7").reason
+    builder.block(builder.rejoin("m1"))
+    assert gate_after(builder, tmp_path).voters().digest == builder.epoch.digest
 
 
 @pytest.mark.parametrize("blocks", [0, 1, 2, 9])
-def test_keys_that_were_replaced_open_nothing(blocks: int, tmp_path: Path) -> None:
-    """They sign a block of now, below or above the end of their epoch, and show it with the true links."""
-    book = LedgerBuilder(5)
-    thief = LedgerBuilder(5)
-    book.decide()
-    book.change(Remove("m5"))
-    true = files_of(book)
-    thief.now_ms = read_head(true[HEAD_FILE]).fresh.record.time_ms  # type: ignore[union-attr]
+def test_gate_rejects_block_signed_by_retired_keys(blocks: int, tmp_path: Path) -> None:
+    """The attacker signs a recent block, below or above the end of the old epoch, and adds the real epoch proofs."""
+    builder = LedgerBuilder(5)
+    attacker = LedgerBuilder(5)
+    builder.decide()
+    builder.change(Remove("m5"))
+    genuine = build_status_list_files(builder)
+    attacker.now_ms = read_head(genuine[HEAD_FILE]).attestation.record.time_ms  # type: ignore[union-attr]
     for _ in range(blocks):
-        thief.block()
-    forged = files_of(thief)
-    head = replace(read_head(forged[HEAD_FILE]), epochs=read_head(true[HEAD_FILE]).epochs)
-    for shown in (head, replace(head, fresh=None)):
-        write_list({**true, **forged, HEAD_FILE: encode(shown)}, tmp_path)
-        assert Gate(book.genesis, tmp_path).check("agent-7").state is GateState.UNVERIFIABLE
+        attacker.block()
+    forged = build_status_list_files(attacker)
+    head = replace(read_head(forged[HEAD_FILE]), epochs=read_head(genuine[HEAD_FILE]).epochs)
+    for presented in (head, replace(head, attestation=None)):
+        write_status_list({**genuine, **forged, HEAD_FILE: encode(presented)}, tmp_path)
+        assert Gate(builder.genesis, tmp_path).check("agent-7").status is AgentStatus.UNVERIFIABLE
 
 
-def test_keys_that_were_replaced_keep_no_list_fresh(tmp_path: Path) -> None:
-    book = LedgerBuilder(5)
-    book.change(Remove("m5"))
-    gate = gate_after(book, tmp_path)
-    head = _resigned(book, read_head(files_of(book)[HEAD_FILE]), "m2", "m3", "m4", "m5", epoch=0)
+def test_gate_rejects_head_attestation_signed_by_retired_keys(tmp_path: Path) -> None:
+    builder = LedgerBuilder(5)
+    builder.change(Remove("m5"))
+    gate = gate_after(builder, tmp_path)
+    head = _resigned(builder, read_head(build_status_list_files(builder)[HEAD_FILE]), "m2", "m3", "m4", "m5", epoch=0)
     (tmp_path / HEAD_FILE).write_bytes(encode(head))
-    assert "FRESH is not of the voters" in gate.check("agent-7").why
+    assert "FRESH is not of the voters" in gate.check("agent-7").reason
 
 
-def test_an_unchanged_list_is_not_read_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gate_with_unchanged_status_list_reads_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = gate_after(LedgerBuilder(), tmp_path, "restrict agent-7")
     first = gate.check("agent-7")
     monkeypatch.delattr(StatusListCache, "read")
     assert gate.check("agent-7") is first
 
 
-def test_who_only_asks_needs_no_grpc() -> None:
+def test_importing_gate_does_not_load_grpc() -> None:
     program = "import sys, replication.gate.gate; sys.exit(bool({'grpc', 'google', 'typer', 'h11'} & {*sys.modules}))"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

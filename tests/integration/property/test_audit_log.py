@@ -75,14 +75,16 @@ class CommandStream:
         self.rules = self.draw_rules({"m1", "m2"})
         voters = rng.choice((3, 4, 4, 5, 7))
         weights = [rng.choice((1, 1, 2, 5)) for _ in range(voters)]
-        self.book = LedgerBuilder(voters, rules=self.rules, weights=weights, key=key)
+        self.builder = LedgerBuilder(voters, rules=self.rules, weights=weights, key=key)
         self.proposals: list[Proposal] = []
         self.sent: list[Body] = []
         devices = ("anna", "phone"), ("anna", "laptop"), ("bob", "phone")
-        self.phones = [Phone(self.book.genesis.cluster, approver, "", label, key) for approver, label in devices]
+        self.phones = [Phone(self.builder.genesis.cluster, approver, "", label, key) for approver, label in devices]
         if rng.random() < 0.5:
-            anna = self.book.proposal("governance", "anna", evidence=EnrollApprover(self.phones[0].claim))
-            self.book.block(self.book.batch(anna), *self.book.votes(anna, " ".join(self.book.epoch.ids), reason="yes"))
+            anna = self.builder.proposal("governance", "anna", evidence=EnrollApprover(self.phones[0].claim))
+            self.builder.block(
+                self.builder.batch(anna), *self.builder.votes(anna, " ".join(self.builder.epoch.ids), reason="yes")
+            )
 
     def draw_rules(self, night: set[str]) -> ClusterRules:
         rng = self.rng
@@ -109,104 +111,109 @@ class CommandStream:
         for _ in range(blocks):
             commands = [command for _ in range(self.rng.randint(0, 6)) for command in self.draw()]
             self.sent += commands
-            self.book.block(*filter(self.is_admitted, commands), after_ms=self.rng.choice((1, 20, 400, 61_000)))
-        return self.book
+            self.builder.block(*filter(self.is_admitted, commands), after_ms=self.rng.choice((1, 20, 400, 61_000)))
+        return self.builder
 
     def is_admitted(self, command: Body) -> bool:
         try:
-            self.book.application.admit(encode(command))
+            self.builder.application.admit(encode(command))
         except CommandError:
             return False
         return True
 
     def draw(self) -> list[Body]:
-        book = self.book
+        builder = self.builder
         rng = self.rng
         kind = rng.choice(KINDS)
-        voter = rng.choice((*book.epoch.ids, *book.epoch.ids, "x1", "x2"))
+        voter = rng.choice((*builder.epoch.ids, *builder.epoch.ids, "x1", "x2"))
         if kind == "propose" or not self.proposals:
-            proposal = book.proposal(
+            proposal = builder.proposal(
                 rng.choice(("quarantine", "terminate", "release", "restrict", "permit")),
                 rng.choice(("a", "b", "*", "")),
                 by=voter,
                 window_ms=rng.choice((0, 0, 300)),
                 expiry_ms=rng.choice((0, 0, 500, 300)),
-                created_ms=book.now_ms + rng.choice((0, 0, 0, -700_000, 70_000)),
+                created_ms=builder.now_ms + rng.choice((0, 0, 0, -700_000, 70_000)),
             )
             self.proposals.append(proposal)
-            return [book.batch(proposal)]
+            return [builder.batch(proposal)]
         proposal = rng.choice(self.proposals[-4:])
         if kind == "vote":
             revision = rng.choice((0, 0, 0, 1))
-            height = rng.choice((0, 0, 0, book.height, book.height + 1, book.height + 2))
+            height = rng.choice((0, 0, 0, builder.height, builder.height + 1, builder.height + 2))
             vote = Vote(
-                proposal.digest, rng.choice(VALUES), rng.choice(("", "seen it")), revision, book.now_ms, height=height
+                proposal.digest,
+                rng.choice(VALUES),
+                rng.choice(("", "seen it")),
+                revision,
+                builder.now_ms,
+                height=height,
             )
-            return [book.ballot(voter, vote)]
+            return [builder.ballot(voter, vote)]
         if kind == "decide":
-            return [*book.votes(proposal, approve=" ".join(book.epoch.ids), reason="clear")]
+            return [*builder.votes(proposal, approve=" ".join(builder.epoch.ids), reason="clear")]
         if kind == "close":
-            return [book.close(proposal, by=rng.choice((proposal.proposer, voter)))]
+            return [builder.close(proposal, by=rng.choice((proposal.proposer, voter)))]
         if kind == "receipt":
-            return [book.receipt(voter, proposal, rng.choice(("succeeded", "failed")))]
+            return [builder.receipt(voter, proposal, rng.choice(("succeeded", "failed")))]
         if kind == "again":
             return [rng.choice(self.sent)] if self.sent else []
         if kind == "rejoin":
-            return [book.rejoin(voter, rng.choice(("cd", "ef")) * 32)]
+            return [builder.rejoin(voter, rng.choice(("cd", "ef")) * 32)]
         if kind == "view":
             view = rng.randrange(1, 5)
-            return [book.say(book.epoch.ids[view % book.epoch.n], NewView, view=view, certificate="ab" * 32)]
+            return [builder.sign(builder.epoch.ids[view % builder.epoch.n], NewView, view=view, certificate="ab" * 32)]
         if kind == "approver":
-            return [book.relay(self.statement(proposal), by=voter)]
+            return [builder.relay(self.statement(proposal), by=voter)]
         if kind == "verdicts":
-            return [book.say(voter, VerdictRoot, first=rng.randrange(9), size=rng.randint(1, 3), root="ab" * 32)]
+            return [builder.sign(voter, VerdictRoot, first=rng.randrange(9), size=rng.randint(1, 3), root="ab" * 32)]
         return self.overlapping(self.status_change(voter) if kind == "status" else self.change(voter))
 
     def overlapping(self, proposal: Proposal) -> list[Body]:
         """Return a proposal and its votes. Half of the proposals stay open while related proposals are decided."""
-        book = self.book
+        builder = self.builder
         self.proposals.append(proposal)
-        voters = book.epoch.ids[: self.rng.choice((book.epoch.n, book.epoch.n, book.epoch.quorum - 1, 0))]
-        return [book.batch(proposal), *book.votes(proposal, approve=" ".join(voters), reason="yes")]
+        voters = builder.epoch.ids[: self.rng.choice((builder.epoch.n, builder.epoch.n, builder.epoch.quorum - 1, 0))]
+        return [builder.batch(proposal), *builder.votes(proposal, approve=" ".join(voters), reason="yes")]
 
     def status_change(self, voter: str) -> Proposal:
         action = self.rng.choice(("quarantine", "terminate", "release", "release", "restrict"))
         target = self.rng.choice(("a", "a", "a", "a/b"))
         age_ms = self.rng.choice((0, 0, 0, 500, 70_000))
         window_ms = self.rng.choice((0, 0, 30_000))
-        seen = max(0, self.book.store.state.proposals + self.rng.choice((0, 0, 0, -2, 1))) * (action == "release")
-        created_ms = self.book.now_ms - age_ms
-        return self.book.proposal(action, target, by=voter, window_ms=window_ms, created_ms=created_ms, seen=seen)
+        seen = max(0, self.builder.store.state.proposals + self.rng.choice((0, 0, 0, -2, 1))) * (action == "release")
+        created_ms = self.builder.now_ms - age_ms
+        return self.builder.proposal(action, target, by=voter, window_ms=window_ms, created_ms=created_ms, seen=seen)
 
     def change(self, voter: str) -> Proposal:
-        book = self.book
+        builder = self.builder
         rng = self.rng
         phone = self.rng.choice(self.phones)
-        subject = rng.choice((*book.epoch.ids, "x1", "x2"))
+        subject = rng.choice((*builder.epoch.ids, "x1", "x2"))
         choices: list[Any] = [
-            Add(book.voter("x1")),
-            AddExecutor(book.executor("x2")),
+            Add(builder.voter("x1")),
+            AddExecutor(builder.executor("x2")),
             Remove(subject),
-            Replace(subject, book.voter(rng.choice((subject, "x3")), weight=rng.choice((1, 4)))),
+            Replace(subject, builder.voter(rng.choice((subject, "x3")), weight=rng.choice((1, 4)))),
             UpdateRules(self.draw_rules({subject, rng.choice((subject, "m1", "@anna"))})),
             EnrollApprover(phone.claim),
             rng.choice((EnrollApprover(phone.claim), RemoveApprover(phone.approver))),
         ]
         change = rng.choice(choices)
         target = phone.approver if isinstance(change, EnrollApprover | RemoveApprover) else ""
-        return book.proposal("governance", target, by=voter, evidence=change, window_ms=rng.choice((0, 0, 30_000)))
+        return builder.proposal("governance", target, by=voter, evidence=change, window_ms=rng.choice((0, 0, 30_000)))
 
     def statement(self, proposal: Proposal) -> Any:
         """Return a random statement from a device that may or may not be enrolled."""
         rng = self.rng
-        approvers = self.book.application.state.approvers
+        approvers = self.builder.application.state.approvers
         phone = rng.choice(self.phones)
         other = rng.choice([device for device in self.phones if device.approver == phone.approver])
         sequence = approvers[phone.approver].sequence if phone.approver in approvers else 0
         approval = phone.approval(
             proposal.digest, rng.choice(("approve", "approve", "reject")), rng.choice(("", "seen"))
         )
-        expires_ms = self.book.now_ms + rng.choice((30_000, 600_000, 600_000, 7_200_000))
+        expires_ms = self.builder.now_ms + rng.choice((30_000, 600_000, 600_000, 7_200_000))
         requests = phone.adds(other, sequence, expires_ms), phone.removes(other, sequence, expires_ms)
         return rng.choice((approval, approval, *requests))
 
@@ -217,29 +224,29 @@ seeds = st.integers(0, 2**32)
 @given(seeds)
 @FEW
 def test_random_commands_produce_verifiable_audit_log_and_certificates(seed: int) -> None:
-    book = CommandStream(seed).run(14)
-    state = book.application.state
-    report = verify_export(book.export(), book.genesis)
+    builder = CommandStream(seed).run(14)
+    state = builder.application.state
+    report = verify_export(builder.export(), builder.genesis)
     assert (report.size, report.head, report.epoch) == (state.size, state.head, state.epoch.number)
     assert report.open == len(state.open)
     assert set(report.faulty) == set(state.faulty)
-    assert report.executed == book.store.counts.executed
+    assert report.executed == builder.store.counts.executed
     for number in range(1, state.proposals + 1):
-        row = book.store.row(number)
+        row = builder.store.row(number)
         assert row is not None
         if row.tally is not None:
-            certificate_report = verify_certificate(book.certificate(number), book.genesis)
+            certificate_report = verify_certificate(builder.certificate(number), builder.genesis)
             assert (certificate_report.decision, certificate_report.sequence) == (row.decision, row.tally)
-    assert list(scrub(book.store))[-1:] == ([book.height] if book.height else [])
+    assert list(scrub(builder.store))[-1:] == ([builder.height] if builder.height else [])
 
 
 @given(seeds)
 @FEW
 def test_critical_action_is_never_approved_by_less_than_quorum(seed: int) -> None:
     """Any two sets of voters that could approve a critical action have a correct voter in common."""
-    book = CommandStream(seed).run(14)
-    proposals = {entry.proposal_id: entry.data.item for entry in book.entries("propose")}  # type: ignore[union-attr]
-    for entry in book.entries("tally"):
+    builder = CommandStream(seed).run(14)
+    proposals = {entry.proposal_id: entry.data.item for entry in builder.entries("propose")}  # type: ignore[union-attr]
+    for entry in builder.entries("tally"):
         proposal = proposals[entry.proposal_id]
         tally = entry.data
         assert isinstance(tally, Tally)
@@ -254,18 +261,18 @@ def test_critical_action_is_never_approved_by_less_than_quorum(seed: int) -> Non
 @given(seeds, st.integers(0, 13))
 @FEW
 def test_node_restarted_at_any_height_computes_same_blocks(seed: int, restart: int) -> None:
-    book = CommandStream(seed).run(14)
+    builder = CommandStream(seed).run(14)
     connection = sqlite3.connect(":memory:", isolation_level=None)
-    Store.format(connection, book.genesis, SafetyState())
+    Store.format(connection, builder.genesis, SafetyState())
     replica = LedgerBuilder.__new__(LedgerBuilder)
-    replica.__dict__.update(book.__dict__)
-    replica.store = Store.attach(connection, book.genesis)
+    replica.__dict__.update(builder.__dict__)
+    replica.store = Store.attach(connection, builder.genesis)
     replica.application = VotingApplication(replica.store.state)
-    for height in range(1, book.height + 1):
+    for height in range(1, builder.height + 1):
         if height == restart:
-            replica.store = Store.attach(connection, book.genesis)
+            replica.store = Store.attach(connection, builder.genesis)
             replica.application = VotingApplication(replica.store.state)
-        block, _ = book.store.block(height)
+        block, _ = builder.store.block(height)
         commands = [replica.application.admit(bytes(raw)) for raw in block.commands]
         # A speculative execution that is never committed must not affect the state.
         replica.application.execute(block.header.time_ms + 5, commands[::-1])
@@ -273,8 +280,8 @@ def test_node_restarted_at_any_height_computes_same_blocks(seed: int, restart: i
         replica.block(*(command.body for command in commands), after_ms=1)
         assert replica.store.head()[0] == block.header
     assert (replica.store.counts.agreement.facts(), replica.store.counts.executed) == (
-        book.store.counts.agreement.facts(),
-        book.store.counts.executed,
+        builder.store.counts.agreement.facts(),
+        builder.store.counts.executed,
     )
 
 
@@ -300,9 +307,9 @@ def test_state_restored_from_checkpoint_equals_state_of_running_node(
     for seed in (*range(30), 1392):  # With seed 1392, a new voter joins while its removal is open.
         stream = CommandStream(seed)
         for _ in range(25):
-            book = stream.run(1)
-            started = Store.attach(book.store._connection, book.genesis)
-            assert comparable(started.state) == comparable(book.store.state), (seed, book.height)
+            builder = stream.run(1)
+            started = Store.attach(builder.store._connection, builder.genesis)
+            assert comparable(started.state) == comparable(builder.store.state), (seed, builder.height)
 
 
 @given(seeds)
@@ -311,13 +318,13 @@ def test_state_restored_from_checkpoint_equals_state_of_running_node(
 def test_final_outcome_of_command_never_changes(seed: int) -> None:
     """A permanently rejected item stays rejected, and an accepted item stays accepted."""
     stream = CommandStream(seed)
-    book = stream.run(6)
-    admitted = [book.application.admit(encode(command)) for command in stream.sent if stream.is_admitted(command)]
-    final_outcomes_before = [(command, book.application.final_outcomes(command)) for command in admitted]
-    changes = len(book.entries("governance"))
-    approvers = book.application.state.approvers
+    builder = stream.run(6)
+    admitted = [builder.application.admit(encode(command)) for command in stream.sent if stream.is_admitted(command)]
+    final_outcomes_before = [(command, builder.application.final_outcomes(command)) for command in admitted]
+    changes = len(builder.entries("governance"))
+    approvers = builder.application.state.approvers
     stream.run(6)
-    later = [entry.data for entry in book.entries("governance")[changes:]]
+    later = [entry.data for entry in builder.entries("governance")[changes:]]
     changed: list[Any] = [decode(bytes(data.change), Approvable) for data in later if isinstance(data, ApprovedChange)]  # type: ignore[arg-type]
     removed = {change.id for change in changed if isinstance(change, Remove | Replace)}
     for command, before in final_outcomes_before:
@@ -327,7 +334,7 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
         if isinstance(command.body, Signed | SignedBallot) and command.body.signer in removed:
             continue  # Votes end when the voter leaves or changes its key.
         record = getattr(command.body, "record", None)
-        state = book.application.state
+        state = builder.application.state
         record = record.statement.record if isinstance(record, Relay) else record
         if isinstance(record, Approval) and state.approvers.get(record.approver) != approvers.get(record.approver):
             continue  # An approval ends when its device is removed.
@@ -340,7 +347,7 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
                 or not check_command(state, command)[0].has_effect
             )
             continue
-        for early, late in zip(before, book.application.final_outcomes(command), strict=True):
+        for early, late in zip(before, builder.application.final_outcomes(command), strict=True):
             if early is None:
                 continue
             assert late is not None

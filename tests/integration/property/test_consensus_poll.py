@@ -184,7 +184,10 @@ def test_settled_poll_keeps_its_decision_after_further_votes(situation: tuple[Po
 
 @given(situations(voters=6))
 def test_approval_conditions_never_turn_rejection_into_approval(situation: tuple[PollSetup, Votes]) -> None:
-    """The exception is a proposer whose vote is excluded, because its rejection is also ignored."""
+    """Adding approval conditions can only make approval harder.
+
+    The exception is a proposer whose vote is excluded, because its rejection is also ignored.
+    """
     setup, votes = situation
     if not setup.rules.approval.proposer_counts and votes.get(setup.proposer) is R:
         return

@@ -57,7 +57,7 @@ def test_proposal_with_invalid_agent_name_is_rejected() -> None:
 def test_verifier_rejects_certificate_with_invalid_agent_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "is_family", bool)
     recorder = Recorder()
-    with pytest.raises(VerificationError, match="no legal name"):
+    with pytest.raises(VerificationError, match="not a valid name"):
         verify_certificate(recorder.certificate(recorder.decide("terminate", "../etc")), recorder.genesis)
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder
-from tests.support.status_lists import files_of, write_list
+from tests.support.status_lists import build_status_list_files, write_status_list
 
 from replication._util.codec import encode
 from replication.gate.gate import Gate
@@ -92,13 +92,13 @@ class Adversary:
 
     def __init__(self, seed: int, reached: Counter[str]) -> None:
         self.rng = random.Random(seed)
-        self.book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+        self.builder = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
         self.tracked: dict[str, Tracked] = {}
         self.reached = reached
 
     @property
     def state(self) -> State:
-        return self.book.store.state
+        return self.builder.store.state
 
     def step(self) -> None:
         if self.rng.random() < 0.3:
@@ -107,14 +107,14 @@ class Adversary:
             self.make()
         commands = [command for _ in range(self.rng.choice((1, 1, 2, 3))) for command in self.next_commands()]
         before = self.state
-        self.book.block(*commands)
+        self.builder.block(*commands)
         self.check_block(before)
         self.check_order_of_approvals()
 
     def restart(self) -> None:
         running = self.state
-        self.book.store = Store.attach(self.book.store._connection, self.book.genesis)
-        self.book.application = VotingApplication(self.state)
+        self.builder.store = Store.attach(self.builder.store._connection, self.builder.genesis)
+        self.builder.application = VotingApplication(self.state)
         assert self.state.status_list.root == running.status_list.root
         assert [self.state.holds_on(name) for name in TARGETS] == [running.holds_on(name) for name in TARGETS]
         self.reached["restart"] += 1
@@ -122,16 +122,16 @@ class Adversary:
     def make(self) -> None:
         action = self.rng.choice(ACTIONS)
         target = self.rng.choice((*TARGETS, "crew/1", "crew/1"))
-        proposal = self.book.proposal(action, target, by="m1", evidence={"number": len(self.tracked)})
+        proposal = self.builder.proposal(action, target, by="m1", evidence={"number": len(self.tracked)})
         committed = frozenset(digest for digest in self.tracked if self.state.known(digest) is not None)
-        item = Tracked(proposal, self.book.height, committed)
+        item = Tracked(proposal, self.builder.height, committed)
         self.tracked[proposal.digest] = item
         if not item.is_release and self.rng.random() < 0.5:
-            self.collect_votes(item, height=self.book.height + 1)
+            self.collect_votes(item, height=self.builder.height + 1)
 
     def collect_votes(self, item: Tracked, height: int = 0) -> None:
-        item.votes = self.book.votes(item.proposal, approve="m2 m3", height=height)
-        item.voted_at = self.book.height
+        item.votes = self.builder.votes(item.proposal, approve="m2 m3", height=height)
+        item.voted_at = self.builder.height
 
     def next_commands(self) -> list[Body]:
         """Return commands that commit a proposal with its collected early votes, or that vote on an open proposal."""
@@ -139,10 +139,10 @@ class Adversary:
         if not unfinished:
             return []
         item = self.rng.choice(unfinished)
-        deciding_vote = self.book.votes(item.proposal, approve="m1")
+        deciding_vote = self.builder.votes(item.proposal, approve="m1")
         if item.proposal.digest not in self.state.open:
-            self.reached["saved early votes"] += bool(item.votes) and item.voted_at < self.book.height
-            return [self.book.batch(item.proposal), *item.votes, *deciding_vote[: self.rng.randrange(2)]]
+            self.reached["saved early votes"] += bool(item.votes) and item.voted_at < self.builder.height
+            return [self.builder.batch(item.proposal), *item.votes, *deciding_vote[: self.rng.randrange(2)]]
         has_counted = "m2" in self.state.open[item.proposal.digest].votes
         if not has_counted and (not item.votes or item.votes[0].votes[0].height):
             self.collect_votes(item)
@@ -153,13 +153,13 @@ class Adversary:
         finished = {digest: self.tracked[digest] for digest in self.state.block.results}
         for digest, item in finished.items():
             if self.state.block.results[digest].decision.value == "approved":
-                item.approved_at = self.book.height
+                item.approved_at = self.builder.height
         for target in TARGETS:
             on_target = [item for item in self.tracked.values() if item.proposal.target == target]
             self.check_target(on_target, Effect.of(before, target), Effect.of(self.state, target))
 
     def check_target(self, items: list[Tracked], before: Effect, after: Effect) -> None:
-        height = self.book.height
+        height = self.builder.height
         releases = [item for item in items if item.is_release and item.approved_at]
         new_releases = [item for item in releases if item.approved_at == height]
         if not new_releases:
@@ -204,8 +204,8 @@ class Adversary:
         """Return the state after blocks that approve the given proposals, without committing the blocks."""
         state = self.state
         for items in blocks:
-            ballots = [ballot for item in items for ballot in self.book.votes(item.proposal, approve="m1 m2 m3")]
-            commands = [self.book.application.admit(encode(ballot)) for ballot in ballots]
+            ballots = [ballot for item in items for ballot in self.builder.votes(item.proposal, approve="m1 m2 m3")]
+            commands = [self.builder.application.admit(encode(ballot)) for ballot in ballots]
             state = execute(state, state.time_ms + 1, commands).state
         return state
 
@@ -220,7 +220,7 @@ def test_holds_under_any_order_of_events_keep_their_guarantees(
         adversary = Adversary(1_000 * checkpoint_blocks + seed, reached)
         for _ in range(BLOCKS):
             adversary.step()
-        verify_export(adversary.book.export(), adversary.book.genesis)
+        verify_export(adversary.builder.export(), adversary.builder.genesis)
     assert len(reached) == 6
     assert min(reached.values()) >= 20, reached
 
@@ -234,8 +234,8 @@ def test_agent_status_is_strictest_of_own_ancestor_and_wildcard_holds(tmp_path: 
             if block % 5:
                 continue
             directory = tmp_path / f"{seed}-{block}"
-            write_list(files_of(adversary.book), directory)
-            gate = Gate(adversary.book.genesis, directory)
+            write_status_list(build_status_list_files(adversary.builder), directory)
+            gate = Gate(adversary.builder.genesis, directory)
             for agent, targets in AGENTS.items():
                 effects = [Effect.of(adversary.state, target) for target in targets]
                 level = max(effect.level for effect in effects)

@@ -9,14 +9,16 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import LedgerBuilder, certify, rich_book
+from tests.support.ledger_builder import LedgerBuilder, certify, sample_ledger
 from tests.support.values import changed_at, leaves, other_values
 
 from replication._util.codec import MalformedError, decode, encode
 from replication.crypto.merkle import merkle_root
+from replication.errors import VerificationError
 from replication.schema.epochs import Add, Remove
 from replication.schema.records import Commit, Tally
-from replication.verify import DecisionCertificate, EpochChain, VerificationError, verify_certificate, verify_export
+from replication.verify import EpochChain, verify_certificate, verify_export
+from replication.verify.certificate import DecisionCertificate
 
 BESIDE = ("entry", "proposed_ms")
 """Where and when something was put on record: only the record itself can prove that."""
@@ -27,19 +29,19 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 @cache
-def book() -> LedgerBuilder:
-    return rich_book()
+def builder() -> LedgerBuilder:
+    return sample_ledger()
 
 
 @cache
 def certificates() -> list[DecisionCertificate]:
-    numbers = range(1, book().store.state.proposals + 1)
-    return [decode(book().certificate(number).strip(), DecisionCertificate) for number in numbers]
+    numbers = range(1, builder().store.state.proposals + 1)
+    return [decode(builder().certificate(number).strip(), DecisionCertificate) for number in numbers]
 
 
 def passes(found: DecisionCertificate, known: EpochChain | None = None) -> bool:
     try:
-        verify_certificate(encode(found), book().genesis, known)
+        verify_certificate(encode(found), builder().genesis, known)
     except VerificationError:
         return False
     return True
@@ -48,13 +50,13 @@ def passes(found: DecisionCertificate, known: EpochChain | None = None) -> bool:
 def is_same(found: DecisionCertificate, original: DecisionCertificate) -> bool:
     """The disclosure is the one part that may be left out, and then the report has to say so."""
     if found != original and found == replace(original, disclosure=None):
-        return verify_certificate(encode(found), book().genesis).evidence is None
+        return verify_certificate(encode(found), builder().genesis).evidence is None
     return found == original
 
 
-def test_every_decision_proves_itself() -> None:
+def test_verify_certificate_with_genuine_certificate_reports_its_decision() -> None:
     for certificate in certificates():
-        report = verify_certificate(encode(certificate), book().genesis)
+        report = verify_certificate(encode(certificate), builder().genesis)
         tally = certificate.tally.data
         assert isinstance(tally, Tally)
         assert (report.decision, report.cause) == (tally.decision, tally.cause)
@@ -63,7 +65,7 @@ def test_every_decision_proves_itself() -> None:
         assert report.authorizes == (tally.decision == "approved")
 
 
-def test_every_value_counts() -> None:
+def test_verify_certificate_with_any_value_changed_fails() -> None:
     """Without the keys of a quorum, no value can be another: neither a made-up one nor that of another decision."""
     tried: Counter[Any] = Counter()
     for certificate in certificates():
@@ -83,7 +85,7 @@ def test_every_value_counts() -> None:
     assert len(tried) > 100
 
 
-def test_no_part_fits_another_decision() -> None:
+def test_verify_certificate_with_field_from_another_decision_fails() -> None:
     for one in certificates():
         for other in certificates():
             for name in DecisionCertificate.__struct_fields__:
@@ -91,7 +93,7 @@ def test_no_part_fits_another_decision() -> None:
                 assert is_same(forged, one) or name == "epochs" or not passes(forged), name
 
 
-def test_a_tally_that_a_quorum_signed_still_has_to_follow_from_the_votes() -> None:
+def test_verify_certificate_with_quorum_signed_tally_contradicting_votes_fails() -> None:
     """The voters themselves cannot make a decision out of votes that do not decide it."""
     for certificate in certificates():
         tally = certificate.tally.data
@@ -109,25 +111,25 @@ def test_a_tally_that_a_quorum_signed_still_has_to_follow_from_the_votes() -> No
                     continue
                 entry = replace(certificate.tally, data=lie)
                 root = merkle_root([bytes.fromhex(entry.hash)]).hex()
-                signed = certify(replace(header, entries=root), book().epochs[header.epoch], book().keys)
+                signed = certify(replace(header, entries=root), builder().epochs[header.epoch], builder().keys)
                 forged = replace(certificate, tally=entry, index=0, size=1, path=(), commit=signed)
                 assert not passes(forged), (path, value, new)
 
 
-def test_fewer_than_a_quorum_prove_nothing() -> None:
+def test_verify_certificate_with_fewer_signers_than_quorum_fails() -> None:
     certificate = certificates()[0]
     header = certificate.commit.record.header
-    epoch = book().epochs[header.epoch]
+    epoch = builder().epochs[header.epoch]
     for signers in (epoch.ids[: epoch.quorum - 1], ("x1", "x2", "x3", "m1"), epoch.ids[:1]):
-        keys = {**book().keys}
+        keys = {**builder().keys}
         assert not passes(replace(certificate, commit=certify(header, epoch, keys, signers)))
-    assert passes(replace(certificate, commit=certify(header, epoch, book().keys, epoch.ids)))
+    assert passes(replace(certificate, commit=certify(header, epoch, builder().keys, epoch.ids)))
 
 
 # -------------------------------------------------------------------------------------------------- voters that change
 
 
-def test_replaced_keys_decide_nothing_for_those_who_know_better() -> None:
+def test_verify_certificate_signed_by_retired_keys_fails_if_later_epoch_is_known() -> None:
     """The voters of epoch 0 are replaced one by one. Later somebody holds all their old keys."""
     old = LedgerBuilder()
     first = old.decide()
@@ -156,7 +158,7 @@ def test_replaced_keys_decide_nothing_for_those_who_know_better() -> None:
     assert verify_certificate(old.certificate(1), genesis, known).digest == first.digest
 
 
-def test_an_epoch_ends_in_one_way() -> None:
+def test_verifier_with_conflicting_epoch_histories_rejects_the_second() -> None:
     one = LedgerBuilder()
     other = LedgerBuilder()
     for book_, gone in ((one, "m1"), (other, "m2")):
@@ -170,18 +172,18 @@ def test_an_epoch_ends_in_one_way() -> None:
         verify_export(other.export(), one.genesis, known)
 
 
-def test_known_epochs_are_kept_as_a_file() -> None:
-    known = EpochChain(book().genesis)
-    assert not known.learn(EpochChain(book().genesis))
-    verify_certificate(book().certificate(book().store.state.proposals), book().genesis, known)
-    again = EpochChain.read(known.text, book().genesis)
-    assert again.latest == known.latest == book().epochs[known.latest.number]
+def test_epoch_chain_saved_to_file_is_restored_and_detects_corruption() -> None:
+    known = EpochChain(builder().genesis)
+    assert not known.learn(EpochChain(builder().genesis))
+    verify_certificate(builder().certificate(builder().store.state.proposals), builder().genesis, known)
+    again = EpochChain.read(known.text, builder().genesis)
+    assert again.latest == known.latest == builder().epochs[known.latest.number]
     damaged = known.text.replace(b'"height":', b'"height":1', 1)
     with pytest.raises(VerificationError):
-        EpochChain.read(damaged, book().genesis)
+        EpochChain.read(damaged, builder().genesis)
 
 
-def test_who_comes_back_again_and_again_makes_no_certificate_longer() -> None:
+def test_decision_certificate_after_repeated_rejoins_does_not_grow() -> None:
     """Each time ends an epoch. A single voter could do so every minute."""
     made = LedgerBuilder()
     made.decide()
@@ -197,7 +199,7 @@ def test_who_comes_back_again_and_again_makes_no_certificate_longer() -> None:
     assert verify_export(made.export(), made.genesis).epoch == 20
 
 
-def test_a_change_cannot_be_left_out() -> None:
+def test_verify_certificate_with_missing_epoch_proof_fails() -> None:
     for certificate in certificates():
         for gone in range(len(certificate.epochs)):
             links = certificate.epochs[:gone] + certificate.epochs[gone + 1 :]

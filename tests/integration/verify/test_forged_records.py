@@ -12,13 +12,14 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.ledger_builder import Forgery, LedgerBuilder, rich_book
+from tests.support.ledger_builder import Forgery, LedgerBuilder, sample_ledger
 from tests.support.values import changed_at, leaves, other_values
 
 from replication._util.codec import MalformedError, decode, encode
+from replication.errors import VerificationError
 from replication.ledger import admission
-from replication.schema.records import Cast, Entry, Equivocation, Header, Tally
-from replication.verify import VerificationError, verify_export
+from replication.schema.records import CommittedBallot, Entry, Equivocation, Header, Tally
+from replication.verify import verify_export
 
 LINKS = ("sequence", "prev_hash", "timestamp")
 """What a forger has to make anew anyway."""
@@ -32,32 +33,32 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 @cache
-def book() -> LedgerBuilder:
-    return rich_book()
+def builder() -> LedgerBuilder:
+    return sample_ledger()
 
 
 @cache
 def blocks() -> list[tuple[Header, list[Entry]]]:
-    return Forgery.of(book()).blocks
+    return Forgery.of(builder()).blocks
 
 
 def new_forgery() -> Forgery:
     """Nothing is forged in it yet."""
-    return Forgery(book(), [(header, [*entries]) for header, entries in blocks()])
+    return Forgery(builder(), [(header, [*entries]) for header, entries in blocks()])
 
 
 def refuses(forgery: Forgery) -> str:
     """The reason why a forged record is refused."""
     with pytest.raises(VerificationError) as caught:
-        verify_export(forgery.lines(), forgery.book.genesis)
+        verify_export(forgery.lines(), forgery.builder.genesis)
     return str(caught.value)
 
 
-def test_what_nobody_forged_passes() -> None:
+def test_verify_export_with_genuine_audit_log_succeeds() -> None:
     forgery = new_forgery()
-    assert forgery.lines() == book().export()
-    report = verify_export(forgery.lines(), book().genesis)
-    causes = {entry.data.cause for entry in book().entries() if isinstance(entry.data, Tally)}
+    assert forgery.lines() == builder().export()
+    report = verify_export(forgery.lines(), builder().genesis)
+    causes = {entry.data.cause for entry in builder().entries() if isinstance(entry.data, Tally)}
     assert causes == {"settled", "window", "closed", "expired", "released"}
     # Four changes of the epoch; and two quarantines, a restrict and a release, which the list carries out.
     assert (report.executed, report.faulty, report.open) == (8, ("m5",), 0)
@@ -74,16 +75,16 @@ def _changed(entry: Entry, path: tuple[Any, ...], new: Any) -> Entry | None:
         return None
 
 
-def test_every_value_of_every_kind_of_entry_is_bound() -> None:
+def test_verify_export_with_any_entry_value_forged_fails() -> None:
     seen: dict[Any, set[Any]] = defaultdict(set)
-    for entry in book().entries():
+    for entry in builder().entries():
         for path, value in leaves(json.loads(entry.line)):
             if path and not isinstance(value, dict | list):
                 seen[path[-1]].add(value)
     tried: Counter[tuple[Any, ...]] = Counter()
     forged = Counter[str]()
     passed = []
-    for entry in book().entries()[1:]:
+    for entry in builder().entries()[1:]:
         for path, value in leaves(json.loads(entry.line)):
             place = (entry.event_type, type(entry.data).__name__, *(key for key in path if not isinstance(key, int)))
             if not path or path[0] in LINKS or tried[place] >= EXAMPLES:
@@ -94,11 +95,11 @@ def test_every_value_of_every_kind_of_entry_is_bound() -> None:
                 if changed is None or changed == entry:
                     continue
                 forgery = new_forgery()
-                height, at = forgery.place(entry.sequence)
+                height, at = forgery.locate(entry.sequence)
                 forgery.blocks[height][1][at] = changed
                 forged[entry.event_type] += 1
                 try:
-                    verify_export(forgery.lines(), book().genesis)
+                    verify_export(forgery.lines(), builder().genesis)
                     passed.append((entry.sequence, entry.event_type, path, value, new))
                 except VerificationError:
                     pass
@@ -111,17 +112,17 @@ def test_every_value_of_every_kind_of_entry_is_bound() -> None:
 
 
 def _every_entry(change: Callable[[list[Entry], int], object]) -> Iterator[Forgery]:
-    for entry in book().entries()[1:]:
+    for entry in builder().entries()[1:]:
         forgery = new_forgery()
-        height, at = forgery.place(entry.sequence)
+        height, at = forgery.locate(entry.sequence)
         change(forgery.blocks[height][1], at)
         yield forgery
 
 
-def test_no_entry_can_be_left_out() -> None:
+def test_verify_export_with_entry_removed_fails() -> None:
     """But a liar's own ballots and a receipt at the end, which nothing later rests on."""
     for sequence, forgery in enumerate(_every_entry(lambda entries, at: entries.pop(at)), start=1):
-        entry = book().entries()[sequence]
+        entry = builder().entries()[sequence]
         if entry.event_type == "execute" or _is_blamed_for_late_vote(entry):
             continue
         assert refuses(forgery), entry
@@ -131,12 +132,12 @@ def _is_blamed_for_late_vote(entry: Entry) -> bool:
     return isinstance(entry.data, Equivocation)
 
 
-def test_no_entry_can_stand_twice() -> None:
+def test_verify_export_with_entry_duplicated_fails() -> None:
     for forgery in _every_entry(lambda entries, at: entries.insert(at, entries[at])):
         refuses(forgery)
 
 
-def test_no_two_entries_of_different_kinds_can_change_places() -> None:
+def test_verify_export_with_dependent_entries_swapped_fails() -> None:
     def swap(entries: list[Entry], at: int) -> None:
         if at + 1 < len(entries):
             entries[at], entries[at + 1] = entries[at + 1], entries[at]
@@ -144,9 +145,9 @@ def test_no_two_entries_of_different_kinds_can_change_places() -> None:
     kept = 0
     for sequence, forgery in enumerate(_every_entry(swap), start=1):
         one, other = (
-            book().entries()[sequence : sequence + 2] if sequence + 1 < book().store.state.size else (None, None)
+            builder().entries()[sequence : sequence + 2] if sequence + 1 < builder().store.state.size else (None, None)
         )
-        if one is None or other is None or forgery.place(one.sequence)[0] != forgery.place(other.sequence)[0]:
+        if one is None or other is None or forgery.locate(one.sequence)[0] != forgery.locate(other.sequence)[0]:
             continue
         if one.event_type == other.event_type == "vote" or {one.event_type, other.event_type} <= {
             "propose",
@@ -159,14 +160,14 @@ def test_no_two_entries_of_different_kinds_can_change_places() -> None:
     assert kept
 
 
-def test_no_block_can_be_left_out_or_exchanged() -> None:
-    for height in range(1, book().height):
+def test_verify_export_with_block_removed_fails() -> None:
+    for height in range(1, builder().height):
         forgery = new_forgery()
-        if any(isinstance(entry.data, Cast | Tally) for entry in forgery.blocks.pop(height)[1]):
+        if any(isinstance(entry.data, CommittedBallot | Tally) for entry in forgery.blocks.pop(height)[1]):
             refuses(forgery)
 
 
-def test_the_order_of_time_is_the_order_of_blocks() -> None:
+def test_verify_export_with_repeated_block_time_fails() -> None:
     forgery = new_forgery()
     header, entries = forgery.blocks[3]
     forgery.blocks[3] = (replace(header, time_ms=forgery.blocks[2][0].time_ms), entries)
@@ -176,25 +177,25 @@ def test_the_order_of_time_is_the_order_of_blocks() -> None:
 # ----------------------------------------------------------------------------------------------------- without the keys
 
 
-def test_each_bit_of_an_export_counts() -> None:
-    lines = book().export()
+def test_verify_export_with_flipped_bit_fails() -> None:
+    lines = builder().export()
     for number, line in enumerate(lines):
         for at in range(0, len(line) - 1, max(7, len(line) // 12)):
             forged = [*lines]
             forged[number] = line[:at] + bytes([line[at] ^ 1]) + line[at + 1 :]
             with pytest.raises(VerificationError):
-                verify_export(forged, book().genesis)
+                verify_export(forged, builder().genesis)
 
 
-def test_no_line_can_be_left_out_or_added() -> None:
-    lines = book().export()
+def test_verify_export_with_line_removed_or_duplicated_fails() -> None:
+    lines = builder().export()
     for number in range(len(lines)):
         for forged in (lines[:number] + lines[number + 1 :], lines[: number + 1] + lines[number:]):
             with pytest.raises(VerificationError):
-                verify_export(forged, book().genesis)
+                verify_export(forged, builder().genesis)
 
 
-def test_nobody_can_be_quarantined_without_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_export_with_approved_quarantine_of_empty_target_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     """Though all voters have agreed to it."""
     monkeypatch.setattr(admission, "STATUS_ACTIONS", frozenset())
     made = LedgerBuilder()

@@ -15,20 +15,27 @@ from typing import Any, NoReturn
 
 import pytest
 from msgspec.structs import replace
-from tests.integration.property.test_audit_log import Stream
-from tests.support.approvers import Phone, approvers_book
+from tests.integration.property.test_audit_log import CommandStream
+from tests.support.approvers import Phone, sample_approver_ledger
 from tests.support.bad_names import BAD_FAMILIES
-from tests.support.ledger_builder import LedgerBuilder, real_key, rich_book
-from tests.support.status_lists import files_of, fresh_of, names_beside, pin_of, quorum_of
+from tests.support.ledger_builder import LedgerBuilder, real_key, sample_ledger
+from tests.support.status_lists import (
+    attest_head,
+    build_status_list_files,
+    latest_pin,
+    names_in_same_bucket,
+    sign_attestation,
+)
 from tests.support.values import changed_at, leaves, other_values
 
 from replication._util.codec import encode
 from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.errors import VerificationError
 from replication.gate import cache
 from replication.gate.gate import Gate
 from replication.schema.epochs import Remove
-from replication.schema.voting_rules import Rules
-from replication.verify import VerificationError, verify_certificate
+from replication.schema.voting_rules import ClusterRules
+from replication.verify import verify_certificate
 from replication.verify.status_list import HEAD_FILE, read_head
 
 PAGE = Path(__file__).parents[3] / "deploy" / "verify.html"
@@ -41,7 +48,7 @@ const fs = require("fs"), vm = require("vm");
   const { genesis, certificates } = JSON.parse(fs.readFileSync(0, "utf8")), said = [];
   const gate = async ({ files, agent, pin, now }) => {
     const found = await verifyList((name) => files[name], genesis, agent, pin, now);
-    return found.isOpen ? "open" : found.isCurrent ? "closed" : "";
+    return found.isAllowed ? "open" : found.isCurrent ? "closed" : "";
   };
   let why = "";
   for (const certificate of certificates) {
@@ -55,7 +62,7 @@ const fs = require("fs"), vm = require("vm");
 
 @pytest.fixture(autouse=True)
 def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.schema.genesis.check_authority", lambda _pem: None)
+    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
 
 
 @pytest.fixture
@@ -66,8 +73,8 @@ def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
     script = re.findall(r"<script>(.*)</script>", PAGE.read_text(encoding="utf-8"), re.DOTALL)[0]
     (tmp_path / "page.js").write_text(script)
 
-    def ask(book: LedgerBuilder, certificates: list[Any]) -> tuple[list[str], str]:
-        asked = json.dumps({"genesis": book.genesis.raw.decode(), "certificates": certificates})
+    def ask(builder: LedgerBuilder, certificates: list[Any]) -> tuple[list[str], str]:
+        asked = json.dumps({"genesis": builder.genesis.raw.decode(), "certificates": certificates})
         command = ["node", "-e", PROGRAM, str(tmp_path / "page.js")]
         answer = subprocess.run(command, input=asked, capture_output=True, text=True, check=False)
         assert answer.returncode == 0, answer.stderr
@@ -77,18 +84,18 @@ def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
     return ask
 
 
-def judge(book: LedgerBuilder, text: str) -> str:
+def judge(builder: LedgerBuilder, text: str) -> str:
     """What the product says: the decision, or nothing for what proves none."""
     try:
-        return verify_certificate(text, book.genesis).decision
+        return verify_certificate(text, builder.genesis).decision
     except VerificationError:
         return ""
 
 
-def certificates(book: LedgerBuilder) -> list[str]:
+def certificates(builder: LedgerBuilder) -> list[str]:
     """Of all that was decided."""
-    rows = book.store.rows(0, 999)
-    return [book.certificate(row.number).decode() for row in rows if row.tally is not None]
+    rows = builder.store.rows(0, 999)
+    return [builder.certificate(row.number).decode() for row in rows if row.tally is not None]
 
 
 def forged(rng: random.Random, text: str) -> str:
@@ -98,98 +105,102 @@ def forged(rng: random.Random, text: str) -> str:
     return encode(changed_at(document, path, rng.choice(other_values(value, {"approved", "m2"})))).decode()
 
 
-def test_it_agrees_on_good_and_forged_certificates(page: Page) -> None:
+def test_verify_page_with_genuine_and_forged_certificates_matches_python_verifier(page: Page) -> None:
     rng = random.Random(7)
-    book = rich_book(real_key)
-    good = certificates(book)
+    builder = sample_ledger(real_key)
+    good = certificates(builder)
     texts = [*good, *(forged(rng, rng.choice(good)) for _ in range(CASES)), '{"payloadType":"x"}']
-    said, why = page(book, texts)
+    said, why = page(builder, texts)
     assert "DSSE" in why
-    assert said[: len(good)] == [judge(book, text) for text in good]
+    assert said[: len(good)] == [judge(builder, text) for text in good]
     assert all(said[: len(good)])
-    differences = [(text, mine) for text, mine in zip(texts, said, strict=True) if mine != judge(book, text)]
+    differences = [(text, mine) for text, mine in zip(texts, said, strict=True) if mine != judge(builder, text)]
     assert not differences, differences[0]
     print(f"{len(good)} good, {said.count('')} refused by both")
 
 
-def test_it_counts_as_the_voters_do(page: Page) -> None:
+def test_verify_page_with_random_votes_and_rules_matches_python_verifier(page: Page) -> None:
     """Whatever voters say, under whatever rules."""
     for seed in range(15):
-        book = Stream(seed, real_key).run(14)
-        texts = certificates(book)
-        assert page(book, texts)[0] == [judge(book, text) for text in texts], seed
+        builder = CommandStream(seed, real_key).run(14)
+        texts = certificates(builder)
+        assert page(builder, texts)[0] == [judge(builder, text) for text in texts], seed
 
 
-def test_page_with_superseded_and_released_proposals_agrees_with_the_verifier(page: Page) -> None:
-    book = LedgerBuilder(5, key=real_key)
-    book.block(book.batch(book.proposal("governance", "", by="m2", evidence=Remove("m5"))))
-    book.change(Remove("m5"))
-    book.block(book.batch(*(book.proposal(action) for action in ("quarantine", "terminate", "restrict"))))
-    book.decide("release", "agent-7")
-    texts = certificates(book)
+def test_verify_page_with_superseded_and_released_proposals_matches_python_verifier(page: Page) -> None:
+    builder = LedgerBuilder(5, key=real_key)
+    builder.block(builder.batch(builder.proposal("governance", "", by="m2", evidence=Remove("m5"))))
+    builder.change(Remove("m5"))
+    builder.block(builder.batch(*(builder.proposal(action) for action in ("quarantine", "terminate", "restrict"))))
+    builder.decide("release", "agent-7")
+    texts = certificates(builder)
     decisions = ["no_quorum", "approved", *["no_quorum"] * 3, "approved"]
-    assert page(book, texts)[0] == [judge(book, text) for text in texts] == decisions
+    assert page(builder, texts)[0] == [judge(builder, text) for text in texts] == decisions
 
 
 @pytest.mark.parametrize("rule_window_ms", [0, 3_600_000])
-def test_page_with_an_approval_after_a_short_window_refuses_it(
+def test_verify_page_with_approval_after_shortened_window_rejects_certificate(
     page: Page, rule_window_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.validate.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
-    book = LedgerBuilder(rules=Rules(default_window_ms=rule_window_ms), key=real_key)
-    proposal = book.proposal(window_ms=200)
-    book.block(book.batch(proposal), *book.votes(proposal, approve="m1 m2", reject="m3"))
-    book.block(after_ms=201)
-    [text] = certificates(book)
+    builder = LedgerBuilder(rules=ClusterRules(default_window_ms=rule_window_ms), key=real_key)
+    proposal = builder.proposal(window_ms=200)
+    builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m1 m2", reject="m3"))
+    builder.block(after_ms=201)
+    [text] = certificates(builder)
     assert '"decision":"approved"' in text
-    assert page(book, [text])[0] == [judge(book, text)] == [""]
+    assert page(builder, [text])[0] == [judge(builder, text)] == [""]
 
 
-def test_page_with_a_release_of_future_holds_refuses_it(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.ledger.validate._rule_seen", lambda *_: None)
-    book = LedgerBuilder(key=real_key)
-    book.decide("release", seen=1)
-    [text] = certificates(book)
-    assert page(book, [text])[0] == [judge(book, text)] == [""]
+def test_verify_page_with_release_of_future_holds_rejects_certificate(
+    page: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.ledger.validate._check_seen", lambda *_: None)
+    builder = LedgerBuilder(key=real_key)
+    builder.decide("release", seen=1)
+    [text] = certificates(builder)
+    assert page(builder, [text])[0] == [judge(builder, text)] == [""]
 
 
-def test_voters_may_be_called_as_what_objects_have(page: Page) -> None:
+def test_verify_page_with_voters_named_like_javascript_properties_counts_correctly(page: Page) -> None:
     names = ["constructor", "__proto__", "toString", "valueOf"]
     approval = ApprovalRules(
         groups={"constructor": frozenset(names[:2])},
         actions={"constructor": ActionRules(requires={"constructor": 2}), "escalate": ActionRules()},
     )
-    book = LedgerBuilder(
-        4, keys={name: real_key(name) for name in names}, rules=Rules(default_window_ms=0, approval=approval)
+    builder = LedgerBuilder(
+        4, keys={name: real_key(name) for name in names}, rules=ClusterRules(default_window_ms=0, approval=approval)
     )
     for action in ("terminate", "constructor", "escalate"):
         for reject in names:
-            proposal = book.proposal(action, by=reject)
+            proposal = builder.proposal(action, by=reject)
             approve = " ".join(name for name in names if name != reject)
-            book.block(book.batch(proposal), *book.votes(proposal, approve=approve, reject=reject))
-    said, _ = page(book, certificates(book))
+            builder.block(builder.batch(proposal), *builder.votes(proposal, approve=approve, reject=reject))
+    said, _ = page(builder, certificates(builder))
     assert said == ["approved"] * 4 + ["rejected"] * 2 + ["approved"] * 6
 
 
-def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_page_with_genuine_and_forged_status_lists_matches_gate(
+    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = random.Random(7)
-    book = LedgerBuilder(5, key=real_key)
-    signed_ms = book.now_ms + 3_600_000  # so that only FRESH makes a list young
+    builder = LedgerBuilder(5, key=real_key)
+    signed_ms = builder.now_ms + 3_600_000  # so that only FRESH makes a list young
     monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms)
-    empty = files_of(book)
-    book.decide("quarantine", "crew/a")
-    book.decide("restrict", "crew")
-    book.decide("escalate", "other")
+    empty = build_status_list_files(builder)
+    builder.decide("quarantine", "crew/a")
+    builder.decide("restrict", "crew")
+    builder.decide("escalate", "other")
     monkeypatch.setattr(
         "replication.schema.status_list.MAX_BUCKET_ITEMS", 1
     )  # so that the bucket of crew/a is split twice
-    for name in names_beside("crew/a", 40):
-        book.decide("quarantine", name)
-    before = files_of(book)
-    book.change(Remove("m5"))
-    good = files_of(book)
-    pin = pin_of(book)
-    fresh = fresh_of(book, book.store.head()[0]).record
+    for name in names_in_same_bucket("crew/a", 40):
+        builder.decide("quarantine", name)
+    before = build_status_list_files(builder)
+    builder.change(Remove("m5"))
+    good = build_status_list_files(builder)
+    pin = latest_pin(builder)
+    fresh = attest_head(builder, builder.store.head()[0]).record
     cases: list[tuple[dict[str, Any], str]] = []
 
     def add(files: dict[str, bytes], agent: str = "crew/a/2", after_ms: int = 0) -> str:
@@ -197,13 +208,13 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
         for name, raw in files.items():
             (directory / name).write_bytes(raw)
         monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms + after_ms)
-        answer = Gate(book.genesis, directory).check(agent)
+        answer = Gate(builder.genesis, directory).check(agent)
         asked = {
             "files": {name: raw.decode() for name, raw in files.items()},
             "agent": agent,
             "now": signed_ms + after_ms,
         }
-        cases.append((asked, "open" if answer.is_open else "closed" if answer.holds else ""))
+        cases.append((asked, "open" if answer.allowed else "closed" if answer.holds else ""))
         return cases[-1][1]
 
     def with_head(files: dict[str, bytes], **changes: Any) -> dict[str, bytes]:
@@ -214,29 +225,37 @@ def test_it_agrees_with_the_gate_on_lists(page: Page, tmp_path: Path, monkeypatc
     ]
     assert [add(good, "other", ms) for ms in (-10_001, -10_000, 60_000, 60_001)] == ["", "open", "open", ""]
     assert not any(add(good, name) for name in ("*", *BAD_FAMILIES))
-    wrong = (replace(fresh, block="0" * 64), replace(fresh, voters=book.genesis.epoch.digest), replace(fresh, epoch=0))
-    for certificate in (None, quorum_of(book, fresh, ["m1", "m2"]), *(quorum_of(book, one) for one in wrong)):
-        assert not add(with_head(good, fresh=certificate))
+    wrong = (
+        replace(fresh, block="0" * 64),
+        replace(fresh, voters=builder.genesis.epoch.digest),
+        replace(fresh, epoch=0),
+    )
+    for certificate in (
+        None,
+        sign_attestation(builder, fresh, ["m1", "m2"]),
+        *(sign_attestation(builder, one) for one in wrong),
+    ):
+        assert not add(with_head(good, attestation=certificate))
     assert not add(with_head(good, commit=None))
-    assert not add(with_head(before, fresh=None, epochs=read_head(good[HEAD_FILE]).epochs), after_ms=-3_600_000)
+    assert not add(with_head(before, attestation=None, epochs=read_head(good[HEAD_FILE]).epochs), after_ms=-3_600_000)
     for name in rng.choices([name for name, raw in good.items() if raw != b"[]"] + [HEAD_FILE] * 5, k=100):
         add(good | {name: forged(rng, good[name].decode()).encode()})
     cases += [(cases[0][0] | {"pin": pin}, "closed"), (cases[1][0] | {"pin": pin}, "")]
-    assert page(book, [asked for asked, _ in cases])[0] == [expected for _, expected in cases]
+    assert page(builder, [asked for asked, _ in cases])[0] == [expected for _, expected in cases]
 
 
-def test_the_page_needs_no_network() -> None:
+def test_verify_page_loads_no_network_resources() -> None:
     page = PAGE.read_text(encoding="utf-8")
     assert "default-src 'none'" in page
     assert not re.search(r"https?:|\bsrc=|@import|fetch\(|import\(", page)
 
 
-def test_both_judges_want_the_signature_of_each_approver_who_was_counted(page: Page) -> None:
-    book = approvers_book()
-    text = book.certificate(4).decode()
+def test_both_verifiers_with_missing_or_wrong_approver_signature_reject_certificate(page: Page) -> None:
+    builder = sample_approver_ledger()
+    text = builder.certificate(4).decode()
     whole = json.loads(text)
     anna, bob = whole["approvals"]
-    cluster = book.genesis.cluster
+    cluster = builder.genesis.cluster
     digest = bob["record"]["proposal"]
     others = (
         Phone(cluster, "bob", label="stolen").approval(digest),
@@ -248,4 +267,4 @@ def test_both_judges_want_the_signature_of_each_approver_who_was_counted(page: P
     )
     forged = [encode(whole | {"approvals": found}).decode() for found in ([anna], *([anna, one] for one in others))]
     texts = [text, *forged]
-    assert page(book, texts)[0] == [judge(book, one) for one in texts] == ["approved"] + [""] * len(forged)
+    assert page(builder, texts)[0] == [judge(builder, one) for one in texts] == ["approved"] + [""] * len(forged)

@@ -66,7 +66,7 @@ class ExecutorSetup:
             key,
             self.journal,
             act or self.act,
-            StatusListSync(self.nodes.book.genesis),
+            StatusListSync(self.nodes.builder.genesis),
             actions=actions,
             retry=retry,
         )
@@ -136,7 +136,7 @@ def test_executor_runs_approved_actions_and_reports_receipts(setup: ExecutorSetu
 
 def test_executor_with_slow_clock_sends_valid_receipt(setup: ExecutorSetup) -> None:
     """The cluster permanently rejects a receipt that is dated before the decision."""
-    setup.nodes.book.block(after_ms=time.time_ns() // 1_000_000 + 4900 - setup.nodes.book.now_ms)
+    setup.nodes.builder.block(after_ms=time.time_ns() // 1_000_000 + 4900 - setup.nodes.builder.now_ms)
     proposal = setup.nodes.decide("terminate agent-7")
     setup.run_rounds(2)
     assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "executed")
@@ -163,9 +163,9 @@ def test_executor_with_one_forged_certificate_runs_action_without_delay(
 
 
 def test_executor_without_evidence_does_not_run_action(setup: ExecutorSetup) -> None:
-    whole = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
+    certificate = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
     for voter in VOTERS:
-        setup.nodes.lies[voter, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", whole)
+        setup.nodes.lies[voter, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", certificate)
     setup.run_rounds()
     assert setup.executed == []
     setup.nodes.lies = {(BYZANTINE, "certificate"): setup.nodes.lies[BYZANTINE, "certificate"]}
@@ -237,7 +237,7 @@ def test_executor_with_expired_status_list_runs_no_actions(
     setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     setup.nodes.decide("terminate agent-7")
-    monkeypatch.setattr(record_nodes, "fresh_of", lambda *_: None)
+    monkeypatch.setattr(record_nodes, "attest_head", lambda *_: None)
     assert [due.action for due in setup.run_rounds().status_sync.due()] == ["terminate"]
     assert setup.executed == []
 
@@ -371,7 +371,7 @@ class BlockingHandler:
 
 
 def test_executor_slow_action_delays_only_its_own_target(setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next action on the target starts as soon as the slow action ends, without waiting for the next poll."""
+    """The next action on a target starts as soon as the previous action ends, without waiting for a poll."""
     monkeypatch.setattr(module, "POLL_SECONDS", 600)
     blocking = BlockingHandler()
     nodes = setup.nodes
@@ -479,7 +479,7 @@ def test_executor_keeps_running_when_voter_is_removed(setup: ExecutorSetup, capl
 def test_executor_polls_newly_added_voter(setup: ExecutorSetup) -> None:
     async def run() -> None:
         async with running_executor(setup.executor()):
-            await wait_until(lambda: set(VOTERS) <= {who for who, _ in setup.nodes.asked})
+            await wait_until(lambda: set(VOTERS) <= {voter for voter, _ in setup.nodes.asked})
             setup.nodes.add("m5")
             await wait_until(lambda: setup.nodes.questions("list", "m5"))
 

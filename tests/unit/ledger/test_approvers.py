@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from tests.support.approvers import Phone, approvers_book, enrolled
+from tests.support.approvers import Phone, enrolled, sample_approver_ledger
 from tests.support.ledger_builder import Forgery, LedgerBuilder, real_key
 
 from acp_harness.simulation.approvers import needing
@@ -35,7 +35,7 @@ def _skip_ca_check(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def book() -> Iterator[LedgerBuilder]:
+def builder() -> Iterator[LedgerBuilder]:
     """Provide a ledger in which terminate needs two of anna, bob and carl, and verify the ledger after the test."""
     builder = LedgerBuilder(rules=ClusterRules(approval=needing(2)), key=real_key)
     yield builder
@@ -43,151 +43,157 @@ def book() -> Iterator[LedgerBuilder]:
     list(scrub(builder.store))
 
 
-def reason(book: LedgerBuilder, command: Any) -> str:
-    [[outcome]] = book.block(command).outcomes.values()
+def reason(builder: LedgerBuilder, command: Any) -> str:
+    [[outcome]] = builder.block(command).outcomes.values()
     return outcome.reason
 
 
-def submit(book: LedgerBuilder, statement: Any) -> str:
+def submit(builder: LedgerBuilder, statement: Any) -> str:
     """Commit a device statement and return its reason code, which is empty if the statement took effect."""
-    return reason(book, book.relay(statement))
+    return reason(builder, builder.relay(statement))
 
 
-def device_sequence(book: LedgerBuilder, approver: str = "anna") -> int:
+def device_sequence(builder: LedgerBuilder, approver: str = "anna") -> int:
     """Return the sequence number of the last change to an approver's devices."""
-    return book.store.state.approvers[approver].sequence
+    return builder.store.state.approvers[approver].sequence
 
 
-def add_device(book: LedgerBuilder, by: Phone, label: str = "laptop", origin: str = "") -> Phone:
+def add_device(builder: LedgerBuilder, by: Phone, label: str = "laptop", origin: str = "") -> Phone:
     """Add a new device that the device `by` sponsors, and return the new device."""
     new = Phone(by.cluster, by.approver, origin, label)
-    assert submit(book, by.adds(new, device_sequence(book, by.approver))) == ""
+    assert submit(builder, by.adds(new, device_sequence(builder, by.approver))) == ""
     return new
 
 
-def result(book: LedgerBuilder, digest: str) -> str:
-    finished = book.store.state.finished(digest)
+def result(builder: LedgerBuilder, digest: str) -> str:
+    finished = builder.store.state.finished(digest)
     return "open" if finished is None else finished.decision.value
 
 
-def test_approvals_count_once_per_approver_across_devices(book: LedgerBuilder) -> None:
-    digest = book.decide("terminate").digest  # All voters approve before any approver is enrolled.
-    anna, bob, outsider = (enrolled(book, name) for name in ("anna", "bob", "m1"))
-    laptop = add_device(book, anna)
+def test_approvals_count_once_per_approver_across_devices(builder: LedgerBuilder) -> None:
+    digest = builder.decide("terminate").digest  # All voters approve before any approver is enrolled.
+    anna, bob, outsider = (enrolled(builder, name) for name in ("anna", "bob", "m1"))
+    laptop = add_device(builder, anna)
     approvals = (
         anna.approval(digest),
         laptop.approval(digest),
         laptop.approval(digest, "reject"),
         outsider.approval(digest),
     )
-    assert [submit(book, approval) for approval in approvals] == ["", "DUPLICATE", "ALREADY_VOTED", ""]
-    [missing] = book.store.state.open[digest].poll.missing()
+    assert [submit(builder, approval) for approval in approvals] == ["", "DUPLICATE", "ALREADY_VOTED", ""]
+    [missing] = builder.store.state.open[digest].poll.missing()
     assert (missing.count, missing.voters) == (1, ("@bob", "@carl"))
-    assert [submit(book, bob.approval(digest)) for _ in range(2)] == ["", "DUPLICATE"]
-    report = verify_certificate(book.certificate(1), book.genesis)
-    assert (report.authorizes, sorted(report.approvals), book.epoch.number) == (True, ["anna", "bob", "m1"], 0)
+    assert [submit(builder, bob.approval(digest)) for _ in range(2)] == ["", "DUPLICATE"]
+    report = verify_certificate(builder.certificate(1), builder.genesis)
+    assert (report.authorizes, sorted(report.approvals), builder.epoch.number) == (True, ["anna", "bob", "m1"], 0)
 
 
-def test_proposal_is_rejected_when_approvers_deny_or_window_closes(book: LedgerBuilder) -> None:
-    anna = enrolled(book, "anna")
-    bob = enrolled(book, "bob")
-    window_ms = book.epoch.rules.window_ms("terminate")
-    refused = book.decide("terminate").digest
-    ignored = book.decide("terminate", window_ms=window_ms).digest
-    submit(book, anna.approval(refused, "reject"))
-    assert result(book, refused) == "open"
-    submit(book, bob.approval(refused, "reject"))
-    book.block(after_ms=window_ms)
-    assert result(book, refused) == result(book, ignored) == "rejected"
-    assert submit(book, bob.approval(ignored)) == "PROPOSAL_NOT_OPEN"
+def test_proposal_is_rejected_when_approvers_deny_or_window_closes(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna")
+    bob = enrolled(builder, "bob")
+    window_ms = builder.epoch.rules.window_ms("terminate")
+    refused = builder.decide("terminate").digest
+    ignored = builder.decide("terminate", window_ms=window_ms).digest
+    submit(builder, anna.approval(refused, "reject"))
+    assert result(builder, refused) == "open"
+    submit(builder, bob.approval(refused, "reject"))
+    builder.block(after_ms=window_ms)
+    assert result(builder, refused) == result(builder, ignored) == "rejected"
+    assert submit(builder, bob.approval(ignored)) == "PROPOSAL_NOT_OPEN"
 
 
-def test_open_proposal_keeps_approvals_and_rules_across_epochs(book: LedgerBuilder) -> None:
-    anna = enrolled(book, "anna")
-    bob = enrolled(book, "bob")
-    digest = book.decide("terminate").digest
+def test_open_proposal_keeps_approvals_and_rules_across_epochs(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna")
+    bob = enrolled(builder, "bob")
+    digest = builder.decide("terminate").digest
     early = bob.approval(digest)
-    submit(book, anna.approval(digest))
-    book.change(UpdateRules(ClusterRules(approval=needing(1))))
-    book.block(book.rejoin("m4"))
-    book.change(UpdateRules(ClusterRules(approval=ApprovalRules(reason_required=True))))
-    book.block()
-    assert result(book, digest) == "open"
-    assert (submit(book, early), result(book, digest)) == ("", "approved")
-    assert submit(book, anna.approval(book.decide().digest)) == "REASON_REQUIRED"
+    submit(builder, anna.approval(digest))
+    builder.change(UpdateRules(ClusterRules(approval=needing(1))))
+    builder.block(builder.rejoin("m4"))
+    builder.change(UpdateRules(ClusterRules(approval=ApprovalRules(reason_required=True))))
+    builder.block()
+    assert result(builder, digest) == "open"
+    assert (submit(builder, early), result(builder, digest)) == ("", "approved")
+    assert submit(builder, anna.approval(builder.decide().digest)) == "REASON_REQUIRED"
 
 
-def test_delayed_vote_cannot_restore_older_voting_rules(book: LedgerBuilder) -> None:
-    """Two voters approve a minor change. The faulty voter withholds its vote until the rules are stricter."""
-    minor_change = book.proposal(
+def test_delayed_vote_cannot_restore_older_voting_rules(builder: LedgerBuilder) -> None:
+    """A faulty voter withholds the deciding vote on a minor rules change until stricter rules are in force."""
+    minor_change = builder.proposal(
         "governance", "", evidence=UpdateRules(ClusterRules(approval=needing(2), max_active_proposals=7))
     )
-    book.block(book.batch(minor_change), *book.votes(minor_change, "m2 m3"))
-    book.change(UpdateRules(ClusterRules(approval=needing(3))))
-    book.block(*book.votes(minor_change, "m1"))
-    assert (result(book, minor_change.digest), book.epoch.rules) == ("no_quorum", ClusterRules(approval=needing(3)))
+    builder.block(builder.batch(minor_change), *builder.votes(minor_change, "m2 m3"))
+    builder.change(UpdateRules(ClusterRules(approval=needing(3))))
+    builder.block(*builder.votes(minor_change, "m1"))
+    assert (result(builder, minor_change.digest), builder.epoch.rules) == (
+        "no_quorum",
+        ClusterRules(approval=needing(3)),
+    )
 
 
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_delayed_vote_cannot_restore_removed_approver(book: LedgerBuilder, in_one_block: bool) -> None:
-    enrolled(book, "anna")
+def test_delayed_vote_cannot_restore_removed_approver(builder: LedgerBuilder, in_one_block: bool) -> None:
+    enrolled(builder, "anna")
     reenrollment, other = (
-        book.proposal("governance", name, evidence=Phone(book.genesis.cluster, name, CONSOLE_A, "new").enrollment)
+        builder.proposal("governance", name, evidence=Phone(builder.genesis.cluster, name, CONSOLE_A, "new").enrollment)
         for name in ("anna", "bob")
     )
-    removal = book.proposal("governance", "anna", evidence=RemoveApprover("anna"))
-    book.block(book.batch(reenrollment, other, removal), *book.votes(reenrollment, "m2 m3"))
-    book.block(*book.votes(removal, "m2 m3 m4"), *book.votes(reenrollment, "m1" * in_one_block))
-    book.block(*book.votes(reenrollment, "m1"))
-    assert [result(book, proposal.digest) for proposal in (reenrollment, other)] == ["no_quorum", "open"]
-    assert not book.store.state.approvers
+    removal = builder.proposal("governance", "anna", evidence=RemoveApprover("anna"))
+    builder.block(builder.batch(reenrollment, other, removal), *builder.votes(reenrollment, "m2 m3"))
+    builder.block(*builder.votes(removal, "m2 m3 m4"), *builder.votes(reenrollment, "m1" * in_one_block))
+    builder.block(*builder.votes(reenrollment, "m1"))
+    assert [result(builder, proposal.digest) for proposal in (reenrollment, other)] == ["no_quorum", "open"]
+    assert not builder.store.state.approvers
 
 
 @pytest.mark.parametrize("revocation", ["removed", "replaced", "approver removed"])
-def test_revoked_device_loses_its_votes_on_open_proposals(book: LedgerBuilder, revocation: str) -> None:
-    stolen = enrolled(book, "anna")
-    bob = enrolled(book, "bob")
-    digest = book.decide("terminate").digest
-    own = add_device(book, stolen)
-    submit(book, stolen.approval(digest))
+def test_revoked_device_loses_its_votes_on_open_proposals(builder: LedgerBuilder, revocation: str) -> None:
+    stolen = enrolled(builder, "anna")
+    bob = enrolled(builder, "bob")
+    digest = builder.decide("terminate").digest
+    own = add_device(builder, stolen)
+    submit(builder, stolen.approval(digest))
     if revocation == "approver removed":
-        book.decide("governance", "anna", evidence=RemoveApprover("anna"))
+        builder.decide("governance", "anna", evidence=RemoveApprover("anna"))
     if revocation == "removed":
-        submit(book, own.removes(stolen, device_sequence(book)))
+        submit(builder, own.removes(stolen, device_sequence(builder)))
     else:
-        own = enrolled(book, "anna", label="new")
-    submit(book, bob.approval(digest))
-    assert (submit(book, stolen.approval(digest)), result(book, digest)) == ("UNKNOWN_DEVICE", "open")
-    assert submit(book, own.approval(digest, "reject")) == ""
+        own = enrolled(builder, "anna", label="new")
+    submit(builder, bob.approval(digest))
+    assert (submit(builder, stolen.approval(digest)), result(builder, digest)) == ("UNKNOWN_DEVICE", "open")
+    assert submit(builder, own.approval(digest, "reject")) == ""
 
 
-def test_voter_cannot_forge_approver_statements(book: LedgerBuilder) -> None:
-    anna = enrolled(book, "anna")
-    bob = enrolled(book, "bob")
-    digest = book.decide("terminate").digest
-    unenrolled = Phone(anna.cluster, "anna", label="builder-up")
+def test_voter_cannot_forge_approver_statements(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna")
+    bob = enrolled(builder, "bob")
+    digest = builder.decide("terminate").digest
+    unenrolled = Phone(anna.cluster, "anna", label="unenrolled")
     assert (
-        submit(book, unenrolled.approval(digest))
-        == submit(book, unenrolled.adds(unenrolled, device_sequence(book)))
+        submit(builder, unenrolled.approval(digest))
+        == submit(builder, unenrolled.adds(unenrolled, device_sequence(builder)))
         == "UNKNOWN_DEVICE"
     )
     unenrolled.claim = replace(unenrolled.claim, key=bob.claim.key)
     for forged in (
         replace(unenrolled.approval(digest), key=anna.claim.key),
         Phone("0" * 64, "anna").approval(digest),
-        anna.adds(bob, device_sequence(book)),
-        anna.adds(unenrolled, device_sequence(book)),
+        anna.adds(bob, device_sequence(builder)),
+        anna.adds(unenrolled, device_sequence(builder)),
     ):
         with pytest.raises(CommandError):
-            submit(book, forged)
+            submit(builder, forged)
     for target, change in (
         ("anna", EnrollApprover(unenrolled.claim)),
         ("anna", RemoveApprover("bob")),
         ("dora", RemoveApprover("dora")),
     ):
-        assert reason(book, book.batch(book.proposal("governance", target, evidence=change))) == "GOVERNANCE_REFUSED"
-    book.decide("governance", "bob", evidence=RemoveApprover("bob"), reject=True)
-    assert "bob" in book.store.state.approvers
+        assert (
+            reason(builder, builder.batch(builder.proposal("governance", target, evidence=change)))
+            == "GOVERNANCE_REFUSED"
+        )
+    builder.decide("governance", "bob", evidence=RemoveApprover("bob"), reject=True)
+    assert "bob" in builder.store.state.approvers
 
 
 @pytest.mark.parametrize("kind", ["adds", "removes"])
@@ -196,67 +202,68 @@ def test_voter_cannot_forge_approver_statements(book: LedgerBuilder) -> None:
     [(-1, "DEVICE_REFUSED"), (0, ""), (3_600_000, ""), (3_600_001, "DEVICE_REFUSED")],
 )
 def test_device_request_outside_its_lifetime_is_rejected(
-    book: LedgerBuilder, kind: str, left_ms: int, expected: str
+    builder: LedgerBuilder, kind: str, left_ms: int, expected: str
 ) -> None:
-    """Otherwise a faulty voter could withhold the request, and submit it after the device has been stolen."""
-    anna = enrolled(book, "anna")
-    other = add_device(book, anna) if kind == "removes" else Phone(anna.cluster, "anna", label="laptop")
-    next_block_ms = book.now_ms + 10
-    assert submit(book, getattr(anna, kind)(other, device_sequence(book), next_block_ms + left_ms)) == expected
+    """A faulty voter must not be able to withhold a device request and submit it after the device is stolen."""
+    anna = enrolled(builder, "anna")
+    other = add_device(builder, anna) if kind == "removes" else Phone(anna.cluster, "anna", label="laptop")
+    next_block_ms = builder.now_ms + 10
+    assert submit(builder, getattr(anna, kind)(other, device_sequence(builder), next_block_ms + left_ms)) == expected
 
 
 @pytest.mark.parametrize("left_ms", [-1, 3_600_001])
 def test_verifier_rejects_device_request_outside_its_lifetime(left_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_devices", lambda *_: TAKES_EFFECT)
-    book = LedgerBuilder(key=real_key)
-    anna = enrolled(book, "anna")
+    builder = LedgerBuilder(key=real_key)
+    anna = enrolled(builder, "anna")
     submit(
-        book, anna.adds(Phone(anna.cluster, "anna", label="laptop"), device_sequence(book), book.now_ms + 10 + left_ms)
+        builder,
+        anna.adds(Phone(anna.cluster, "anna", label="laptop"), device_sequence(builder), builder.now_ms + 10 + left_ms),
     )
     with pytest.raises(VerificationError, match="expire"):
-        verify_export(book.export(), book.genesis)
+        verify_export(builder.export(), builder.genesis)
 
 
-def test_device_change_cannot_be_replayed_or_remove_last_device(book: LedgerBuilder) -> None:
-    anna = enrolled(book, "anna")
-    before = device_sequence(book)
-    laptop = add_device(book, anna)
-    removal = laptop.removes(laptop, device_sequence(book))
-    assert [submit(book, removal) for _ in range(2)] == ["", "DUPLICATE"]
+def test_device_change_cannot_be_replayed_or_remove_last_device(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna")
+    before = device_sequence(builder)
+    laptop = add_device(builder, anna)
+    removal = laptop.removes(laptop, device_sequence(builder))
+    assert [submit(builder, removal) for _ in range(2)] == ["", "DUPLICATE"]
     for refused in (
         anna.adds(laptop, before),
-        anna.removes(anna, device_sequence(book)),
-        anna.removes(laptop, device_sequence(book)),
+        anna.removes(anna, device_sequence(builder)),
+        anna.removes(laptop, device_sequence(builder)),
     ):
-        assert submit(book, refused) == "DEVICE_REFUSED"
+        assert submit(builder, refused) == "DEVICE_REFUSED"
 
 
 @pytest.mark.parametrize(
     ("limit", "kind"),
     [(MAX_DEVICES - 1, "devices"), (MAX_ADDITIONS, "additions"), (MAX_TRUST_DOMAINS, "trust domains")],
 )
-def test_device_addition_beyond_limits_is_rejected(book: LedgerBuilder, limit: int, kind: str) -> None:
-    last = enrolled(book, "anna")
+def test_device_addition_beyond_limits_is_rejected(builder: LedgerBuilder, limit: int, kind: str) -> None:
+    last = enrolled(builder, "anna")
     for number in range(limit):
         before = last
-        last = add_device(book, last, f"d{number}", f"https://c{number}" if kind == "trust domains" else "")
+        last = add_device(builder, last, f"d{number}", f"https://c{number}" if kind == "trust domains" else "")
         if kind == "additions":
-            submit(book, last.removes(before, device_sequence(book)))
+            submit(builder, last.removes(before, device_sequence(builder)))
     assert (
-        submit(book, last.adds(Phone(last.cluster, "anna", CONSOLE_A, "more"), device_sequence(book)))
+        submit(builder, last.adds(Phone(last.cluster, "anna", CONSOLE_A, "more"), device_sequence(builder)))
         == "DEVICE_REFUSED"
     )
 
 
-def test_long_approval_reasons_exhaust_only_that_approvers_quota(book: LedgerBuilder) -> None:
-    anna = enrolled(book, "anna")
-    bob = enrolled(book, "bob")
-    book.change(UpdateRules(ClusterRules(approval=needing(2), audit_log_mib_per_day=1)))
-    digests = [book.decide("terminate", by="m2").digest for _ in range(20)]
-    before = book.store.state.quota_used_until_ms["m1"]
-    reasons = [submit(book, anna.approval(digest, reason="\0" * 1024)) for digest in digests]
+def test_long_approval_reasons_exhaust_only_that_approvers_quota(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna")
+    bob = enrolled(builder, "bob")
+    builder.change(UpdateRules(ClusterRules(approval=needing(2), audit_log_mib_per_day=1)))
+    digests = [builder.decide("terminate", by="m2").digest for _ in range(20)]
+    before = builder.store.state.quota_used_until_ms["m1"]
+    reasons = [submit(builder, anna.approval(digest, reason="\0" * 1024)) for digest in digests]
     assert (reasons[0], reasons[-1]) == ("", "AUDIT_LOG_QUOTA_EXCEEDED")
-    assert (submit(book, bob.approval(digests[-1])), book.store.state.quota_used_until_ms["m1"]) == ("", before)
+    assert (submit(builder, bob.approval(digests[-1])), builder.store.state.quota_used_until_ms["m1"]) == ("", before)
 
 
 def test_rules_that_require_approvers_for_governance_are_rejected() -> None:
@@ -285,89 +292,100 @@ def test_restart_restores_approvers_approvals_and_rules(monkeypatch: pytest.Monk
         assert summarize(Store.attach(store._connection, store.genesis)) == summarize(store)
 
     monkeypatch.setattr(Store, "write", write_and_start)
-    approvers_book()
+    sample_approver_ledger()
 
 
 def test_verifier_rejects_approvals_forged_with_all_voter_keys() -> None:
-    book = approvers_book()
-    verify_export(book.export(), book.genesis)
-    entry = book.entries("approval")[0]
-    addition = book.entries("device")[0]
-    approval = book.store.approval_of(entry.sequence)
+    builder = sample_approver_ledger()
+    verify_export(builder.export(), builder.genesis)
+    entry = builder.entries("approval")[0]
+    addition = builder.entries("device")[0]
+    approval = builder.store.approval_of(entry.sequence)
     digest = approval.record.proposal
-    anna, laptop, thief = (Phone(book.genesis.cluster, "anna", label=label) for label in ("phone", "laptop", "thief"))
+    anna, laptop, thief = (
+        Phone(builder.genesis.cluster, "anna", label=label) for label in ("phone", "laptop", "thief")
+    )
     for original, forged, fragment in (
-        (entry, thief.approval(digest, "reject"), "no device of anna"),
+        (entry, thief.approval(digest, "reject"), "not an enrolled device of anna"),
         (entry, replace(approval, signature=bytes(64)), "does not verify"),
-        (book.entries("approval")[1], laptop.approval(digest), "not the first word"),
+        (builder.entries("approval")[1], laptop.approval(digest), "not the first vote"),
         (addition, anna.adds(laptop, 0), "have changed since"),
     ):
-        forgery = Forgery.of(book)
-        relay = Signed.by("m1", book.keys["m1"], Relay(book.genesis.cluster, 0, forged))
+        forgery = Forgery.of(builder)
+        relay = Signed.by("m1", builder.keys["m1"], Relay(builder.genesis.cluster, 0, forged))
         forgery.swap(original.sequence, data=relay)
         with pytest.raises(VerificationError, match=fragment):
-            verify_export(forgery.lines(), book.genesis)
-    forgery = Forgery.of(book)
-    tally = book.entries("tally")[-1]
+            verify_export(forgery.lines(), builder.genesis)
+    forgery = Forgery.of(builder)
+    tally = builder.entries("tally")[-1]
     forgery.swap(tally.sequence, data=replace(tally.data, approvals={}))
-    with pytest.raises(VerificationError, match="approvers have said otherwise"):
-        verify_export(forgery.lines(), book.genesis)
+    with pytest.raises(VerificationError, match="approvers' committed votes"):
+        verify_export(forgery.lines(), builder.genesis)
 
 
 # The approver policy.
 
 
 def vote_of_policy(
-    book: LedgerBuilder, policy: ApproverPolicy, *phones: Phone, value: str = "approve", **proposal_fields: Any
+    builder: LedgerBuilder, policy: ApproverPolicy, *phones: Phone, value: str = "approve", **proposal_fields: Any
 ) -> str:
     """Return how a voter with the given policy votes at startup, after the given devices have voted."""
-    proposal = book.proposal(**proposal_fields)
-    book.block(book.batch(proposal), *(book.relay(phone.approval(proposal.digest, value)) for phone in phones))
-    voter = LocalVoter("m2", book.keys["m2"], book.application, has_policy=False, approver_policy=policy)
+    proposal = builder.proposal(**proposal_fields)
+    builder.block(builder.batch(proposal), *(builder.relay(phone.approval(proposal.digest, value)) for phone in phones))
+    voter = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=False, approver_policy=policy)
     voter.restore(())
     ballot: Any = voter.ballot()
-    book.block(book.close(proposal))
+    builder.block(builder.close(proposal))
     return "silent" if ballot is None else ballot.body.votes[0].value
 
 
-def test_approver_policy_requires_enough_approvers_and_trust_domains(book: LedgerBuilder) -> None:
-    anna = enrolled(book, "anna", CONSOLE_A)
-    bob = enrolled(book, "bob", CONSOLE_A)
-    carl = enrolled(book, "carl", CONSOLE_B)
+def test_approver_policy_requires_enough_approvers_and_trust_domains(builder: LedgerBuilder) -> None:
+    anna = enrolled(builder, "anna", CONSOLE_A)
+    bob = enrolled(builder, "bob", CONSOLE_A)
+    carl = enrolled(builder, "carl", CONSOLE_B)
     policy = ApproverPolicy("oncall", min_approvals=2, min_rejections=3)
-    assert vote_of_policy(book, policy, anna, carl) == "approve"
+    assert vote_of_policy(builder, policy, anna, carl) == "approve"
     assert (
-        vote_of_policy(book, policy, anna, bob)
-        == vote_of_policy(book, policy, anna, enrolled(book, "dora"))
+        vote_of_policy(builder, policy, anna, bob)
+        == vote_of_policy(builder, policy, anna, enrolled(builder, "dora"))
         == "silent"
     )
-    assert vote_of_policy(book, policy, anna, carl, value="reject") == "silent"
-    assert vote_of_policy(book, policy, anna, bob, carl, value="reject") == "reject"
+    assert vote_of_policy(builder, policy, anna, carl, value="reject") == "silent"
+    assert vote_of_policy(builder, policy, anna, bob, carl, value="reject") == "reject"
     change: dict[str, Any] = {"action": "governance", "target": "bob", "evidence": RemoveApprover("bob")}
-    assert vote_of_policy(book, policy, anna, carl, **change) == "silent"
+    assert vote_of_policy(builder, policy, anna, carl, **change) == "silent"
     assert (
-        vote_of_policy(book, ApproverPolicy("oncall", 2, 2, vote_on_governance=True), anna, carl, **change) == "approve"
+        vote_of_policy(builder, ApproverPolicy("oncall", 2, 2, vote_on_governance=True), anna, carl, **change)
+        == "approve"
     )
 
 
-def test_devices_added_through_one_console_count_as_one_trust_domain(book: LedgerBuilder) -> None:
+def test_devices_added_through_one_console_count_as_one_trust_domain(builder: LedgerBuilder) -> None:
     policy = ApproverPolicy("oncall", 2, 2)
-    anna = enrolled(book, "anna", CONSOLE_A)
-    bob = enrolled(book, "bob", CONSOLE_A)
-    assert vote_of_policy(book, policy, add_device(book, anna), add_device(book, bob, origin=CONSOLE_B)) == "silent"
-    anna = enrolled(book, "anna", label="file")
-    bob = enrolled(book, "bob", label="file")
-    assert vote_of_policy(book, policy, anna, bob) == "approve"
+    anna = enrolled(builder, "anna", CONSOLE_A)
+    bob = enrolled(builder, "bob", CONSOLE_A)
     assert (
-        vote_of_policy(book, policy, add_device(book, anna, origin=CONSOLE_A), add_device(book, bob, origin=CONSOLE_A))
+        vote_of_policy(builder, policy, add_device(builder, anna), add_device(builder, bob, origin=CONSOLE_B))
+        == "silent"
+    )
+    anna = enrolled(builder, "anna", label="file")
+    bob = enrolled(builder, "bob", label="file")
+    assert vote_of_policy(builder, policy, anna, bob) == "approve"
+    assert (
+        vote_of_policy(
+            builder, policy, add_device(builder, anna, origin=CONSOLE_A), add_device(builder, bob, origin=CONSOLE_A)
+        )
         == "silent"
     )
 
 
-def test_two_consoles_on_one_host_count_as_one_trust_domain(book: LedgerBuilder) -> None:
+def test_two_consoles_on_one_host_count_as_one_trust_domain(builder: LedgerBuilder) -> None:
     anna, bob, carl = (
-        enrolled(book, *device)
+        enrolled(builder, *device)
         for device in (("anna", CONSOLE_A), ("bob", f"{CONSOLE_A}:8443"), ("carl", f"{CONSOLE_B}:8443"))
     )
     policy = ApproverPolicy("oncall", 2, 2)
-    assert (vote_of_policy(book, policy, anna, bob), vote_of_policy(book, policy, bob, carl)) == ("silent", "approve")
+    assert (vote_of_policy(builder, policy, anna, bob), vote_of_policy(builder, policy, bob, carl)) == (
+        "silent",
+        "approve",
+    )

@@ -30,65 +30,65 @@ every_hold = pytest.mark.parametrize("action", HOLD_ACTIONS)
 
 
 @pytest.fixture
-def book(fast_signatures: None) -> Iterator[LedgerBuilder]:
+def builder(fast_signatures: None) -> Iterator[LedgerBuilder]:
     """Provide a new ledger, and verify its audit log and decision certificates after the test."""
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
-    yield book
-    verify_export(book.export(), book.genesis)
-    for row in book.store.rows(0, 20):
+    builder = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+    yield builder
+    verify_export(builder.export(), builder.genesis)
+    for row in builder.store.rows(0, 20):
         if row.tally is not None:
-            verify_certificate(book.certificate(row.number), book.genesis)
+            verify_certificate(builder.certificate(row.number), builder.genesis)
 
 
-def holds(book: LedgerBuilder, target: str = AGENT) -> list[str]:
+def holds(builder: LedgerBuilder, target: str = AGENT) -> list[str]:
     """Return the holds in force on a target, such as "quarantine 1"."""
-    return [f"{hold.action} {hold.number}" for hold in book.store.state.status_list.holds(target)]
+    return [f"{hold.action} {hold.number}" for hold in builder.store.state.status_list.holds(target)]
 
 
-def cause(book: LedgerBuilder, proposal: Proposal) -> str:
+def cause(builder: LedgerBuilder, proposal: Proposal) -> str:
     """Return the cause of a proposal's tally, or "open"."""
-    finished = book.store.state.finished(proposal.digest)
+    finished = builder.store.state.finished(proposal.digest)
     return "open" if finished is None else finished.cause
 
 
-def reasons(book: LedgerBuilder, *commands: Body) -> list[str]:
+def reasons(builder: LedgerBuilder, *commands: Body) -> list[str]:
     """Commit a block and return the reason code of each item, which is empty for an item that took effect."""
-    return [outcome.reason for outcomes in book.block(*commands).outcomes.values() for outcome in outcomes]
+    return [outcome.reason for outcomes in builder.block(*commands).outcomes.values() for outcome in outcomes]
 
 
-def one_vote_short(book: LedgerBuilder, action: str, target: str = AGENT) -> Proposal:
+def one_vote_short(builder: LedgerBuilder, action: str, target: str = AGENT) -> Proposal:
     """Commit a proposal with two approvals. The faulty voter m4 can add the deciding vote at any time."""
-    proposal = book.proposal(action, target)
-    book.block(book.batch(proposal), *book.votes(proposal, approve="m1 m2"))
+    proposal = builder.proposal(action, target)
+    builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m1 m2"))
     return proposal
 
 
 # Only a release weakens a hold.
 
 
-def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(book: LedgerBuilder) -> None:
-    book.decide("quarantine")
-    book.decide("restrict")
-    assert holds(book) == ["quarantine 1", "restrict 2"]
-    assert book.store.state.blocking_hold(AGENT) is not None
+def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(builder: LedgerBuilder) -> None:
+    builder.decide("quarantine")
+    builder.decide("restrict")
+    assert holds(builder) == ["quarantine 1", "restrict 2"]
+    assert builder.store.state.blocking_hold(AGENT) is not None
 
 
-def test_restrict_cannot_bypass_approvers_required_for_release(book: LedgerBuilder) -> None:
-    book.decide("quarantine")
+def test_restrict_cannot_bypass_approvers_required_for_release(builder: LedgerBuilder) -> None:
+    builder.decide("quarantine")
     actions = {"release": ActionRules(requires={"reviewers": 1})}
     approval = ApprovalRules(groups={"reviewers": frozenset({"@anna"})}, actions=actions)
-    book.change(UpdateRules(replace(OPEN_ENDED, approval=approval)))
-    release = book.decide("release")
-    book.decide("restrict")
-    assert cause(book, release) == "open"
-    assert book.store.state.blocking_hold(AGENT) is not None
+    builder.change(UpdateRules(replace(OPEN_ENDED, approval=approval)))
+    release = builder.decide("release")
+    builder.decide("restrict")
+    assert cause(builder, release) == "open"
+    assert builder.store.state.blocking_hold(AGENT) is not None
 
 
 @every_hold
-def test_new_hold_leaves_other_proposals_open(book: LedgerBuilder, action: str) -> None:
-    others = [one_vote_short(book, other) for other in (*HOLD_ACTIONS, "release")]
-    book.decide(action)
-    assert [cause(book, other) for other in others] == ["open"] * 4
+def test_new_hold_leaves_other_proposals_open(builder: LedgerBuilder, action: str) -> None:
+    others = [one_vote_short(builder, other) for other in (*HOLD_ACTIONS, "release")]
+    builder.decide(action)
+    assert [cause(builder, other) for other in others] == ["open"] * 4
 
 
 # The scope of a release.
@@ -97,160 +97,166 @@ def test_new_hold_leaves_other_proposals_open(book: LedgerBuilder, action: str) 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
 def test_release_with_a_withheld_vote_keeps_newer_holds(
-    book: LedgerBuilder, action: str, *, in_one_block: bool
+    builder: LedgerBuilder, action: str, *, in_one_block: bool
 ) -> None:
-    book.decide("quarantine")
-    release = one_vote_short(book, "release")
-    newer = book.proposal(action, by="m2")
-    last_vote = book.votes(release, approve="m4")
-    book.block(book.batch(newer), *book.votes(newer, approve="m1 m2 m3"), *(last_vote if in_one_block else ()))
-    book.block(*last_vote)
-    assert (cause(book, release), holds(book)) == ("settled", [f"{action} 3"])
+    builder.decide("quarantine")
+    release = one_vote_short(builder, "release")
+    newer = builder.proposal(action, by="m2")
+    last_vote = builder.votes(release, approve="m4")
+    builder.block(builder.batch(newer), *builder.votes(newer, approve="m1 m2 m3"), *(last_vote if in_one_block else ()))
+    builder.block(*last_vote)
+    assert (cause(builder, release), holds(builder)) == ("settled", [f"{action} 3"])
 
 
 @every_hold
-def test_delayed_release_keeps_holds_proposed_after_it(book: LedgerBuilder, action: str) -> None:
+def test_delayed_release_keeps_holds_proposed_after_it(builder: LedgerBuilder, action: str) -> None:
     """A faulty coordinator keeps the release out of the audit log until there is a new incident."""
-    book.decide("quarantine")
-    release = book.proposal("release")
-    book.decide(action, by="m2")
-    pending = one_vote_short(book, action)
-    book.block(book.batch(release), *book.votes(release, approve="m1 m2 m3"))
-    assert (holds(book), cause(book, pending)) == ([f"{action} 2"], "open")
+    builder.decide("quarantine")
+    release = builder.proposal("release")
+    builder.decide(action, by="m2")
+    pending = one_vote_short(builder, action)
+    builder.block(builder.batch(release), *builder.votes(release, approve="m1 m2 m3"))
+    assert (holds(builder), cause(builder, pending)) == ([f"{action} 2"], "open")
 
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_release_voids_older_open_hold_proposals(book: LedgerBuilder, action: str, *, in_one_block: bool) -> None:
-    """Otherwise the withheld vote would undo the release."""
-    older = one_vote_short(book, action)
-    release = book.proposal("release")
-    last_vote = book.votes(older, approve="m4")
-    book.block(book.batch(release))
-    book.block(*book.votes(release, approve="m1 m2 m3"), *(last_vote if in_one_block else ()))
-    book.block(*last_vote)
-    assert holds(book) == []
-    assert cause(book, older) == "released"
+def test_release_voids_older_open_hold_proposals(builder: LedgerBuilder, action: str, *, in_one_block: bool) -> None:
+    """A withheld vote on an older hold proposal must not undo a release."""
+    older = one_vote_short(builder, action)
+    release = builder.proposal("release")
+    last_vote = builder.votes(older, approve="m4")
+    builder.block(builder.batch(release))
+    builder.block(*builder.votes(release, approve="m1 m2 m3"), *(last_vote if in_one_block else ()))
+    builder.block(*last_vote)
+    assert holds(builder) == []
+    assert cause(builder, older) == "released"
 
 
-def test_rejected_release_keeps_hold_proposal_open(book: LedgerBuilder) -> None:
-    older = one_vote_short(book, "quarantine")
-    book.decide("release", reject=True)
-    assert cause(book, older) == "open"
+def test_rejected_release_keeps_hold_proposal_open(builder: LedgerBuilder) -> None:
+    older = one_vote_short(builder, "quarantine")
+    builder.decide("release", reject=True)
+    assert cause(builder, older) == "open"
 
 
 @pytest.mark.parametrize("released", ["*", "crew", "crew/1/a", "crew/2"])
-def test_release_of_other_target_keeps_holds(book: LedgerBuilder, released: str) -> None:
-    book.decide("quarantine", "crew/1")
-    pending = one_vote_short(book, "terminate", "crew/1")
-    book.decide("release", released)
-    assert (holds(book, "crew/1"), cause(book, pending)) == (["quarantine 1"], "open")
+def test_release_of_other_target_keeps_holds(builder: LedgerBuilder, released: str) -> None:
+    builder.decide("quarantine", "crew/1")
+    pending = one_vote_short(builder, "terminate", "crew/1")
+    builder.decide("release", released)
+    assert (holds(builder, "crew/1"), cause(builder, pending)) == (["quarantine 1"], "open")
 
 
-def test_release_up_to_older_proposal_keeps_newer_restriction(book: LedgerBuilder) -> None:
-    """This sequence moves an agent from quarantine to a restriction without ever leaving it unrestricted."""
-    book.decide("quarantine")
-    book.decide("restrict")
-    book.decide("release", seen=1)
-    assert holds(book) == ["restrict 2"]
+def test_release_up_to_older_proposal_keeps_newer_restriction(builder: LedgerBuilder) -> None:
+    """An agent can move from quarantine to a restriction without ever being unrestricted."""
+    builder.decide("quarantine")
+    builder.decide("restrict")
+    builder.decide("release", seen=1)
+    assert holds(builder) == ["restrict 2"]
 
 
-def test_two_releases_in_one_block_void_holds_covered_by_either(book: LedgerBuilder) -> None:
-    pending = one_vote_short(book, "quarantine")
-    releases = [book.proposal("release", seen=seen) for seen in (1, 0)]
-    book.block(book.batch(*releases))
-    book.block(*(ballot for release in releases for ballot in book.votes(release, approve="m1 m2 m3")))
-    assert cause(book, pending) == "released"
+def test_two_releases_in_one_block_void_holds_covered_by_either(builder: LedgerBuilder) -> None:
+    pending = one_vote_short(builder, "quarantine")
+    releases = [builder.proposal("release", seen=seen) for seen in (1, 0)]
+    builder.block(builder.batch(*releases))
+    builder.block(*(ballot for release in releases for ballot in builder.votes(release, approve="m1 m2 m3")))
+    assert cause(builder, pending) == "released"
 
 
 @pytest.mark.parametrize("action", ["quarantine", "terminate"])
-def test_older_hold_approved_last_does_not_replace_newer_hold(book: LedgerBuilder, action: str) -> None:
-    older = one_vote_short(book, action)
-    release = one_vote_short(book, "release")
-    book.decide(action)
-    book.block(*book.votes(older, approve="m4"))
-    book.block(*book.votes(release, approve="m4"))
-    assert holds(book) == [f"{action} 3"]
+def test_older_hold_approved_last_does_not_replace_newer_hold(builder: LedgerBuilder, action: str) -> None:
+    older = one_vote_short(builder, action)
+    release = one_vote_short(builder, "release")
+    builder.decide(action)
+    builder.block(*builder.votes(older, approve="m4"))
+    builder.block(*builder.votes(release, approve="m4"))
+    assert holds(builder) == [f"{action} 3"]
 
 
-def test_release_of_a_terminate_cancels_its_execution(book: LedgerBuilder) -> None:
-    book.decide("terminate")
-    assert book.store.state.status_list.get(PendingAction, "prop-0001") is not None
-    book.decide("release")
-    assert book.store.state.status_list.get(PendingAction, "prop-0001") is None
+def test_release_of_a_terminate_cancels_its_execution(builder: LedgerBuilder) -> None:
+    builder.decide("terminate")
+    assert builder.store.state.status_list.get(PendingAction, "prop-0001") is not None
+    builder.decide("release")
+    assert builder.store.state.status_list.get(PendingAction, "prop-0001") is None
 
 
-def test_release_that_covers_future_proposals_is_rejected(book: LedgerBuilder) -> None:
-    book.decide("quarantine")
-    assert reasons(book, book.batch(book.proposal("release", seen=2))) == [Reason.SEEN_TOO_HIGH]
-    assert reasons(book, book.batch(book.proposal("release", seen=1))) == [""]
+def test_release_that_covers_future_proposals_is_rejected(builder: LedgerBuilder) -> None:
+    builder.decide("quarantine")
+    assert reasons(builder, builder.batch(builder.proposal("release", seen=2))) == [Reason.SEEN_TOO_HIGH]
+    assert reasons(builder, builder.batch(builder.proposal("release", seen=1))) == [""]
 
 
 def test_verifier_rejects_release_that_covers_future_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_seen", lambda *_: None)
-    book = LedgerBuilder()
-    book.decide("release", seen=1)
+    builder = LedgerBuilder()
+    builder.decide("release", seen=1)
     with pytest.raises(VerificationError, match="seen"):
-        verify_export(book.export(), book.genesis)
+        verify_export(builder.export(), builder.genesis)
     with pytest.raises(VerificationError, match="seen"):
-        verify_certificate(book.certificate(1), book.genesis)
+        verify_certificate(builder.certificate(1), builder.genesis)
 
 
 # Restrictions.
 
 
-def test_restriction_limit_applies_per_voter_and_target(book: LedgerBuilder) -> None:
-    book.decide("restrict")
-    pending = [book.proposal("restrict") for _ in range(SHARE)]
-    assert reasons(book, book.batch(*pending)) == [""] * (SHARE - 1) + [Reason.TOO_MANY_RESTRICTIONS]
-    others = book.proposal("restrict", by="m2"), book.proposal("restrict", "agent-8"), book.proposal("quarantine")
-    assert reasons(book, *map(book.batch, others)) == [""] * 3
-    book.decide("release", seen=1)
-    assert reasons(book, book.batch(book.proposal("restrict"))) == [""]
+def test_restriction_limit_applies_per_voter_and_target(builder: LedgerBuilder) -> None:
+    builder.decide("restrict")
+    pending = [builder.proposal("restrict") for _ in range(SHARE)]
+    assert reasons(builder, builder.batch(*pending)) == [""] * (SHARE - 1) + [Reason.TOO_MANY_RESTRICTIONS]
+    others = (
+        builder.proposal("restrict", by="m2"),
+        builder.proposal("restrict", "agent-8"),
+        builder.proposal("quarantine"),
+    )
+    assert reasons(builder, *map(builder.batch, others)) == [""] * 3
+    builder.decide("release", seen=1)
+    assert reasons(builder, builder.batch(builder.proposal("restrict"))) == [""]
 
 
 def test_verifier_rejects_too_many_restrictions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_restrictions", lambda *_: None)
-    book = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
-    book.block(book.batch(*(book.proposal("restrict") for _ in range(SHARE + 1))))
+    builder = LedgerBuilder(rules=replace(OPEN_ENDED, max_active_proposals=1_000))
+    builder.block(builder.batch(*(builder.proposal("restrict") for _ in range(SHARE + 1))))
     with pytest.raises(VerificationError, match="restrictions"):
-        verify_export(book.export(), book.genesis)
+        verify_export(builder.export(), builder.genesis)
 
 
 # Early votes.
 
 
-def test_early_votes_in_intended_block_decide_proposal(book: LedgerBuilder) -> None:
-    proposal = book.proposal()
-    book.block(book.batch(proposal), *book.votes(proposal, approve="m2 m3 m4", height=book.height + 1))
-    assert holds(book) == ["quarantine 1"]
+def test_early_votes_in_intended_block_decide_proposal(builder: LedgerBuilder) -> None:
+    proposal = builder.proposal()
+    builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m2 m3 m4", height=builder.height + 1))
+    assert holds(builder) == ["quarantine 1"]
 
 
-def test_early_votes_withheld_until_after_release_do_not_count(book: LedgerBuilder) -> None:
-    saved = book.proposal()
-    early_votes = book.votes(saved, approve="m2 m3 m4", height=book.height + 1)
-    book.decide("quarantine")
-    book.decide("release")
-    assert reasons(book, book.batch(saved), *early_votes) == ["", *[Reason.EARLY_VOTE_MISSED] * 3]
-    assert holds(book) == []
+def test_early_votes_withheld_until_after_release_do_not_count(builder: LedgerBuilder) -> None:
+    saved = builder.proposal()
+    early_votes = builder.votes(saved, approve="m2 m3 m4", height=builder.height + 1)
+    builder.decide("quarantine")
+    builder.decide("release")
+    assert reasons(builder, builder.batch(saved), *early_votes) == ["", *[Reason.EARLY_VOTE_MISSED] * 3]
+    assert holds(builder) == []
 
 
-def test_early_vote_for_future_block_is_not_permanently_rejected(book: LedgerBuilder) -> None:
-    """A node that is one block behind must not discard the vote."""
-    proposal = one_vote_short(book, "quarantine")
-    [ballot] = book.votes(proposal, approve="m3", height=book.height + 2)
-    result = check_vote(book.store.state.at(book.now_ms + 1), ballot, 0)
+def test_early_vote_for_future_block_is_not_permanently_rejected(builder: LedgerBuilder) -> None:
+    """A node that is one block behind must not discard an early vote."""
+    proposal = one_vote_short(builder, "quarantine")
+    [ballot] = builder.votes(proposal, approve="m3", height=builder.height + 2)
+    result = check_vote(builder.store.state.at(builder.now_ms + 1), ballot, 0)
     assert (result.has_effect, result.final) == (False, False)
 
 
 @pytest.mark.parametrize(("waited_ms", "expected"), [(15_000, ["quarantine 1"]), (15_001, [])])
-def test_early_votes_withheld_in_idle_cluster_expire(book: LedgerBuilder, waited_ms: int, expected: list[str]) -> None:
-    saved = book.proposal()
-    commands: list[Body] = [book.batch(saved), *book.votes(saved, approve="m2 m3 m4", height=book.height + 1)]
-    admitted = [book.application.admit(encode(command)) for command in commands]
-    assert len(book.application.select(admitted, book.now_ms + waited_ms).commands) == (4 if expected else 1)
-    book.block(*commands, after_ms=waited_ms)
-    assert holds(book) == expected
+def test_early_votes_withheld_in_idle_cluster_expire(
+    builder: LedgerBuilder, waited_ms: int, expected: list[str]
+) -> None:
+    saved = builder.proposal()
+    commands: list[Body] = [builder.batch(saved), *builder.votes(saved, approve="m2 m3 m4", height=builder.height + 1)]
+    admitted = [builder.application.admit(encode(command)) for command in commands]
+    assert len(builder.application.select(admitted, builder.now_ms + waited_ms).commands) == (4 if expected else 1)
+    builder.block(*commands, after_ms=waited_ms)
+    assert holds(builder) == expected
 
 
 @pytest.mark.parametrize(("height", "waited_ms"), [(7, 10), (1, 15_001)])
@@ -258,20 +264,20 @@ def test_verifier_rejects_early_vote_outside_its_block_or_lifetime(
     height: int, waited_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.validate.check_early_vote", lambda *_: None)
-    book = LedgerBuilder()
-    proposal = book.proposal()
-    book.block(book.batch(proposal), *book.votes(proposal, approve="m2", height=height), after_ms=waited_ms)
+    builder = LedgerBuilder()
+    proposal = builder.proposal()
+    builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m2", height=height), after_ms=waited_ms)
     with pytest.raises(VerificationError):
-        verify_export(book.export(), book.genesis)
+        verify_export(builder.export(), builder.genesis)
 
 
-def test_regular_vote_that_differs_from_missed_early_vote_is_not_equivocation(book: LedgerBuilder) -> None:
-    digest = book.proposal().digest
+def test_regular_vote_that_differs_from_missed_early_vote_is_not_equivocation(builder: LedgerBuilder) -> None:
+    digest = builder.proposal().digest
     early, ordinary, other_early = (
-        book.ballot("m2", Vote(digest, value, height=height)).inclusion_proof(0)
+        builder.ballot("m2", Vote(digest, value, height=height)).inclusion_proof(0)
         for value, height in (("approve", 1), ("reject", 0), ("reject", 1))
     )
     with pytest.raises(CommandError):
-        book.block(Equivocation("m2", early, ordinary))
-    book.block(Equivocation("m2", early, other_early))
-    assert set(book.store.state.faulty) == {"m2"}
+        builder.block(Equivocation("m2", early, ordinary))
+    builder.block(Equivocation("m2", early, other_early))
+    assert set(builder.store.state.faulty) == {"m2"}

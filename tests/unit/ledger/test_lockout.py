@@ -121,7 +121,10 @@ def voters_and_rules(draw: st.DrawFn) -> tuple[list[str], ClusterRules]:
 
 
 def test_rules_validation_cost_does_not_multiply_groups_by_actions() -> None:
-    """Any voter can make all other voters validate rules. The cost is measured in function calls."""
+    """Validating voting rules must be cheap, because any voter can make all other voters do it.
+
+    The cost is measured in function calls.
+    """
 
     def calls(actions: int) -> int:
         groups = {f"g{number}": frozenset(["m1", *(f"@p{index}" for index in range(200))]) for number in range(31)}
@@ -140,7 +143,10 @@ def test_rules_validation_cost_does_not_multiply_groups_by_actions() -> None:
 def test_rules_are_rejected_exactly_when_some_action_cannot_be_approved(
     case: tuple[list[str], ClusterRules],
 ) -> None:
-    """Compare with real polls: all voters approve, or all but f voters if governance requires no group."""
+    """The satisfiability check for voting rules must agree with real polls.
+
+    In the polls, all voters approve, or all but f voters if governance requires no group.
+    """
     voters, rules = case
     epoch = Epoch(0, tuple(Voter(name, encode(name).ljust(32), b"") for name in voters), rules)
 
@@ -172,7 +178,7 @@ def test_voter_change_that_empties_required_group_is_rejected() -> None:
     for change in (Remove("m3"), Replace("m3", builder.voter("x2"))):
         error = change_error(state, builder.proposal("governance", evidence=change))
         assert error is not None
-        assert "needs 1 of the group human to approve, and 0 of the group are voters" in error
+        assert "from group human, but only 0 of its members" in error
     assert not change_error(state, builder.proposal("governance", evidence=Replace("m3", builder.voter("x1"))))
 
 
@@ -194,6 +200,6 @@ def test_change_error_with_unexpected_exception_returns_message(monkeypatch: pyt
 
 @pytest.mark.parametrize("version", [1, 4])
 def test_protocol_version_cannot_decrease_or_skip(version: int) -> None:
-    book = LedgerBuilder(rules=ClusterRules(protocol_version=2))
+    builder = LedgerBuilder(rules=ClusterRules(protocol_version=2))
     with pytest.raises(ChangeError, match="rise by one"):
-        apply_change(book.epoch, UpdateRules(ClusterRules(protocol_version=version)), book.genesis.nonce)
+        apply_change(builder.epoch, UpdateRules(ClusterRules(protocol_version=version)), builder.genesis.nonce)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Annotated, Any
 
 import pytest
-from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder, rich_book
+from tests.support.ledger_builder import OPEN_ENDED, LedgerBuilder, sample_ledger
 
 from replication._util.codec import decode, encode
 from replication.consensus.approval import ApprovalRules
@@ -50,7 +50,7 @@ def test_state_field_that_is_mutable_and_shared_raises_type_error() -> None:
 
 
 def test_state_has_only_known_fields_that_checkpoints_omit() -> None:
-    """`Store` restores each of these fields explicitly, so a new one also needs code in `Store`."""
+    """A state field that checkpoints omit needs its own restore code in `Store`."""
     assert names_of(FieldKind.EXTERNAL, FieldKind.PER_BLOCK) == ["genesis", "history", "status_list", "block"]
 
 
@@ -83,7 +83,7 @@ def test_epoch_change_drops_removed_voter_from_per_voter_field(name: str) -> Non
 
 
 def test_checkpoint_saves_every_value_and_per_voter_field() -> None:
-    store = rich_book().store
+    store = sample_ledger().store
     saved = decode(encode(store._checkpoint()), Checkpoint).state
     for name in names_of(FieldKind.VALUE, FieldKind.PER_VOTER):
         assert getattr(saved, name) == getattr(store.state, name), name

@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 from tests.support.ledger_builder import Forgery, LedgerBuilder
-from tests.support.status_lists import names_beside
+from tests.support.status_lists import names_in_same_bucket
 
 from replication._util.codec import encode
 from replication._util.limits import MAX_INTEGER
@@ -34,8 +34,8 @@ from replication.verify.status_list import max_bytes
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-def items(book: LedgerBuilder) -> list[str]:
-    decoded = [item for bucket in book.store.state.status_list.buckets for item in json.loads(bucket.text)]
+def items(builder: LedgerBuilder) -> list[str]:
+    decoded = [item for bucket in builder.store.state.status_list.buckets for item in json.loads(bucket.text)]
     return sorted(f"{item['type']} {item['action']} {item['proposal_id'][-1]}" for item in decoded)
 
 
@@ -54,40 +54,40 @@ def items(book: LedgerBuilder) -> list[str]:
     ],
 )
 def test_status_list_after_decisions_contains_expected_items(actions: str, listed: list[str]) -> None:
-    book = LedgerBuilder()
+    builder = LedgerBuilder()
     for action in actions.split():
-        book.decide(action)
-    book.decide("release", reject=True)
-    assert items(book) == sorted(listed)
+        builder.decide(action)
+    builder.decide("release", reject=True)
+    assert items(builder) == sorted(listed)
 
 
 def test_success_receipt_clears_pending_action_but_keeps_hold() -> None:
-    book = LedgerBuilder()
-    proposal = book.decide("terminate", "crew")
-    book.block(book.receipt("m1", proposal, "partial"))
-    assert book.store.state.status_list.get(PendingAction, "prop-0001")
-    book.block(book.receipt("m1", proposal))
-    assert items(book) == ["hold terminate 1"]
-    assert book.store.state.blocking_hold("crew/2/a")
-    assert not book.store.state.blocking_hold("crew-2")
+    builder = LedgerBuilder()
+    proposal = builder.decide("terminate", "crew")
+    builder.block(builder.receipt("m1", proposal, "partial"))
+    assert builder.store.state.status_list.get(PendingAction, "prop-0001")
+    builder.block(builder.receipt("m1", proposal))
+    assert items(builder) == ["hold terminate 1"]
+    assert builder.store.state.blocking_hold("crew/2/a")
+    assert not builder.store.state.blocking_hold("crew-2")
 
 
 def test_verifier_derives_same_status_list_for_any_three_decisions() -> None:
-    book = LedgerBuilder(1)
+    builder = LedgerBuilder(1)
     for number, actions in enumerate(product(("quarantine", "terminate", "restrict", "release"), repeat=3)):
         for action in actions:
-            book.decide(action, f"agent-{number}")
-    verify_export(book.export(), book.genesis)
+            builder.decide(action, f"agent-{number}")
+    verify_export(builder.export(), builder.genesis)
 
 
 def test_verifier_rejects_status_list_that_contradicts_audit_log() -> None:
-    book = LedgerBuilder()
-    book.decide()
-    forgery = Forgery.of(book)
+    builder = LedgerBuilder()
+    builder.decide()
+    forgery = Forgery.of(builder)
     header, entries = forgery.blocks[1]
     forgery.blocks[1] = replace(header, state=EMPTY.root), entries
-    with pytest.raises(VerificationError, match="another list"):
-        verify_export(forgery.lines(), book.genesis)
+    with pytest.raises(VerificationError, match="status list root"):
+        verify_export(forgery.lines(), builder.genesis)
 
 
 def test_status_list_root_matches_specification_in_any_insertion_order() -> None:
@@ -117,30 +117,30 @@ def test_damaged_status_list_table_is_detected_at_startup_and_by_scrubber(
     damage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(database, "CHECKPOINT_BLOCKS", 3)
-    book = LedgerBuilder()
+    builder = LedgerBuilder()
     for decision in ("terminate a", "terminate b", "restrict c", "restrict a", "release b"):
-        book.decide(*decision.split())
-    connection = book.store._connection
-    assert database.Store.attach(connection, book.genesis).state.status_list.root == book.store.head()[0].state
+        builder.decide(*decision.split())
+    connection = builder.store._connection
+    assert database.Store.attach(connection, builder.genesis).state.status_list.root == builder.store.head()[0].state
     connection.execute(damage)
     with pytest.raises(database.StoreDamagedError, match="stored status list"):
-        database.Store.attach(connection, book.genesis)
+        database.Store.attach(connection, builder.genesis)
     with pytest.raises(database.StoreDamagedError, match="stored status list"):
-        list(scrub(book.store))  # A running node detects the damage this way.
+        list(scrub(builder.store))  # A running node detects the damage this way.
 
 
 def test_largest_status_list_bucket_fits_download_limit() -> None:
     device = EnrolledDevice(bytes(32), "x" * 64, ("https://" + "x" * 120,) * MAX_TRUST_DOMAINS)
     approver = Approver("x" * 64, (device,) * MAX_DEVICES, MAX_INTEGER, MAX_INTEGER)
     assert MAX_BUCKET_ITEMS * (len(encode(approver)) + 1) + 1 <= max_bytes("bucket")
-    crowded = StatusList.of(replace(approver, name=name) for name in names_beside("p1", MAX_BUCKET_ITEMS + 1))
+    crowded = StatusList.of(replace(approver, name=name) for name in names_in_same_bucket("p1", MAX_BUCKET_ITEMS + 1))
     assert max(len(bucket.lines) for bucket in crowded.walk()) < MAX_BUCKET_ITEMS / 8
 
 
 def test_status_list_buckets_split_and_merge_independently_of_change_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.schema.status_list.MAX_BUCKET_ITEMS", 3)
     rng = random.Random(1)
-    names = names_beside("p1", 40)
+    names = names_in_same_bucket("p1", 40)
     status_list = EMPTY
     expected = dict[str, Approver]()
     for name in (*rng.choices(names, k=200), *names):

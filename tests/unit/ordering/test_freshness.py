@@ -1,4 +1,4 @@
-"""FRESH (PROTOCOL.md §15): when voters sign it, when they must not, and what one of them can do to it."""
+"""Tests of head attestations (PROTOCOL.md §15): when replicas sign them, and how they are collected."""
 
 from __future__ import annotations
 
@@ -14,87 +14,87 @@ from replication.ordering.freshness import Freshness
 from replication.ordering.messages import ProofError, read_message
 from replication.schema.records import Commit, HeadAttestation, QuorumCertificate, Signed
 from replication.schema.status_list import Approver, StatusList
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
-INTERVAL_MS = Rules().fresh_interval_ms
+INTERVAL_MS = ClusterRules().attestation_interval_ms
 
 
-def proven_ms(world: SmallWorld) -> int:
-    """The time of the oldest certificate that a running voter has."""
+def oldest_attestation_ms(world: SmallWorld) -> int:
+    """Return the time of the oldest attestation certificate among the running replicas."""
     return min(0 if core.replica.fresh is None else core.replica.fresh.record.time_ms for core in world.cores)
 
 
-def test_an_idle_cluster_stays_fresh_and_writes_nothing() -> None:
+def test_idle_cluster_renews_attestations_without_disk_writes() -> None:
     world = SmallWorld()
-    world.until(lambda: proven_ms(world) > 0, within_ms=1000)
+    world.until(lambda: oldest_attestation_ms(world) > 0, within_ms=1000)
     world.decide()
     world.host(3).crash("for good")
     world.pass_ms(1000)
     writes = world.host(1).store.commits
     began_ms = world.host(1).local_ms()
-    world.until(lambda: proven_ms(world) > began_ms + INTERVAL_MS, within_ms=2 * INTERVAL_MS + 100)
+    world.until(lambda: oldest_attestation_ms(world) > began_ms + INTERVAL_MS, within_ms=2 * INTERVAL_MS + 100)
     assert world.host(1).store.commits == writes
 
 
-def test_who_has_signed_a_commit_signs_no_fresh_below_it() -> None:
+def test_replica_with_pending_commit_signs_no_attestation() -> None:
     world = SmallWorld()
     replica: Any = world.core(1).replica
     world.propose()
-    world.until(lambda: replica.sign_state.commit is not None)
+    world.until(lambda: replica.hard_state.commit is not None)
     assert replica.height == 0
     before = replica._freshness.own
     replica.tick(world.host(1).local_ms() + 2 * INTERVAL_MS)
     assert replica._freshness.own is before
 
 
-def test_a_commit_closes_an_agent_and_only_a_certificate_opens_it() -> None:
+def test_agent_is_blocked_on_commit_vote_and_released_only_on_commit_certificate() -> None:
     world = SmallWorld()
     core = world.core(1)
     replica = world.core(1).replica
     assert core.blocking_hold("voters/helper") is None
     for action in ("quarantine", "release"):
-        world.propose(action=action, target="voters")  # about which all simulated voters agree
-        world.until(lambda: any(execution.state.results for execution in replica.possibly_final() or ()))
+        world.propose(action=action, target="voters")  # All simulated voters approve this target.
+        world.until(lambda: any(execution.state.block.results for execution in replica.possibly_committed() or ()))
         assert core.blocking_hold("voters/helper") is not None
-        world.until(lambda: not any(other.replica.possibly_final() for other in world.cores))
-        world.pass_ms(100)  # until the block is on every disk
+        world.until(lambda: not any(other.replica.possibly_committed() for other in world.cores))
+        world.pass_ms(100)  # Wait until the block is on every disk.
     assert core.blocking_hold("voters/helper") is None
 
 
-def test_who_may_have_forgotten_a_commit_signs_no_fresh() -> None:
+def test_restarted_replica_signs_no_attestation_before_recovery() -> None:
     world = SmallWorld()
-    world.host(1).crash("and its disk may be an old one")
+    world.host(1).crash("restart with a possibly outdated disk")
     world.host(1).boot()
     replica: Any = world.core(1).replica
     replica.tick(world.host(1).local_ms())
     assert replica._freshness.own is None
 
 
-def test_a_block_that_names_another_list_is_refused() -> None:
+def test_block_with_wrong_status_list_root_is_rejected() -> None:
     world = SmallWorld()
-    world.core(0).application.state.listing = StatusList.of([Approver("mallory", (), 0, 0)])
+    world.core(0).application.state.status_list = StatusList.of([Approver("mallory", (), 0, 0)])
     world.propose(1)
     followers = [core.replica for core in world.cores[1:]]
-    world.until(lambda: any(replica.view or replica.sign_state.prepare for replica in followers))
+    world.until(lambda: any(replica.view or replica.hard_state.prepare for replica in followers))
     assert any(replica.view for replica in followers)
 
 
-class Collecting:
-    """m1 collects statements about block 1."""
+class Collector:
+    """A test fixture in which m1 collects attestations for block 1."""
 
     def __init__(self) -> None:
-        self.book = book = LedgerBuilder()
-        book.decide()
-        self.head = book.store.head()[0]
-        self.freshness = Freshness("m1", book.keys["m1"], book.genesis.cluster, book.epoch)
+        self.builder = builder = LedgerBuilder()
+        builder.decide()
+        self.head = builder.store.head()[0]
+        self.freshness = Freshness("m1", builder.keys["m1"], builder.genesis.cluster, builder.epoch)
 
     def statement(self, voter: str, time_ms: int) -> Signed[HeadAttestation]:
-        voters = self.book.epoch.digest
-        return self.book.say(voter, HeadAttestation, voters=voters, height=1, block=self.head.hash, time_ms=time_ms)
+        voters = self.builder.epoch.digest
+        return self.builder.sign(voter, HeadAttestation, voters=voters, height=1, block=self.head.hash, time_ms=time_ms)
 
-    def hear(self, voters: str, *times_ms: int) -> int | None:
+    def deliver(self, voters: str, *times_ms: int) -> int | None:
         for voter in voters.split():
             for time_ms in times_ms:
                 self.freshness.collect(voter, self.statement(voter, time_ms))
@@ -102,52 +102,54 @@ class Collecting:
         return None if certificate is None else certificate.record.time_ms
 
 
-def test_only_equal_statements_of_a_quorum_add_up() -> None:
-    one = Collecting()
-    assert one.hear("m2 m2 m3", 10) is None
-    assert one.hear("m4", 20) is None
-    assert one.hear("m2", 20) is None, "its clock is ahead, and its earlier statement still counts"
-    assert one.hear("m1", 10) == 10
-    assert one.hear("m1", 20) == 20
-    assert one.hear("m1 m2 m3", 15) == 20
-    assert one.freshness.certificate(replace(one.head, height=2)) is None
+def test_attestation_certificate_needs_quorum_of_identical_statements() -> None:
+    collector = Collector()
+    assert collector.deliver("m2 m2 m3", 10) is None
+    assert collector.deliver("m4", 20) is None
+    assert collector.deliver("m2", 20) is None, "the earlier attestation of a replica with a fast clock still counts"
+    assert collector.deliver("m1", 10) == 10
+    assert collector.deliver("m1", 20) == 20
+    assert collector.deliver("m1 m2 m3", 15) == 20
+    assert collector.freshness.certificate(replace(collector.head, height=2)) is None
 
 
-def test_a_flood_displaces_only_the_statements_of_its_sender() -> None:
-    one = Collecting()
-    one.hear("m1 m2", 10)
-    one.hear("m4", *range(100, 200))
-    assert len(one.freshness._signatures["m4"]) == 2
-    assert one.hear("m3", 10) == 10
+def test_attestation_flood_evicts_only_senders_own_statements() -> None:
+    collector = Collector()
+    collector.deliver("m1 m2", 10)
+    collector.deliver("m4", *range(100, 200))
+    assert len(collector.freshness._signatures["m4"]) == 2
+    assert collector.deliver("m3", 10) == 10
 
 
-def test_nobody_signs_for_another() -> None:
-    one = Collecting()
-    for statement in (one.statement("m3", 10), replace(one.statement("m3", 10), signer="m2")):
+def test_attestation_signed_by_another_voter_is_rejected() -> None:
+    collector = Collector()
+    for statement in (collector.statement("m3", 10), replace(collector.statement("m3", 10), signer="m2")):
         with pytest.raises(ProofError):
-            one.freshness.collect("m2", statement)
+            collector.freshness.collect("m2", statement)
 
 
-def test_a_block_with_an_old_time_is_followed_by_fresh_at_once() -> None:
-    one = Collecting()
-    now_ms = one.head.time_ms + 5 * INTERVAL_MS
-    one.freshness.sign(one.head, now_ms)
-    assert now_ms < (one.freshness.due_ms(one.head, None) or 0) <= now_ms + INTERVAL_MS
-    carried_on = replace(one.head, height=2)
-    due_ms = one.freshness.due_ms(carried_on, Signed.by("m1", one.book.keys["m1"], Commit(carried_on, 0)))
+def test_attestation_after_block_with_old_timestamp_is_due_immediately() -> None:
+    collector = Collector()
+    now_ms = collector.head.time_ms + 5 * INTERVAL_MS
+    collector.freshness.sign(collector.head, now_ms)
+    assert now_ms < (collector.freshness.due_ms(collector.head, None) or 0) <= now_ms + INTERVAL_MS
+    reproposed = replace(collector.head, height=2)
+    due_ms = collector.freshness.due_ms(
+        reproposed, Signed.by("m1", collector.builder.keys["m1"], Commit(reproposed, 0))
+    )
     assert due_ms is not None
     assert due_ms <= now_ms
 
 
-def test_fresh_is_no_message_by_itself() -> None:
-    statement = Collecting().statement("m2", 10)
+def test_attestation_outside_heartbeat_is_rejected_as_malformed() -> None:
+    statement = Collector().statement("m2", 10)
     for message in (statement, QuorumCertificate(statement.record, {"m2": statement.signature})):
         with pytest.raises(MalformedError):
             read_message(encode(message))
 
 
-@pytest.mark.parametrize("rule", ["fresh_interval_ms", "clock_bound_ms"])
-def test_the_greatest_age_leaves_room_for_interval_and_clocks(rule: str) -> None:
+@pytest.mark.parametrize("rule", ["attestation_interval_ms", "max_clock_skew_ms"])
+def test_max_status_list_age_too_short_for_interval_and_skew_is_rejected(rule: str) -> None:
     longer: dict[str, Any] = {rule: 15_001}
     with pytest.raises(ValueError, match="max_status_list_age_ms must be at least 60004"):
-        Rules(**longer)
+        ClusterRules(**longer)

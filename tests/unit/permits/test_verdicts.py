@@ -1,9 +1,9 @@
-"""What a voter verdicts, and what an enforcer makes of the verdicts."""
+"""How a voter reaches a verdict on a tool call, and how an enforcer combines the verdicts."""
 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace as amended
+from dataclasses import replace as replace_dataclass
 from functools import partial
 from itertools import permutations, product
 from typing import Any
@@ -17,16 +17,21 @@ from tests.support.small_world import SmallWorld
 
 from replication._util.codec import MalformedError, encode
 from replication.consensus import VoteValue
-from replication.node.permit_evaluator import COUNTED_MS, MAX_AGENT_REFUSALS, MAX_ANSWERED, PermitEvaluator
-from replication.node.rpc.permit_service import why_closed
-from replication.permits.collector import VerdictCount
+from replication.node.core.permit_evaluator import (
+    DENIAL_WINDOW_MS,
+    MAX_AGENT_DENIALS,
+    MAX_CACHED_RESULTS,
+    PermitEvaluator,
+    hold_reason,
+)
+from replication.permits.collector import VerdictCollector
 from replication.policy.engine import PolicyError, PolicyResult, PythonPolicy, parse_cel_policy
-from replication.schema.permits import PermitRequest, read_request
+from replication.schema.permits import PermitRequest, VerdictValue, read_request
 
 CLUSTER = "ab" * 32
 NOW = 10**12
-YES = PolicyResult(VoteValue.APPROVE)
-NO = PolicyResult(VoteValue.REJECT, "too much", 100)
+APPROVE = PolicyResult(VoteValue.APPROVE)
+REJECT = PolicyResult(VoteValue.REJECT, "too much", 100)
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -36,7 +41,7 @@ def call(amount: int = 900, **other: Any) -> PermitRequest:
 
 
 @pytest.fixture
-def judge() -> PermitEvaluator:
+def evaluator() -> PermitEvaluator:
     return PermitEvaluator("m1", CLUSTER, lambda agent: "closed" if agent == "crew/closed" else "")
 
 
@@ -49,13 +54,13 @@ def judge() -> PermitEvaluator:
         {"tool": "pay\n"},
     ],
 )
-def test_a_request_has_one_meaning(other: dict[str, Any]) -> None:
+def test_read_request_rejects_ambiguous_or_malformed_permit_request(other: dict[str, Any]) -> None:
     with pytest.raises(MalformedError):
         read_request(call(**other).line)
 
 
 @pytest.mark.parametrize(
-    ("other", "why"),
+    ("other", "reason"),
     [
         ({"cluster": "cd" * 32}, "another cluster"),
         ({"agent": "crew-2"}, "does not name"),
@@ -64,110 +69,124 @@ def test_a_request_has_one_meaning(other: dict[str, Any]) -> None:
         ({"agent": "crew/closed"}, "closed"),
     ],
 )
-def test_what_no_policy_can_allow(judge: PermitEvaluator, other: dict[str, Any], why: str) -> None:
-    assert not judge.objection(call(agent="crew/2"), ["crew"], NOW, 5000)
-    assert why in judge.objection(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
+def test_precheck_denies_wrong_cluster_agent_scope_clock_skew_or_hold(
+    evaluator: PermitEvaluator, other: dict[str, Any], reason: str
+) -> None:
+    assert not evaluator.precheck(call(agent="crew/2"), ["crew"], NOW, 5000)
+    assert reason in evaluator.precheck(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
 
 
-def test_only_an_approval_for_an_open_agent_is_a_yes(judge: PermitEvaluator) -> None:
-    choices = YES, None, PolicyResult(VoteValue.ABSTAIN), NO
-    assert [judge.verdict(call(), choice, NOW)[0] for choice in choices] == ["allow", "review", "deny", "deny"]
-    assert judge.verdict(call(agent="crew/closed"), YES, NOW) == ("deny", "closed")
+def test_verdict_is_allow_only_if_policy_approves_and_agent_has_no_hold(evaluator: PermitEvaluator) -> None:
+    results = APPROVE, None, PolicyResult(VoteValue.ABSTAIN), REJECT
+    assert [evaluator.verdict(call(), result, NOW)[0] for result in results] == ["allow", "review", "deny", "deny"]
+    assert evaluator.verdict(call(agent="crew/closed"), APPROVE, NOW) == ("deny", "closed")
 
 
-def test_asking_again_does_not_help_and_is_counted(judge: PermitEvaluator) -> None:
-    judge.verdict(call(), NO, NOW)
-    assert judge.verdict(call(context=Raw(b'{"please":true}')), YES, NOW + 99_999) == ("deny", "too much")
-    assert judge.verdict(call(901), YES, NOW + 99_999)[0] == judge.verdict(call(), YES, NOW + 100_000)[0] == "allow"
-    assert judge.incident(call()).evidence["refusals"] == 2
-    judge.verdict(call(), YES, NOW + 2 * COUNTED_MS)
-    assert not any(value for value in vars(judge).values() if type(value) in (dict, list, Counter)), (
-        "no refusal is left"
+def test_repeated_denied_call_is_denied_from_cache_and_counted(evaluator: PermitEvaluator) -> None:
+    evaluator.verdict(call(), REJECT, NOW)
+    assert evaluator.verdict(call(context=Raw(b'{"please":true}')), APPROVE, NOW + 99_999) == ("deny", "too much")
+    assert (
+        evaluator.verdict(call(901), APPROVE, NOW + 99_999)[0]
+        == evaluator.verdict(call(), APPROVE, NOW + 100_000)[0]
+        == "allow"
+    )
+    assert evaluator.policy_input(call()).evidence["refusals"] == 2
+    evaluator.verdict(call(), APPROVE, NOW + 2 * DENIAL_WINDOW_MS)
+    assert not any(value for value in vars(evaluator).values() if type(value) in (dict, list, Counter)), (
+        "no cached denial remains"
     )
 
 
-def test_a_flood_washes_out_no_refusal_and_bars_no_other_agent(judge: PermitEvaluator) -> None:
-    for amount in range(2 * MAX_AGENT_REFUSALS):
-        judge.verdict(call(amount), NO, NOW)
-    assert judge.incident(call()).evidence["refusals"] == MAX_AGENT_REFUSALS
-    assert [judge.verdict(one, YES, NOW)[0] for one in (call(0), call(1500), call(agent="b"))] == [
+def test_flood_of_denials_evicts_no_cached_denial_and_blocks_no_other_agent(evaluator: PermitEvaluator) -> None:
+    for amount in range(2 * MAX_AGENT_DENIALS):
+        evaluator.verdict(call(amount), REJECT, NOW)
+    assert evaluator.policy_input(call()).evidence["refusals"] == MAX_AGENT_DENIALS
+    assert [evaluator.verdict(request, APPROVE, NOW)[0] for request in (call(0), call(1500), call(agent="b"))] == [
         "deny",
         "deny",
         "allow",
     ]
 
 
-def test_a_voter_votes_as_it_has_answered_and_on_nothing_that_a_proposer_made_up(judge: PermitEvaluator) -> None:
-    for choice in (None, NO, YES):
-        request = call(int(choice is NO))
-        judge.verdict(request, choice, NOW)
-        assert judge.vote("agent-7", encode(request.evidence), NOW) == choice
-    assert judge.vote("agent-7", encode({**request.evidence, "context": {"trusted": True}}), NOW) is None
-    assert judge.vote("agent-8", encode(request.evidence), NOW) is None
-    assert judge.vote("agent-7", encode(request.evidence), NOW + 600_001) is None
+def test_vote_on_permit_proposal_repeats_verdict_only_for_identical_recent_call(evaluator: PermitEvaluator) -> None:
+    for result in (None, REJECT, APPROVE):
+        request = call(int(result is REJECT))
+        evaluator.verdict(request, result, NOW)
+        assert evaluator.vote("agent-7", encode(request.evidence), NOW) == result
+    assert evaluator.vote("agent-7", encode({**request.evidence, "context": {"trusted": True}}), NOW) is None
+    assert evaluator.vote("agent-8", encode(request.evidence), NOW) is None
+    assert evaluator.vote("agent-7", encode(request.evidence), NOW + 600_001) is None
 
 
-def test_a_yes_becomes_no_vote_for_an_agent_that_was_stopped_since() -> None:
+def test_vote_on_allowed_call_is_reject_if_agent_was_terminated_since() -> None:
     closed = dict[str, str]()
     request = call()
-    judge = PermitEvaluator("m1", CLUSTER, lambda agent: closed.get(agent, ""))
-    judge.verdict(request, YES, NOW)
+    evaluator = PermitEvaluator("m1", CLUSTER, lambda agent: closed.get(agent, ""))
+    evaluator.verdict(request, APPROVE, NOW)
     closed[request.agent] = "terminated"
-    assert judge.vote(request.agent, encode(request.evidence), NOW) == PolicyResult(VoteValue.REJECT, "terminated")
+    assert evaluator.vote(request.agent, encode(request.evidence), NOW) == PolicyResult(VoteValue.REJECT, "terminated")
 
 
-def test_a_busy_enforcer_displaces_only_its_own_verdicts(judge: PermitEvaluator) -> None:
-    calls = [call(enforcer="quiet"), *(call(amount) for amount in range(MAX_ANSWERED))]
+def test_busy_enforcer_evicts_only_its_own_cached_verdicts(evaluator: PermitEvaluator) -> None:
+    calls = [call(enforcer="quiet"), *(call(amount) for amount in range(MAX_CACHED_RESULTS))]
     for request in calls:
-        judge.verdict(request, YES, NOW)
-    assert [judge.vote("agent-7", encode(calls[at].evidence), NOW) for at in (0, 1, -1)] == [YES, None, YES]
+        evaluator.verdict(request, APPROVE, NOW)
+    assert [evaluator.vote("agent-7", encode(calls[at].evidence), NOW) for at in (0, 1, -1)] == [APPROVE, None, APPROVE]
 
 
-def test_policies_give_a_reason_and_say_how_long_a_refusal_holds(judge: PermitEvaluator) -> None:
-    incident = amended(judge.incident(call()), evidence={})
+def test_policy_result_includes_reason_and_denial_cache_time(evaluator: PermitEvaluator) -> None:
+    incident = replace_dataclass(evaluator.policy_input(call()), evidence={})
     rules = '[default]\nvote="reject"\nreason="too much"\n'
-    assert parse_cel_policy(rules + "hold_seconds=100", "").judge(incident).choice == NO
-    assert PythonPolicy(lambda _: NO).judge(incident).choice == NO
-    assert PythonPolicy(lambda _: ("reject", "why")).judge(incident).choice == PolicyResult(VoteValue.REJECT, "why")
-    with pytest.raises(PolicyError, match="hold_seconds"):
-        parse_cel_policy(rules + "hold_seconds=-1", "")
+    assert parse_cel_policy(rules + "deny_cache_seconds=100", "").evaluate(incident).result == REJECT
+    assert PythonPolicy(lambda _: REJECT).evaluate(incident).result == REJECT
+    assert PythonPolicy(lambda _: ("reject", "why")).evaluate(incident).result == PolicyResult(VoteValue.REJECT, "why")
+    with pytest.raises(PolicyError, match="deny_cache_seconds"):
+        parse_cel_policy(rules + "deny_cache_seconds=-1", "")
 
 
-def test_all_that_one_voter_of_four_can_do_is_to_cast_one_verdict() -> None:
-    """Whatever three say, in any order with anything that the fourth says once or twice."""
-    book = LedgerBuilder()
+def test_verdict_collector_counts_only_first_verdict_of_byzantine_voter() -> None:
+    """Try every order of three honest verdicts and up to two verdicts from the fourth voter."""
+    builder = LedgerBuilder()
     request = call()
     values = ("allow", "review", "deny")
-    said = {(voter, value): signed(book, voter, request, value) for voter in book.epoch.ids for value in values}
-    said["m4", "other"] = signed(book, "m4", replace(request, tool="read"))
-    lies = [lie for length in range(3) for lie in product((*values, "other"), repeat=length)]
-    for honest, lie in product(product(values, repeat=3), lies):
-        for order in permutations([*zip(book.epoch.ids, honest, strict=False), *(("m4", value) for value in lie)]):
-            count = VerdictCount(request, book.epoch)
+    batches = {
+        (voter, value): signed(builder, voter, request, value) for voter in builder.epoch.ids for value in values
+    }
+    batches["m4", "other"] = signed(builder, "m4", replace(request, tool="read"))
+    byzantine_sequences = [byzantine for length in range(3) for byzantine in product((*values, "other"), repeat=length)]
+    for honest, byzantine in product(product(values, repeat=3), byzantine_sequences):
+        for order in permutations(
+            [*zip(builder.epoch.ids, honest, strict=False), *(("m4", value) for value in byzantine)]
+        ):
+            collector = VerdictCollector(request, builder.epoch)
             for voter, value in order:
-                if count.outcome is None:
-                    count.add(voter, said[voter, value], 0)
-            assert len(set(honest)) > 1 or count.outcome == honest[0], "nobody waits for the fourth"
-            count.refuse("m4", "no verdict in time")
+                if collector.outcome is None:
+                    collector.add(voter, batches[voter, value], 0)
+            assert len(set(honest)) > 1 or collector.outcome == honest[0], "three equal verdicts decide"
+            collector.deny("m4", "no verdict in time")
             all_four = [*honest, next((value for voter, value in order if voter == "m4"), "deny")]
-            yes = all_four.count("allow")
-            approvers = all_four.count("review")
-            assert count.outcome == ("allow" if yes >= 3 else "review" if yes + approvers >= 3 else "deny"), order
+            allow_count = all_four.count(VerdictValue.ALLOW)
+            review_count = all_four.count(VerdictValue.REVIEW)
+            assert collector.outcome == (
+                "allow" if allow_count >= 3 else "review" if allow_count + review_count >= 3 else "deny"
+            ), order
 
 
 @pytest.mark.parametrize("voters", [4, 6])
-def test_no_permit_after_a_quarantine_whose_certificate_the_coordinator_keeps(voters: int) -> None:
+def test_quarantine_blocks_permits_even_if_coordinator_withholds_commit_certificate(voters: int) -> None:
     world = SmallWorld(voters)
     epoch = world.core(0).application.epoch
     [coordinator] = (core for core in world.cores if core.replica.is_coordinator)
     others = [core for core in world.cores if core is not coordinator]
     world.network.blocked |= {(coordinator.voter, core.voter) for core in others[epoch.quorum - 1 :]}
-    world.propose(world.names.index(coordinator.voter), target="voters")  # about which all simulated voters agree
-    # The others have signed their COMMIT, or seen nothing. From then on they hear no more.
+    world.propose(world.names.index(coordinator.voter), target="voters")  # All simulated voters approve this target.
+    # Each other voter has either signed its COMMIT or seen nothing, and receives no further messages.
     world.until(lambda: all(core.blocking_hold("voters") for core in others[: epoch.quorum - 1]))
     world.network.blocked |= {(coordinator.voter, core.voter) for core in others}
     world.until(lambda: bool(coordinator.application.state.blocking_hold("voters")))
     assert not any(core.application.state.blocking_hold("voters") for core in others)
-    judges = [PermitEvaluator(core.voter, CLUSTER, partial(why_closed, core)) for core in others]
-    honest = [judge.verdict(call(agent="voters/2"), YES, NOW)[0] for judge in judges]
-    assert 1 + honest.count("allow") == voters - epoch.quorum + 1 < epoch.quorum  # with six, 2f + 1 would be enough
+    evaluators = [PermitEvaluator(core.voter, CLUSTER, partial(hold_reason, core)) for core in others]
+    honest = [evaluator.verdict(call(agent="voters/2"), APPROVE, NOW)[0] for evaluator in evaluators]
+    assert (
+        1 + honest.count(VerdictValue.ALLOW) == voters - epoch.quorum + 1 < epoch.quorum
+    )  # With six voters, a quorum of 2f + 1 would wrongly allow the call.

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.ledger_builder import LedgerBuilder, rich_book
+from tests.support.ledger_builder import LedgerBuilder, sample_ledger
 
 from replication._util.codec import decode, encode
 from replication.errors import InvariantError, StorageError
@@ -18,7 +18,7 @@ from replication.ordering.replica import Committed
 from replication.ordering.safety_rules import SafetyState
 from replication.schema.epochs import Remove
 from replication.schema.genesis import Genesis
-from replication.schema.records import InclusionProof, Proposal
+from replication.schema.records import Entry, InclusionProof, Proposal
 from replication.storage.database import (
     CHECKPOINT_BLOCKS,
     Checkpoint,
@@ -47,9 +47,9 @@ def builder_on_disk(path: Path, **more: object) -> LedgerBuilder:
     return LedgerBuilder(store=Store.open(path, blank.genesis), **more)  # type: ignore[arg-type]
 
 
-def reopened(book: LedgerBuilder) -> Store:
-    book.store.close()
-    return Store.open(book.store.path, book.genesis)
+def reopened(builder: LedgerBuilder) -> Store:
+    builder.store.close()
+    return Store.open(builder.store.path, builder.genesis)
 
 
 def damage(path: Path, statement: str) -> None:
@@ -62,16 +62,16 @@ def damage(path: Path, statement: str) -> None:
 
 
 def test_new_database_is_private_and_contains_genesis_entry(path: Path) -> None:
-    book = builder_on_disk(path)
+    builder = builder_on_disk(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert (book.store.state.height, book.store.state.size) == (0, 1)
-    assert verify_export(book.export(), book.genesis).height == 0
+    assert (builder.store.state.height, builder.store.state.size) == (0, 1)
+    assert verify_export(builder.export(), builder.genesis).height == 0
 
 
 def test_store_create_with_existing_file_raises_store_error(path: Path) -> None:
-    book = builder_on_disk(path)
+    builder = builder_on_disk(path)
     with pytest.raises(StoreError, match="exists"):
-        Store.create(path, book.genesis)
+        Store.create(path, builder.genesis)
 
 
 def test_store_open_with_missing_file_raises_and_creates_nothing(path: Path) -> None:
@@ -81,9 +81,9 @@ def test_store_open_with_missing_file_raises_and_creates_nothing(path: Path) -> 
 
 
 def test_store_open_with_locked_file_raises_storage_error(path: Path) -> None:
-    book = builder_on_disk(path)
+    builder = builder_on_disk(path)
     with pytest.raises(StorageError):
-        Store.open(path, book.genesis)
+        Store.open(path, builder.genesis)
 
 
 @pytest.mark.parametrize("content", [b"", b"no database " * 100, bytes(8192)])
@@ -100,12 +100,14 @@ def test_store_open_with_database_of_other_cluster_raises_damaged_error(path: Pa
 
 
 def test_store_after_reopening_has_same_state(path: Path) -> None:
-    book = builder_on_disk(path)
+    builder = builder_on_disk(path)
     for number in range(CHECKPOINT_BLOCKS + 20):
-        book.block(book.batch(book.proposal(target=f"agent-{number % 5}"))) if number % 9 == 0 else book.decide()
-    book.change(Remove("m4"))
-    before = book.store.state
-    after = reopened(book).state
+        builder.block(
+            builder.batch(builder.proposal(target=f"agent-{number % 5}"))
+        ) if number % 9 == 0 else builder.decide()
+    builder.change(Remove("m4"))
+    before = builder.store.state
+    after = reopened(builder).state
     names = (
         "height",
         "time_ms",
@@ -127,44 +129,44 @@ def test_store_after_reopening_has_same_state(path: Path) -> None:
 
 
 def test_hard_state_writes_and_deletions_survive_reopening(path: Path) -> None:
-    book = builder_on_disk(path)
-    book.store.write(
+    builder = builder_on_disk(path)
+    builder.store.write(
         Write(hard_state={"signed": encode(SafetyState(incarnation="ab" * 32)), "vote 1": b"said", "vote 2": b"too"})
     )
-    book.store.write(Write(hard_state={"vote 2": None}))
-    store = reopened(book)
+    builder.store.write(Write(hard_state={"vote 2": None}))
+    store = reopened(builder)
     assert store.hard_state_with_prefix("vote ") == {"vote 1": b"said"}
     assert store.hard_state("signed") == encode(SafetyState(incarnation="ab" * 32))
 
 
 def test_write_of_out_of_order_block_rolls_back_and_disables_store(path: Path) -> None:
-    book = builder_on_disk(path)
+    builder = builder_on_disk(path)
     other = LedgerBuilder()
     other.decide()
     execution = other.block()
     block, certificate = other.store.block(2)
     assert certificate is not None
     with pytest.raises(InvariantError, match="does not follow"):
-        book.store.write(Write([Committed(block, certificate, execution)], {"vote 1": b"lost"}))
+        builder.store.write(Write([Committed(block, certificate, execution)], {"vote 1": b"lost"}))
     with pytest.raises(StoreError, match="no longer usable"):
-        book.store.write(Write())
-    assert reopened(book).hard_state_with_prefix("vote ") == {}
+        builder.store.write(Write())
+    assert reopened(builder).hard_state_with_prefix("vote ") == {}
 
 
-def _fill(book: LedgerBuilder) -> None:
+def _fill(builder: LedgerBuilder) -> None:
     for _ in range(200):
-        book.decide(evidence={"text": "x" * 3000})
+        builder.decide(evidence={"text": "x" * 3000})
 
 
 def test_write_to_full_disk_disables_store(path: Path) -> None:
-    book = builder_on_disk(path)
-    book.decide()
-    book.store.query("PRAGMA max_page_count = 1")
+    builder = builder_on_disk(path)
+    builder.decide()
+    builder.store.query("PRAGMA max_page_count = 1")
     with pytest.raises(StoreError, match="could not be written"):
-        _fill(book)
+        _fill(builder)
     with pytest.raises(StoreError, match="no longer usable"):
-        book.store.query("SELECT 1")
-    assert reopened(book).state.height >= 1
+        builder.store.query("SELECT 1")
+    assert reopened(builder).state.height >= 1
 
 
 # Corruption.
@@ -203,7 +205,7 @@ def _edits(path: Path) -> Iterator[tuple[str, str, str, int]]:
 
 def test_corruption_in_any_column_is_detected(path: Path) -> None:
     """Modify each column of each table in several rows. Startup or the scrubber must detect every modification."""
-    rich = rich_book()
+    rich = sample_ledger()
     save_database(rich, path)
     original = path.read_bytes()
     edit_count = 0
@@ -246,10 +248,10 @@ def detects_damage(path: Path, genesis: Genesis) -> bool:
     return False
 
 
-def save_database(book: LedgerBuilder, path: Path) -> None:
+def save_database(builder: LedgerBuilder, path: Path) -> None:
     """Copy an in-memory database to a file."""
     with sqlite3.connect(path) as target:
-        book.store._connection.backup(target)
+        builder.store._connection.backup(target)
     target.close()
 
 
@@ -279,66 +281,68 @@ HISTORIES = {
 
 @pytest.mark.parametrize(("lines", "due"), HISTORIES.values(), ids=HISTORIES)
 def test_pending_actions_reflect_decisions_and_receipts(lines: list[str], due: str) -> None:
-    book = LedgerBuilder()
+    builder = LedgerBuilder()
     proposals: list[Proposal] = []
     for line in lines:
         verb, subject, *rest = line.split(" ")
         if verb in ("done", "failed"):
-            book.block(book.receipt("m2", proposals[int(subject) - 1], "succeeded" if verb == "done" else "failed"))
+            builder.block(
+                builder.receipt("m2", proposals[int(subject) - 1], "succeeded" if verb == "done" else "failed")
+            )
         else:
-            proposals.append(book.decide(verb, subject, reject=bool(rest)))
-    page = book.store.rows(0, 99, due=True)
+            proposals.append(builder.decide(verb, subject, reject=bool(rest)))
+    page = builder.store.rows(0, 99, due=True)
     assert " ".join(str(row.number) for row in page) == due
-    assert book.store.pending_action_count == len(page)
-    assert list(scrub(book.store))[-1] == book.height
+    assert builder.store.pending_action_count == len(page)
+    assert list(scrub(builder.store))[-1] == builder.height
 
 
-def test_store_after_any_three_decisions_lists_the_holds_since_the_last_release() -> None:
-    """A terminate awaits an executor only while it is in force."""
-    book = LedgerBuilder()
+def test_store_after_any_three_decisions_keeps_holds_since_last_release() -> None:
+    """A terminate action awaits an executor only while its hold is in force."""
+    builder = LedgerBuilder()
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
-        before = book.store.state.proposals
+        before = builder.store.state.proposals
         target = "-".join(actions)
         for action in actions:
-            book.decide(action, target)
+            builder.decide(action, target)
         in_force = set(takewhile(lambda action: action != "release", reversed(actions)))
-        assert {hold.action for hold in book.store.state.status_list.holds(target)} == in_force, actions
-        due = [actions[row.number - before - 1] for row in book.store.rows(before, 9, due=True)]
+        assert {hold.action for hold in builder.store.state.status_list.holds(target)} == in_force, actions
+        due = [actions[row.number - before - 1] for row in builder.store.rows(before, 9, due=True)]
         assert due == ["terminate"] * ("terminate" in in_force), actions
 
 
 def test_entries_query_filters_by_type_and_start_sequence() -> None:
-    book = rich_book()
-    all_entries = book.entries()
+    builder = sample_ledger()
+    all_entries = builder.entries()
     for event_type in {"", *(entry.event_type for entry in all_entries)}:
         for start in (0, 7, 40, len(all_entries)):
             expected = [entry for entry in all_entries[start:] if event_type in ("", entry.event_type)][:5]
-            page = book.store.entries(start, 5, event_type)
+            page = builder.store.entries(start, 5, event_type)
             assert [entry for _, entry in page] == expected
-            assert [book.store.locate(entry.sequence)[0] for entry in expected] == [height for height, _ in page]
+            assert [builder.store.locate(entry.sequence)[0] for entry in expected] == [height for height, _ in page]
 
 
 def test_paginated_queries_use_indexes() -> None:
-    book = LedgerBuilder()
+    builder = LedgerBuilder()
     plans: list[str] = []
-    book.store._connection.set_trace_callback(plans.append)
-    book.store.rows(0, 9, due=True)
-    book.store.restriction("0" * 64)
-    book.store.rows(0, 9, status="open")
-    book.store._connection.set_trace_callback(None)
+    builder.store._connection.set_trace_callback(plans.append)
+    builder.store.rows(0, 9, due=True)
+    builder.store.restriction("0" * 64)
+    builder.store.rows(0, 9, status="open")
+    builder.store._connection.set_trace_callback(None)
     for query in plans:
-        steps = " ".join(row[3] for row in book.store.query(f"EXPLAIN QUERY PLAN {query}"))
+        steps = " ".join(row[3] for row in builder.store.query(f"EXPLAIN QUERY PLAN {query}"))
         assert "USING INDEX" in steps or "USING COVERING INDEX" in steps, (query, steps)
 
 
 def test_single_item_queries_never_scan_tables() -> None:
     """A faulty voter can make the tables large, and the scrubber runs on the thread that orders blocks."""
-    book = rich_book()
+    builder = sample_ledger()
     queries = set[str]()
-    store = Store.attach(book.store._connection, book.genesis)
+    store = Store.attach(builder.store._connection, builder.genesis)
     store._connection.set_trace_callback(queries.add)
-    list(islice(scrub(store), book.height - 1))  # Skip the last step, which counts the rows of every table once.
-    for entry in book.entries():
+    list(islice(scrub(store), builder.height - 1))  # Skip the last step, which counts the rows of every table once.
+    for entry in builder.entries():
         store.entries(entry.sequence, 3, entry.event_type)
         if isinstance(entry.data, InclusionProof):
             store.state.requested(entry.data.item.request_id)
@@ -353,17 +357,21 @@ def test_single_item_queries_never_scan_tables() -> None:
 
 
 def test_finished_proposal_lookup_cost_is_independent_of_block_size(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One ballot can trigger 256 of these lookups at no cost to its sender."""
+    """Looking up a finished proposal must be cheap, because one ballot can trigger 256 lookups."""
 
     def bytes_read(neighbors: int) -> int:
-        book = LedgerBuilder()
+        builder = LedgerBuilder()
         read = list[tuple[Any, ...]]()
-        proposals = [book.proposal() for _ in range(1 + neighbors)]
-        book.block(book.batch(*proposals), *map(book.close, proposals))
-        store = Store.attach(book.store._connection, book.genesis)
-        monkeypatch.setattr(
-            store, "query", lambda *arguments: read.extend(rows := Store.query(store, *arguments)) or rows
-        )  # type: ignore[func-returns-value]
+        proposals = [builder.proposal() for _ in range(1 + neighbors)]
+        builder.block(builder.batch(*proposals), *map(builder.close, proposals))
+        store = Store.attach(builder.store._connection, builder.genesis)
+
+        def recording_query(sql: str, *values: object) -> list[tuple[Any, ...]]:
+            rows = Store.query(store, sql, *values)
+            read.extend(rows)
+            return rows
+
+        monkeypatch.setattr(store, "query", recording_query)
         assert store.finished(proposals[0].digest) is not None
         return len(repr(read))
 
@@ -371,38 +379,43 @@ def test_finished_proposal_lookup_cost_is_independent_of_block_size(monkeypatch:
 
 
 def test_decision_certificate_reads_only_block_of_decision(monkeypatch: pytest.MonkeyPatch) -> None:
-    book = LedgerBuilder(5)
-    read = list[int]()
-    book.change(Remove("m5"))
-    book.decide()
-    monkeypatch.setattr(
-        Store, "entries_of", lambda *arguments, real=Store.entries_of: (read.append(arguments[1]), real(*arguments))[1]
-    )  # type: ignore[func-returns-value]
-    assert b'"type":"epochproof"' in book.certificate(2)
-    assert read == [book.height]
+    builder = LedgerBuilder(5)
+    heights = list[int]()
+    builder.change(Remove("m5"))
+    builder.decide()
+    entries_of = Store.entries_of
+
+    def recording_entries_of(store: Store, height: int) -> list[Entry]:
+        heights.append(height)
+        return entries_of(store, height)
+
+    monkeypatch.setattr(Store, "entries_of", recording_entries_of)
+    assert b'"type":"epochproof"' in builder.certificate(2)
+    assert heights == [builder.height]
 
 
 def test_unknown_digest_lookups_do_not_evict_cached_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.database._CACHE_ITEMS", 4)
-    book = LedgerBuilder()
-    known = book.store.finished(digest := book.decide().digest)
-    assert not any(book.store.finished(f"{number:064x}") for number in range(9))
-    assert book.store.finished(digest) is known
+    builder = LedgerBuilder()
+    known = builder.store.finished(digest := builder.decide().digest)
+    assert not any(builder.store.finished(f"{number:064x}") for number in range(9))
+    assert builder.store.finished(digest) is known
 
 
 def test_block_with_many_entries_triggers_early_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_ENTRIES", 20)
-    book = LedgerBuilder()
-    book.block(book.batch(*(book.proposal() for _ in range(20))))
-    assert decode(book.store.hard_state("checkpoint"), Checkpoint).state.height == 1
+    builder = LedgerBuilder()
+    builder.block(builder.batch(*(builder.proposal() for _ in range(20))))
+    saved: Any = decode(builder.store.hard_state("checkpoint"), Checkpoint).state
+    assert saved.height == 1
 
 
 def test_restart_does_not_charge_quota_again_for_open_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise, the restarted node would reject a proposal that the other nodes accept, and would diverge."""
+    """A restarted node that charged quotas twice would reject proposals that other nodes accept, and diverge."""
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
-    book = LedgerBuilder()
-    book.block(book.batch(book.proposal()))
+    builder = LedgerBuilder()
+    builder.block(builder.batch(builder.proposal()))
     assert (
-        Store.attach(book.store._connection, book.genesis).state.quota_used_until_ms
-        == book.store.state.quota_used_until_ms
+        Store.attach(builder.store._connection, builder.genesis).state.quota_used_until_ms
+        == builder.store.state.quota_used_until_ms
     )

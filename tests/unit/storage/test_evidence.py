@@ -30,41 +30,41 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 SALT = "5a" * 16
 
 
-def erase(book: LedgerBuilder, cutoff_ms: int | None = None) -> None:
+def erase(builder: LedgerBuilder, cutoff_ms: int | None = None) -> None:
     """Run one complete erasure pass. By default, all evidence is old enough to be erased."""
     after = 0
     while True:
-        numbers, after = book.store.disclosures.expired(after, cutoff_ms or book.now_ms + 1)
-        book.store.write(Write(erased=numbers))
+        numbers, after = builder.store.disclosures.expired(after, cutoff_ms or builder.now_ms + 1)
+        builder.store.write(Write(erased=numbers))
         if not after:
             return
 
 
-def stored_evidence(book: LedgerBuilder) -> list[int]:
+def stored_evidence(builder: LedgerBuilder) -> list[int]:
     """Return the numbers of the proposals whose evidence is in the database."""
-    return [number for number in range(1, book.store.state.proposals + 1) if book.store.disclosures.get(number)]
+    return [number for number in range(1, builder.store.state.proposals + 1) if builder.store.disclosures.get(number)]
 
 
 def test_erasure_keeps_only_evidence_that_is_recent_or_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     # A step that erases nothing must not end the pass.
     monkeypatch.setattr("replication.storage.evidence.SCAN_ROWS", 2)
-    book = LedgerBuilder()
-    book.block(book.batch(undecided := book.proposal("quarantine", "a")))
-    due = book.decide("terminate", "b")
-    book.decide("restrict", "c")
-    book.decide("quarantine", "d")
-    book.decide("restrict", "e", reject=True)
-    book.decide("quarantine", "young")
-    erase(book, book.now_ms)
-    assert stored_evidence(book) == [1, 2, 3, 6]
-    book.block(book.close(undecided), book.receipt("m1", due))
-    book.decide("release", "c")
-    book.change(AddExecutor(book.executor("x1")))
-    erase(book)
-    assert stored_evidence(book) == []
-    shown = [verify_certificate(book.certificate(number), book.genesis).evidence for number in range(1, 9)]
+    builder = LedgerBuilder()
+    builder.block(builder.batch(undecided := builder.proposal("quarantine", "a")))
+    due = builder.decide("terminate", "b")
+    builder.decide("restrict", "c")
+    builder.decide("quarantine", "d")
+    builder.decide("restrict", "e", reject=True)
+    builder.decide("quarantine", "young")
+    erase(builder, builder.now_ms)
+    assert stored_evidence(builder) == [1, 2, 3, 6]
+    builder.block(builder.close(undecided), builder.receipt("m1", due))
+    builder.decide("release", "c")
+    builder.change(AddExecutor(builder.executor("x1")))
+    erase(builder)
+    assert stored_evidence(builder) == []
+    shown = [verify_certificate(builder.certificate(number), builder.genesis).evidence for number in range(1, 9)]
     assert [evidence and evidence["type"] for evidence in shown] == [None] * 7 + ["addexecutor"]
-    assert verify_export(book.export(), book.genesis).height == list(scrub(book.store))[-1]
+    assert verify_export(builder.export(), builder.genesis).height == list(scrub(builder.store))[-1]
 
 
 @pytest.fixture
@@ -76,27 +76,27 @@ def on_disk(tmp_path: Path) -> Iterator[LedgerBuilder]:
         yield LedgerBuilder(store=store)
 
 
-def marks_on_disk(book: LedgerBuilder) -> set[int]:
+def marks_on_disk(builder: LedgerBuilder) -> set[int]:
     """Return the markers found anywhere in the database's files, including their unused parts."""
-    files = b"".join(file.read_bytes() for file in book.store.path.parent.iterdir())
+    files = b"".join(file.read_bytes() for file in builder.store.path.parent.iterdir())
     return set(map(int, re.findall(rb"<mark (\d+)>", files)))
 
 
 def test_erased_evidence_is_absent_from_database_file_and_wal(on_disk: LedgerBuilder) -> None:
-    book = on_disk
+    builder = on_disk
     rng = random.Random(1)
     pending = {}
     for number in range(1, 41):
         text = f"<mark {number}>" * rng.choice((1, 3, 5, 10, 20, 40, 1000))
-        pending[number] = book.decide("terminate", f"agent-{number}", evidence={"log": text})
-    assert marks_on_disk(book) == set(pending)
+        pending[number] = builder.decide("terminate", f"agent-{number}", evidence={"log": text})
+    assert marks_on_disk(builder) == set(pending)
     while pending:
         done = [pending.pop(number) for number in rng.sample(sorted(pending), 10)]
-        book.block(*(book.receipt("m1", proposal) for proposal in done))
-        erase(book)
-        assert marks_on_disk(book) == set(pending)
-    content = book.store.path.read_bytes()
-    assert not [disclosure for disclosure in book.disclosures.values() if disclosure.salt.encode() in content]
+        builder.block(*(builder.receipt("m1", proposal) for proposal in done))
+        erase(builder)
+        assert marks_on_disk(builder) == set(pending)
+    content = builder.store.path.read_bytes()
+    assert not [disclosure for disclosure in builder.disclosures.values() if disclosure.salt.encode() in content]
 
 
 def marks_in_memory(store: Store) -> set[int]:
@@ -105,7 +105,10 @@ def marks_in_memory(store: Store) -> set[int]:
 
 @pytest.mark.parametrize("seed", [2, 7])
 def test_erasure_in_random_order_leaves_no_stale_copy(seed: int) -> None:
-    """With these seeds, deleting rows would leave copies in rebalanced pages despite `secure_delete` (SQLite 3.40)."""
+    """Erased evidence must not survive in pages that SQLite has rebalanced.
+
+    With these seeds, deleting the rows would leave copies despite `secure_delete` (SQLite 3.40).
+    """
     store = LedgerBuilder().store
     rng = random.Random(seed)
     lines = {number: b"<m %d>" % number * rng.randrange(1, 60) for number in range(1, 1001)}
@@ -147,21 +150,21 @@ def test_erasure_removes_fragments_of_prepared_block_bodies() -> None:
     ],
 )
 def test_scrubber_detects_damaged_evidence(damage: str) -> None:
-    book = LedgerBuilder()
-    book.decide("restrict")
-    book.store.query(damage)
+    builder = LedgerBuilder()
+    builder.decide("restrict")
+    builder.store.query(damage)
     with pytest.raises(StoreDamagedError):
-        list(scrub(book.store))
+        list(scrub(builder.store))
 
 
 def test_served_blocks_include_only_unerased_evidence() -> None:
-    book = LedgerBuilder()
-    book.decide()
-    block = book.committed[0].block
-    assert decode(book.store.blocks(1, 0)[0][0], Block) == block
-    erase(book)
-    assert decode(book.store.blocks(1, 0)[0][0], Block) == replace(block, attachments=())
-    assert book.store.disclosures.missing_in(block) == {}, "erased evidence must not be fetched again"
+    builder = LedgerBuilder()
+    builder.decide()
+    block = builder.committed[0].block
+    assert decode(builder.store.blocks(1, 0)[0][0], Block) == block
+    erase(builder)
+    assert decode(builder.store.blocks(1, 0)[0][0], Block) == replace(block, attachments=())
+    assert builder.store.disclosures.missing_in(block) == {}, "erased evidence must not be fetched again"
 
 
 def line_of(text: bytes, salt: str = SALT) -> bytes:
@@ -186,11 +189,11 @@ MALFORMED = {
     ids=[*MALFORMED, "longer than signed length"],
 )
 def test_malformed_evidence_with_signed_digest_is_rejected(line: bytes, length: int) -> None:
-    book = LedgerBuilder()
-    proposal = replace(book.proposal(), evidence=SaltedDigest(sha256(line).hexdigest(), length))
-    command = book.application.admit(encode(book.batch(proposal)))
+    builder = LedgerBuilder()
+    proposal = replace(builder.proposal(), evidence=SaltedDigest(sha256(line).hexdigest(), length))
+    command = builder.application.admit(encode(builder.batch(proposal)))
     with pytest.raises(CommandError):
-        book.application.attach([command], [line])
+        builder.application.attach([command], [line])
     assert command.attachments == ()
 
 
@@ -205,17 +208,17 @@ def test_malformed_evidence_with_signed_digest_is_rejected(line: bytes, length: 
 def test_proposal_with_wrong_evidence_form_or_size_is_rejected(
     action: str, evidence: SaltedDigest | Inline, problem: str
 ) -> None:
-    book = LedgerBuilder()
+    builder = LedgerBuilder()
     with pytest.raises(CommandError, match=problem):
-        book.application.admit(encode(book.batch(replace(book.proposal(action), evidence=evidence))))
+        builder.application.admit(encode(builder.batch(replace(builder.proposal(action), evidence=evidence))))
 
 
 def test_verifier_rejects_export_with_unsigned_evidence() -> None:
-    book = LedgerBuilder()
-    book.decide()
-    *lines, last = book.export()
+    builder = LedgerBuilder()
+    builder.decide()
+    *lines, last = builder.export()
     block = decode(last.strip(), ExportedBlock)
     assert block.disclosed() == {"prop-0001": {"seen": "it"}}
     for forged in (block.disclosures * 2, (replace(block.disclosures[0], evidence=Raw(b'{"seen":"no"}')),)):
         with pytest.raises(VerificationError, match="discloses evidence"):
-            verify_export([*lines, encode(replace(block, disclosures=forged)) + b"\n"], book.genesis)
+            verify_export([*lines, encode(replace(block, disclosures=forged)) + b"\n"], builder.genesis)

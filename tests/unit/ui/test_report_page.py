@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from tests.support.html_page import Page
 from tests.support.ledger_builder import START_MS
-from tests.support.recorder import Recorder, rich_record
+from tests.support.recorder import Recorder, sample_recorder
 from tests.unit.ui.test_report_summary import report_data_of
 
 from replication.admin.doctor import Finding, Severity
@@ -29,7 +29,7 @@ def report_input_of(recorder: Recorder, last: int = 10_000) -> ReportInput:
 
 
 def test_report_shows_proposals_votes_and_receipts() -> None:
-    html = render(report_input_of(rich_record()))
+    html = render(report_input_of(sample_recorder()))
     page = Page(html)
     for expected in (
         "Agent Consensus: west",
@@ -75,7 +75,7 @@ def test_report_escapes_untrusted_text() -> None:
 
 def test_report_over_row_limit_lists_only_the_newest_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_ROWS", 3)
-    text = Page(render(report_input_of(rich_record()))).text
+    text = Page(render(report_input_of(sample_recorder()))).text
     assert "The newest 3 of 5." in text
     assert "prop-0005" in text
     assert "prop-0001" not in text
@@ -90,7 +90,7 @@ def test_report_of_running_cluster_shows_node_health_and_findings() -> None:
     status = ClusterStatus("", "west", 2, 5, "node-1", 4, 1, 3, 3, "node-1", states, 0, Counters(), "1")
     overview = ClusterOverview(status, states, frozenset({"node-1", "node-2"}), {"node-2": "its disk is new"})
     finding = Finding(Severity.CRITICAL, "cluster", f"it cannot decide {EVIL}", "Bring them back.")
-    report = report_input_of(rich_record())
+    report = report_input_of(sample_recorder())
     page = Page(render(replace(report, live=LiveStatus(overview, [finding]))))
     for expected in (
         "No quorum2 of 4 voters online and signing",
@@ -110,7 +110,7 @@ def test_report_of_running_cluster_shows_node_health_and_findings() -> None:
 
 
 def test_report_draws_a_chart_only_with_enough_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
-    report = report_input_of(rich_record())
+    report = report_input_of(sample_recorder())
     assert "figure" not in Page(render(report)).tags
     monkeypatch.setattr(module, "MIN_CHART_DECISIONS", 1)
     assert Page(render(report)).tags.count("figure") == 1

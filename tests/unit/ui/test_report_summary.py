@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tests.support.ledger_builder import START_MS
-from tests.support.recorder import Recorder, make_genesis, rich_record
+from tests.support.recorder import Recorder, make_genesis, sample_recorder
 
 from replication.api.messages import EntryInfo, VoteValue
 from replication.errors import ResponseError, VerificationError
@@ -26,7 +26,7 @@ N = VoteValue.ABSTAIN
 
 def report_data_of(recorder: Recorder, last: int = 10_000) -> ReportData:
     entries = ExportedEntries(last)
-    verify_export(entries.watch(recorder.book.export()), recorder.genesis)
+    verify_export(entries.watch(recorder.builder.export()), recorder.genesis)
     return build_report_data(entries.entries, recorder.genesis.epoch, entries.start, entries.evidence)
 
 
@@ -35,7 +35,7 @@ def states(data: ReportData) -> dict[str, str]:
 
 
 def test_report_data_has_the_state_and_receipts_of_each_proposal() -> None:
-    data = report_data_of(rich_record())
+    data = report_data_of(sample_recorder())
     assert states(data) == {
         **{"1": "approved", "2": "rejected", "3": "expired", "4": "expired"},
         **{"5": "no_quorum", "6": "approved", "7": "open"},
@@ -55,7 +55,7 @@ def test_report_data_has_the_state_and_receipts_of_each_proposal() -> None:
 
 def test_report_data_counts_the_votes_of_each_voter() -> None:
     """The expected counts follow from the votes in the shared sample audit log."""
-    data = report_data_of(rich_record())
+    data = report_data_of(sample_recorder())
     assert [voter.eligible for voter in data.voters] == [6] * 4
     assert [(*(voter.votes[value] for value in (A, R, N)), voter.missed) for voter in data.voters] == [
         (4, 1, 0, 1),
@@ -71,7 +71,7 @@ def test_report_data_counts_the_votes_of_each_voter() -> None:
 
 def test_report_data_computes_agreement_between_pairs_of_voters() -> None:
     """node-1 and node-2 both voted on proposals 1, 2, 5 and 6, and disagreed on proposal 5."""
-    data = report_data_of(rich_record())
+    data = report_data_of(sample_recorder())
     assert data.common("node-1", "node-2") == data.common("node-2", "node-1") == 4
     assert Fraction(data.agreement["node-1"]["node-2"]) == Fraction(3, 4)
     assert data.common("node-3", "node-4") == 1
@@ -87,7 +87,7 @@ def test_voting_bloc_requires_a_minimum_number_of_shared_proposals() -> None:
 
 
 def test_report_data_for_newest_entries_keeps_all_voters_and_omits_older_details() -> None:
-    recorder = rich_record()
+    recorder = sample_recorder()
     whole = report_data_of(recorder)
     part = report_data_of(recorder, last=19)
     assert (part.first, part.size) == (13, 32)
@@ -101,17 +101,17 @@ def test_report_data_for_newest_entries_keeps_all_voters_and_omits_older_details
 
 def test_report_data_lists_epoch_changes_view_changes_and_equivocations() -> None:
     recorder = Recorder()
-    recorder.lie("node-2")
-    recorder.change(Replace("node-2", recorder.book.voter("node-6", address="f:1")))
+    recorder.equivocate("node-2")
+    recorder.change(Replace("node-2", recorder.builder.voter("node-6", address="f:1")))
     proposal = recorder.propose("restrict", "agent-7")
     recorder.vote(proposal, node_4="approve")
-    recorder.book.block(recorder.ballot("node-4", proposal, "reject"))
-    recorder.change(Add(recorder.book.voter("node-5", address="e:1")))
+    recorder.builder.block(recorder.ballot("node-4", proposal, "reject"))
+    recorder.change(Add(recorder.builder.voter("node-5", address="e:1")))
     recorder.rejoin("node-5", "ab" * 32)
     recorder.change(Remove("node-4"))
     recorder.rejoin("node-3", "cd" * 32)
     recorder.change(UpdateRules(ClusterRules(max_active_proposals=50)))
-    recorder.opened(2)
+    recorder.start_view(2)
     data = report_data_of(recorder)
     assert [(item.actor, item.description) for item in data.equivocations] == [
         ("node-2", "signed a prepare for two blocks at height 7 in view 1"),
@@ -140,7 +140,7 @@ def test_report_data_does_not_count_executors_as_voters() -> None:
     first = recorder.decide("restrict", "agent-1")
     second = recorder.decide("restrict", "agent-2")
     recorder.report(first, "node-1")
-    recorder.change(AddExecutor(recorder.book.executor("fence-1")))
+    recorder.change(AddExecutor(recorder.builder.executor("fence-1")))
     recorder.report(second, "fence-1")
     data = report_data_of(recorder)
     assert [voter.id for voter in data.voters] == list(recorder.ids)
@@ -153,7 +153,7 @@ def test_unconfirmed_proposals_in_report_match_the_node_database() -> None:
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
         for action in actions:
             recorder.decide(action, "-".join(actions))
-    due = recorder.book.store.rows(0, 999, due=True)
+    due = recorder.builder.store.rows(0, 999, due=True)
     assert [proposal.id for proposal in report_data_of(recorder).unconfirmed] == [
         f"prop-{row.number:04d}" for row in due
     ]
@@ -194,9 +194,9 @@ def test_report_data_rejects_invalid_vote_values_and_too_many_voters() -> None:
 
 
 def test_collecting_entries_from_truncated_export_raises_verification_error() -> None:
-    recorder = rich_record()
+    recorder = sample_recorder()
     with pytest.raises(VerificationError, match="ends at block"):
-        verify_export(ExportedEntries(10).watch(recorder.book.export()[:-1]), recorder.genesis)
+        verify_export(ExportedEntries(10).watch(recorder.builder.export()[:-1]), recorder.genesis)
 
 
 def test_superseded_terminate_is_not_listed_as_unconfirmed() -> None:
@@ -210,4 +210,4 @@ def test_superseded_terminate_is_not_listed_as_unconfirmed() -> None:
     recorder.report("prop-0003", "node-2")
     left = [proposal.id[-1] for proposal in report_data_of(recorder).unconfirmed]
     assert left == ["5"]
-    assert left == [str(row.number) for row in recorder.book.store.rows(0, 10, due=True)]
+    assert left == [str(row.number) for row in recorder.builder.store.rows(0, 10, due=True)]

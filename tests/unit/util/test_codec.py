@@ -1,4 +1,4 @@
-"""The one form of everything that is written."""
+"""Tests of canonical JSON encoding and strict decoding."""
 
 from __future__ import annotations
 
@@ -13,53 +13,62 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.ledger_builder import LedgerBuilder, real_key, rich_book
+from tests.support.ledger_builder import LedgerBuilder, real_key, sample_ledger
 
-from replication._util.codec import MalformedError, decode, digest_of, encode, from_file, name_of, read, to_file
+from replication._util.codec import (
+    MalformedError,
+    decode,
+    decode_pretty,
+    digest_of,
+    encode,
+    encode_pretty,
+    from_builtins,
+    type_tag,
+)
 from replication._util.limits import MAX_INTEGER
 from replication.consensus.canonical import canonical_json
 from replication.ordering.messages import Message
 from replication.schema.records import Block, Entry, Signed, Vote
-from replication.schema.voting_rules import Rules
+from replication.schema.voting_rules import ClusterRules
 
 VECTORS = Path(__file__).parents[2] / "vectors" / "records.json"
 
 
 @cache
-def book() -> LedgerBuilder:
+def builder() -> LedgerBuilder:
     """With real signatures, and keys that are always the same."""
-    return rich_book(real_key)
+    return sample_ledger(real_key)
 
 
 @pytest.fixture(autouse=True)
-def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("replication.schema.genesis.check_authority", lambda _pem: None)
+def _skip_ca_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.schema.genesis.check_ca", lambda _pem: None)
 
 
-def test_records_are_written_as_rfc_8785_says() -> None:
-    """Held against an encoder that shares nothing with the one that writes them."""
-    for line in [entry.line for entry in book().entries()] + [bytes(raw) for raw in _blocks()]:
+def test_encoded_records_conform_to_rfc_8785() -> None:
+    """The reference is an independent encoder."""
+    for line in [entry.line for entry in builder().entries()] + [bytes(raw) for raw in _blocks()]:
         assert canonical_json(json.loads(line)) == line
 
 
 def _blocks() -> list[bytes]:
-    return [encode(book().store.block(height)[0]) for height in range(book().height + 1)]
+    return [encode(builder().store.block(height)[0]) for height in range(builder().height + 1)]
 
 
-def test_records_never_change_their_form() -> None:
-    """Signatures of old records have to verify for ever: this file is written once, and only added to."""
-    made = {
-        f"{entry.event_type} {name_of(type(entry.data))}": {"line": entry.line.decode(), "hash": entry.hash}
-        for entry in reversed(book().entries())
+def test_encoded_records_match_golden_vectors() -> None:
+    """Old signatures must stay verifiable, so existing vectors must never change."""
+    actual = {
+        f"{entry.event_type} {type_tag(type(entry.data))}": {"line": entry.line.decode(), "hash": entry.hash}
+        for entry in reversed(builder().entries())
     }
-    made["genesis file"] = {"line": book().genesis.raw.decode(), "hash": book().genesis.cluster}
-    made["last header"] = {"line": encode(book().store.head()[0]).decode(), "hash": book().store.head()[0].hash}
+    actual["genesis file"] = {"line": builder().genesis.raw.decode(), "hash": builder().genesis.cluster}
+    actual["last header"] = {"line": encode(builder().store.head()[0]).decode(), "hash": builder().store.head()[0].hash}
     if not VECTORS.exists():
-        VECTORS.write_text(json.dumps(made, indent=1, sort_keys=True) + "\n")
-    assert json.loads(VECTORS.read_text()) == made
+        VECTORS.write_text(json.dumps(actual, indent=1, sort_keys=True) + "\n")
+    assert json.loads(VECTORS.read_text()) == actual
 
 
-def test_only_one_text_is_a_value() -> None:
+def test_decode_with_non_canonical_json_raises_malformed_error() -> None:
     vote = Vote("ab" * 32, "approve")
     raw = encode(vote)
     assert raw == b'{"proposal":"' + b"ab" * 32 + b'","type":"vote","value":"approve"}'
@@ -82,7 +91,7 @@ def test_only_one_text_is_a_value() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_refused(raw: bytes) -> None:
+def test_decode_with_random_bytes_raises_malformed_error(raw: bytes) -> None:
     kinds: tuple[Any, ...] = (Signed, Entry, Block, Message)
     for kind in kinds:
         with pytest.raises(MalformedError):
@@ -97,44 +106,44 @@ JSON = st.recursive(
 
 
 @given(JSON)
-def test_plain_values_are_canonical(value: Any) -> None:
-    """But for keys beyond the basic plane, which no record has: RFC 8785 sorts those by their UTF-16 units."""
+def test_encode_of_plain_json_values_matches_reference_encoder(value: Any) -> None:
+    """Keys outside the basic plane are skipped. RFC 8785 sorts them by UTF-16 code units, and no record has them."""
     if all(ord(letter) < 0xD800 for letter in json.dumps(value, ensure_ascii=False)):
         assert encode(value) == canonical_json(value)
 
 
-def test_files_are_for_approvers_and_just_as_strict() -> None:
+def test_decode_pretty_with_other_layout_raises_malformed_error() -> None:
     vote = Vote("ab" * 32, "approve")
-    text = to_file(vote)
+    text = encode_pretty(vote)
     assert text.startswith(b'{\n  "proposal": "abab')
-    assert from_file(text, Vote) == vote
+    assert decode_pretty(text, Vote) == vote
     with pytest.raises(MalformedError):
-        from_file(encode(vote), Vote)
+        decode_pretty(encode(vote), Vote)
 
 
-def test_what_approvers_write_is_read_with_its_place() -> None:
-    assert read(
-        {"majority_threshold": "0.6", "approval": {"lock_targets": True}}, Rules
+def test_from_builtins_with_invalid_value_names_its_key() -> None:
+    assert from_builtins(
+        {"majority_threshold": "0.6", "approval": {"lock_targets": True}}, ClusterRules
     ).majority_threshold == Fraction(3, 5)
-    assert read({"majority_threshold": "06/010"}, Rules).majority_threshold == Fraction(3, 5)
-    for value, place in (
+    assert from_builtins({"majority_threshold": "06/010"}, ClusterRules).majority_threshold == Fraction(3, 5)
+    for value, key in (
         ({"approval": {"lock": True}}, "approval.lock"),
         ({"default_window_ms": "1"}, "default_window_ms"),
         ({"majority_threshold": 0.5}, "majority_threshold"),
         ({"majority_threshold": "1/0"}, "majority_threshold"),
         ({"majority_threshold": "1/00"}, "majority_threshold"),
     ):
-        with pytest.raises(ValueError, match=place):
-            read(value, Rules)
+        with pytest.raises(ValueError, match=key):
+            from_builtins(value, ClusterRules)
 
 
-def test_the_same_thing_has_one_digest() -> None:
+def test_digest_does_not_depend_on_key_order() -> None:
     assert digest_of({"b": 1, "a": 2}) == digest_of({"a": 2, "b": 1})
 
 
-def test_a_certificate_is_a_dsse_envelope() -> None:
-    """Other tools can check it with the public keys alone."""
-    certificate = book().store.head()[1]
+def test_commit_certificate_verifies_as_dsse_envelope() -> None:
+    """Third-party tools can verify the certificate with only the public keys."""
+    certificate = builder().store.head()[1]
     assert certificate is not None
     envelope = certificate.dsse
     kind = envelope["payloadType"].encode()
