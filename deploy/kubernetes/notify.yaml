@@ -40,7 +40,7 @@ spec:
       containers:
         - name: notify
           image: agent-consensus:0.1.0
-          command: [acp, notify, --dir, /home/acp, --role, viewer, --config, /home/acp/notify.toml]
+          command: [acp, service, notify, --dir, /home/acp, --role, viewer, --config, /home/acp/notify.toml]
           securityContext: *hardened
           resources:
             requests: {cpu: 20m, memory: 128Mi}

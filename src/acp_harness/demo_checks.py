@@ -28,7 +28,7 @@ from replication.permits.transport import PermitTransport
 from replication.schema.permits import Permit, PermitRequest
 from replication.verify import verify_export
 from replication.verify.genesis_file import load_genesis
-from replication.verify.permits import verify_audit
+from replication.verify.permits import LogStatus, verify_audit
 
 CALL_SECONDS: Final = 30.0
 SETTLE_SECONDS: Final = 60.0
@@ -112,7 +112,7 @@ class DemoRun:
         request = PermitRequest(
             cluster, "enforcer", call.target, tool, arguments, Raw(b"{}"), call_id, int(1000 * start_time)
         )
-        count = await enforcer.ask(request, self._genesis.epoch, CALL_SECONDS)
+        count = await enforcer.collect_verdicts(request, self._genesis.epoch, CALL_SECONDS)
         try:
             self._permits.append(count.permit())
             detail = f"{count.outcome}, in {1000 * (time.time() - start_time):.1f} ms"
@@ -128,7 +128,7 @@ class DemoRun:
                 break
             await asyncio.sleep(0.25)
         verdicts = verify_audit(structs.replace(audit, permits=tuple(self._permits)), self._genesis)
-        proven = sum(verdict.status == "on record" for verdict in verdicts)
+        proven = sum(verdict.status is LogStatus.COMMITTED for verdict in verdicts)
         return Check(
             proven == len(verdicts), "permit verdicts committed to the audit log", f"{proven} of {len(verdicts)}"
         )

@@ -14,17 +14,17 @@ import sys
 from claude_agent_sdk import ClaudeAgentOptions, query
 
 from replication.gate.gate import Gate
-from replication.integrations.claude_agent_sdk import guarded
+from replication.integrations.claude_agent_sdk import with_gate
 
 
 def options(gate: Gate) -> ClaudeAgentOptions:
     """What the agent may do that the cluster knows as agent-7."""
-    return guarded(ClaudeAgentOptions(allowed_tools=["Read", "Bash"]), gate, "agent-7")
+    return with_gate(ClaudeAgentOptions(allowed_tools=["Read", "Bash"]), gate, "agent-7")
 
 
 async def main(task: str) -> None:
     """Do a task, and print what the agent says."""
-    async for message in query(prompt=task, options=options(Gate.of("demo"))):
+    async for message in query(prompt=task, options=options(Gate.from_directory("demo"))):
         print(message)
 
 

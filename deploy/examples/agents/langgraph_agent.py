@@ -30,5 +30,5 @@ def make_agent(model: Any, gate: Gate) -> Any:
 
 
 if __name__ == "__main__":
-    agent = make_agent("anthropic:claude-sonnet-4-5", Gate.of("demo"))
+    agent = make_agent("anthropic:claude-sonnet-4-5", Gate.from_directory("demo"))
     print(agent.invoke({"messages": sys.argv[1]})["messages"][-1].content)

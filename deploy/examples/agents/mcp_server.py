@@ -31,4 +31,4 @@ def make_server(gate: Gate, agent: str) -> MCPServer:
 
 
 if __name__ == "__main__":
-    make_server(Gate.of("demo"), sys.argv[1]).run()
+    make_server(Gate.from_directory("demo"), sys.argv[1]).run()

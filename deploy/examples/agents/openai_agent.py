@@ -32,4 +32,4 @@ def run(model: Any, task: str, gate: Gate) -> str:
 
 
 if __name__ == "__main__":
-    print(run("gpt-5", sys.argv[1], Gate.of("demo")))
+    print(run("gpt-5", sys.argv[1], Gate.from_directory("demo")))

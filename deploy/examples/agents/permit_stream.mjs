@@ -25,7 +25,7 @@ const request = {
 
 async function ask(voter) {
   const session = connect(`https://${voter.address}`, { ...tls, servername: `${voter.id}.voter.acp` }).on("error", () => {});
-  const headers = { ":method": "POST", ":path": "/replication.v1.PermitService/Ask", "content-type": "application/grpc", te: "trailers" };
+  const headers = { ":method": "POST", ":path": "/replication.v1.PermitService/RequestPermits", "content-type": "application/grpc", te: "trailers" };
   const stream = session.request(headers, { signal: AbortSignal.timeout(20_000) });
   const text = Buffer.from(canonical(request));
   const frame = Buffer.from([0, 0, 0, 0, 0, 0x0a, ...varint(text.length), ...text]); // gRPC's prefix, then field 1

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Stops agents that are Deployments of one namespace: the target, and all agents below it.
 
-    AGENTS_NAMESPACE=agents acp executor run --node-dir fence-1 --run deploy/examples/executors/kubernetes.py
+    AGENTS_NAMESPACE=agents acp service execute --node-dir fence-1 --command deploy/examples/executors/kubernetes.py
 
 terminate   scales the Deployment to zero, and waits until its last pod is gone
 isolate     cuts its pods off the network, and looks whether another NetworkPolicy still lets something through

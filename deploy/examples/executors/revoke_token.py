@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Revokes an agent's token at an identity provider (RFC 7009), and asks whether it is still good (RFC 7662).
 
-    acp executor run --node-dir fence-1 --run deploy/examples/executors/revoke_token.py --action terminate
+    acp service execute --node-dir fence-1 --command deploy/examples/executors/revoke_token.py --action terminate
 
 Whoever gives an agent its refresh token also writes it to a file named like the agent in the directory TOKENS, with %2F
 for each slash. The tokens of all agents below the target are revoked too. REVOKE_URL and INTROSPECT_URL are the

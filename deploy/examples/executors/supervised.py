@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Confirms that an agent which ran under `acp supervise` on this host has ended, with all agents below it.
+"""Confirms that an agent which ran under `acp service supervise` on this host has ended, with all agents below it.
 
-    acp executor run --node-dir fence-1 --run deploy/examples/executors/supervised.py --action terminate
+    acp service execute --node-dir fence-1 --command deploy/examples/executors/supervised.py --action terminate
 
 The guards do the work. This looks for what is left: guards of the family, and processes with one of its names in
 ACP_AGENT, which all inherit that a guard has started. To read their environments it has to run as root, or as the
@@ -24,7 +24,7 @@ def names(process):
     """The names of agents that a process may belong to. Raises PermissionError if that is hidden."""
     words = (process / "cmdline").read_text(errors="replace").split("\0")
     own = words[: words.index("--")] if "--" in words else words
-    if "supervise" in own[1:4]:
+    if "supervise" in own[1:5]:
         yield from own[own.index("supervise") + 1 :]
     if any(words) and AGENTS_UID in (None, str(process.stat().st_uid)):  # kernel threads and zombies have no words
         variables = (process / "environ").read_text(errors="replace").split("\0")

@@ -14,7 +14,7 @@ before you rely on it.
 from __future__ import annotations
 
 from replication.consensus import VoteValue
-from replication.policy.engine import PolicyInput, PolicyResult
+from replication.policy import PolicyInput, PolicyResult
 
 __all__ = ["decide"]
 

@@ -9,11 +9,11 @@ The remaining modules are shared:
 * `main`: the command table, exit codes and error reporting.
 * `options`: shared options, and the adapter that turns a function into a typer command.
 * `help`, `output`, `views`: rendering of help texts, command results and proposals.
-* `completion`, `signals`: shell completion and signal handling.
+* `signals`: signal handling.
 * `key_file`: voting with an approver's device key file.
 * `incidents`: the incident file format of `acp policy test`.
 
-Only the module of the requested command is imported. `main`, `options`, `help`, `output`, `completion` and `gate` must
+Only the module of the requested command is imported. `main`, `options`, `help`, `output` and `gate` must
 load quickly, so they import large dependencies (gRPC, cryptography, rich) inside their functions.
 """
 

@@ -79,7 +79,7 @@ def genesis(
     """
     executors = executor or []
     requests_by_file = {str(file): enrollment.read_request(file) for file in (*requests, *executors)}
-    new_genesis = enrollment.found(ca_dir, requests, executors, read_rules(rules))
+    new_genesis = enrollment.create_genesis(ca_dir, requests, executors, read_rules(rules))
     digests = {file: item.digest for file, item in requests_by_file.items()}
     return CommandResult(
         {"cluster_id": new_genesis.cluster, "voters": new_genesis.epoch.ids, "requests": digests},
@@ -155,7 +155,7 @@ def install(
     """
     return installation_result(
         node_dir,
-        enrollment.finish(
+        enrollment.install(
             node_dir, bundle, parse_policy(policy), metrics=metrics, vote_allowlist=vote_allowlist or None
         ),
     )

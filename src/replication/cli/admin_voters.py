@@ -18,8 +18,7 @@ import typer
 from replication._util.codec import encode
 from replication.admin.enrollment import read_request
 from replication.api.messages import ProposalStatus
-from replication.cli.completion import voter_ids
-from replication.cli.options import WaitOption, WindowOption, to_milliseconds
+from replication.cli.options import WaitOption, WindowOption, to_milliseconds, voter_ids
 from replication.cli.output import CommandResult, table
 from replication.cli.propose import submit_proposal
 from replication.cli.views import describe_update

@@ -15,9 +15,8 @@ from rich.console import RenderableType
 from replication.admin.doctor import diagnose
 from replication.api.messages import EntryInfo, VoteValue
 from replication.cli.audit import iter_entries
-from replication.cli.completion import voter_ids
 from replication.cli.doctor import SURVEY_SECONDS, collect_observations
-from replication.cli.options import ConnectionOptions, GenesisOption, load_trusted_genesis
+from replication.cli.options import ConnectionOptions, GenesisOption, load_trusted_genesis, voter_ids
 from replication.cli.output import CommandResult, pairs, table
 from replication.cli.verify import read_lines
 from replication.client import Client

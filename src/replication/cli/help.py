@@ -43,6 +43,7 @@ def _hide_python_type(parameter: Any) -> None:
     """Show a parameter's choices or metavar in the help, where newer typer releases show `<bool>` or `<list[str]>`."""
     if not hasattr(parameter, "display_type_rich"):
         return
+    label: str | None
     if parameter.type_descriptor.is_choice:
         label = " | ".join(parameter.type_descriptor.choices)
     else:

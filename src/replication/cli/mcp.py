@@ -8,8 +8,7 @@ from typing import Annotated
 import typer
 
 from replication._util.logs import configure_logging
-from replication.cli.completion import voter_ids
-from replication.cli.options import ConnectionOptions, DirectoryOption, require_extra
+from replication.cli.options import ConnectionOptions, DirectoryOption, require_extra, voter_ids
 from replication.errors import CallerError
 
 

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import functools
 import inspect
+import json
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
@@ -24,10 +25,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_
 
 import typer
 
-from replication._util.limits import format_proposal_id
-from replication.cli.completion import proposal_ids, voter_ids
+from replication._util.escape import printable
+from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
 from replication.cli.output import is_interactive, print_results
-from replication.errors import CallerError, OperatorError
+from replication.errors import CallerError, OperatorError, ReplicationError
 
 if TYPE_CHECKING:
     from replication.client import Client, ClientConfig
@@ -88,6 +89,47 @@ YesOption = Annotated[
         callback=lambda yes: yes or not is_interactive(),
     ),
 ]
+
+
+COMPLETION_TIMEOUT_SECONDS: Final = 1.0
+MAX_RECENT_PROPOSALS: Final = 20
+"""The number of recent proposals to suggest when no proposal is open."""
+
+
+def voter_ids(ctx: typer.Context) -> list[str]:
+    """Return the voter IDs in the selected cluster's genesis file for shell completion, or no IDs on an error."""
+    try:
+        options = _entered_options(ctx)
+        with ((options.directory or options.node_dir or Path()) / "genesis.json").open("rb") as file:
+            voters = json.loads(file.read(MAX_GENESIS_BYTES))["voters"]
+        return _printable_sorted(str(voter["id"]) for voter in voters)
+    except (ReplicationError, OSError, ValueError, LookupError, TypeError, RecursionError):
+        return []
+
+
+def proposal_ids(ctx: typer.Context) -> list[str]:
+    """Return the IDs of the open or else the most recent proposals for shell completion, or no IDs on an error."""
+    try:
+        with _entered_options(ctx).open() as client:
+            open_ids = [item.id for item in client.list_proposals("open", timeout_seconds=COMPLETION_TIMEOUT_SECONDS)]
+            count = 0 if open_ids else client.summary(timeout_seconds=COMPLETION_TIMEOUT_SECONDS).total_proposals
+        return _printable_sorted(
+            open_ids or [format_proposal_id(count - past) for past in range(min(count, MAX_RECENT_PROPOSALS))]
+        )
+    except (ReplicationError, OSError):
+        return []
+
+
+def _entered_options(ctx: typer.Context) -> ConnectionOptions:
+    """Return the connection options entered so far, with defaults applied."""
+    values = {item.name: ctx.params.get(item.name) for item in fields(ConnectionOptions)}
+    entered: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
+    return ConnectionOptions(**entered).with_defaults()
+
+
+def _printable_sorted(words: Iterable[str]) -> list[str]:
+    """Sort the candidates and drop any that contain control characters, because the genesis file may be untrusted."""
+    return sorted(word for word in words if printable(word) == word)
 
 
 def normalize_proposal_id(value: str | None) -> str | None:

@@ -89,7 +89,7 @@ def permits(
     waiting = dict[str, str]()
     responding = {item.voter for item in verdicts}
     if not saved_permits:
-        verdicts = latest_calls(verdicts, last, min(config.genesis.epoch.f + 1, len(responding)))
+        verdicts = latest_calls(verdicts, last, min(config.genesis.epoch.max_faulty + 1, len(responding)))
     for voter in (
         sorted({endpoint.voter_id for endpoint in config.endpoints} - responding)
         if responding and not saved_permits

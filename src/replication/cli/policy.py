@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
-from replication.cli.completion import voter_ids
 from replication.cli.incidents import EXAMPLES, IncidentCase, load_incidents
 from replication.cli.main import ExitCode
-from replication.cli.options import ConnectionOptions
+from replication.cli.options import ConnectionOptions, voter_ids
 from replication.cli.output import CommandResult, table
 from replication.client import Client
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS

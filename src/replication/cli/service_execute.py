@@ -24,7 +24,7 @@ from replication.crypto.pki import check_certificate
 from replication.crypto.roles import Role
 from replication.errors import CallerError
 from replication.executor.actions import run_command, send_webhook
-from replication.executor.executor import Act, Executor
+from replication.executor.executor import ActionHandler, Executor
 from replication.executor.journal import Journal
 from replication.gate.sync import StatusListSync
 from replication.verify.genesis_file import load_genesis
@@ -102,7 +102,7 @@ async def _run_executor(
     node_dir: Path,
     config: ClientConfig,
     journal: Journal,
-    act: Act,
+    act: ActionHandler,
     actions: list[str],
     sync: StatusListSync,
     retry: list[str],

@@ -43,13 +43,13 @@ def supervise(
     Examples:
         acp service supervise agent-7 --dir cluster -- python agent.py
     """
-    from replication.gate import supervisor as guarding
+    from replication.gate import supervisor
 
     require_agent_name(agent)
     configure_logging("warning", agent)
     gate = open_gate(gate_dir, genesis, directory)
     try:
-        code = guarding.guard(gate, agent, command, grace)
+        code = supervisor.supervise(gate, agent, command, grace)
     except OSError as error:
         note(f"Cannot run {command[0]}: {error.strerror}")
         code = ExitCode.PROGRAM_NOT_FOUND if isinstance(error, FileNotFoundError) else ExitCode.PROGRAM_NOT_EXECUTABLE

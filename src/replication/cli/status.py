@@ -9,12 +9,13 @@ from dataclasses import replace
 
 from msgspec.structs import asdict
 
+from replication._util.plural import pluralize
 from replication.api.messages import ExecutorInfo, Summary, VoterState
 from replication.cli.options import ConnectionOptions
 from replication.cli.output import CommandResult, note, table
 from replication.client import Client, ClusterOverview, merge
 from replication.errors import RemoteError, ReplicationError, VerificationError
-from replication.ui.text.status import ago, pluralize
+from replication.ui.text.status import ago
 from replication.verify import EpochChain
 
 NODE_LOCAL_FIELDS = {

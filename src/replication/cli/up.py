@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated
 
 from replication._util.escape import shell_quote
+from replication._util.plural import pluralize
 from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
@@ -20,7 +21,6 @@ from replication.cli.signals import StoppableRunner
 from replication.client import ClientConfig, wait_until_ready
 from replication.errors import CallerError, OperatorError
 from replication.gate.gate import AgentStatus, Gate
-from replication.ui.text.status import pluralize
 
 DEFAULT_POLICY_FILE = Path(__file__).parents[1] / "examples" / "first_rules.toml"
 

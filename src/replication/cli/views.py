@@ -8,17 +8,22 @@ from __future__ import annotations
 import time
 from collections import Counter
 from fractions import Fraction
+from typing import TYPE_CHECKING
 
 from rich.console import RenderableType
 
 from replication._util.plural import pluralize
 from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
 from replication.cli.output import pairs, table
+from replication.client import Client
 from replication.consensus.rules import approvals_required
 from replication.ui.text import status
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.holds import ended_holds, hold_label
 from replication.verify import EpochChain
+
+if TYPE_CHECKING:
+    from replication.client import Client
 
 MAX_DETAIL = 100
 """The maximum number of characters shown of a receipt's detail. JSON output is not truncated."""
@@ -54,7 +59,9 @@ def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
     """Describe the human approvals that the responding node reports it is waiting for, or return ""."""
     if proposal.decided or (cluster := client.status()).approver_policy is None:
         return ""
-    return status.followers(proposal, {cluster.node_id: cluster.approver_policy}, client.approvers(), cluster.f)
+    return status.describe_awaited_approvals(
+        proposal, {cluster.node_id: cluster.approver_policy}, client.approvers(), cluster.f
+    )
 
 
 def render_proposal(

@@ -34,7 +34,7 @@ from replication.consensus.canonical import canonical_json
 from replication.crypto.keys import SigningKey
 from replication.schema.genesis import Genesis
 from replication.schema.permits import PermitVerdict, VerdictValue
-from replication.schema.records import ClusterCreated, NewView, Receipt, Signed
+from replication.schema.records import ClusterCreated, NewView, Receipt, Signed, TallyCause
 from replication.verify.genesis_file import load_genesis
 from replication.verify.permits import LogExcerpt
 
@@ -131,7 +131,7 @@ class FakeCluster:
         self.servers.pop(voter_id).stop(None).wait(5)
 
     def fail_next(self, method: str, code: grpc.StatusCode, *, times: int = 1, after: int = 0, **details: str) -> None:
-        """Make `times` calls of `method` fail after `after` successful calls. `details` sets the fields of `Failure`."""
+        """Fail `times` calls of `method` after `after` successful calls. `details` sets the fields of `Failure`."""
         failures = self.state.failures.setdefault(method, [])
         failures.extend([None] * after)
         failures.extend(Failure(code, **details) for _ in range(times))
@@ -301,7 +301,7 @@ class Service:
             return messages.ProposalPage(
                 tuple(listed(item) for item in known[: request.before - 1][::-1] if item.decided), 0
             )
-        wanted = [item for item in known if request.status in ("", item.status)]
+        wanted = [item for item in known if request.status in (None, item.status)]
         page = wanted[request.after : request.after + (request.page_size or 100)]
         end = request.after + len(page)
         return messages.ProposalPage(tuple(map(listed, page)), end if end < len(wanted) else 0)
@@ -396,13 +396,13 @@ class Service:
         )
 
     def set_log_level(self, _request: messages.SetLogLevelRequest, _context: Any) -> messages.LogLevelChange:
-        return messages.LogLevelChange(self.node, "info")
+        return messages.LogLevelChange(self.node, messages.LogLevel.INFO)
 
 
 def decided(proposal: ProposalInfo, decision: Decision, cause: str) -> ProposalInfo:
     """Return a copy of a proposal with the given decision."""
     is_critical = proposal.action == "governance"
-    tally = messages.TallyInfo(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, cause, 1)
+    tally = messages.TallyInfo(decision, 0, 0, 0, 4, 3, False, 0, 0, "1/2", is_critical, TallyCause(cause), 1)
     return replace(
         proposal, status=ProposalStatus.DECIDED, decision=decision, decided_ms=1_700_000_000_500, tally=tally
     )

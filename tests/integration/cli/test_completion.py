@@ -34,7 +34,7 @@ class Complete(Protocol):
 def complete(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Complete:
     """Return a completion function that runs in this process, which is much faster than a subprocess."""
 
-    def ask(line: str, *, directory: Path, **environment: str) -> list[str]:
+    def request_completions(line: str, *, directory: Path, **environment: str) -> list[str]:
         capsys.readouterr()
         with monkeypatch.context() as patch:
             for name in ("ACP_DIR", "ACP_NODE_DIR"):
@@ -46,7 +46,7 @@ def complete(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
         assert captured.err == ""
         return captured.out.split()
 
-    return ask
+    return request_completions
 
 
 @pytest.fixture(scope="module")

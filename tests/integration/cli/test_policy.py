@@ -131,7 +131,7 @@ def test_hanging_python_policy_times_out_without_voting(
     code, result = run_policy(file, "--entry", "endless:decide", "--policy-timeout", "0.3")
     assert code == ExitCode.VERIFICATION
     assert [(item["vote"], item["expected"]) for item in result["incidents"]] == [("none", "approve"), ("none", "none")]
-    assert "not answered within 0.3 s" in result["incidents"][0]["problems"][0]["message"]
+    assert "did not finish within 0.3 s" in result["incidents"][0]["problems"][0]["message"]
 
 
 def test_policy_json_output_describes_each_incident(run_policy: RunPolicy, tmp_path: Path, rules: Path) -> None:
@@ -183,12 +183,12 @@ def test_policy_text_output_shows_unexpected_votes_and_unused_rules(
     ("line", "words"),
     [
         ("{", "Expecting property name"),
-        ('{"action": "a", "evidence": {"x": 1, "x": 2}}', "stands twice"),
-        ('{"action": "a", "evidence": {"x": NaN}}', "not JSON"),
-        ('{"action": "a", "evidence": {"x": 1e400}}', "1e400 is not JSON"),
+        ('{"action": "a", "evidence": {"x": 1, "x": 2}}', "has a duplicate key"),
+        ('{"action": "a", "evidence": {"x": NaN}}', "NaN is not"),
+        ('{"action": "a", "evidence": {"x": 1e400}}', "1e400 is not"),
         ('{"action": "a", "evidence": []}', "Expected `object`, got `array` - at `evidence`"),
         ('{"action": "a"}', "missing required field `evidence`"),
-        ('{"action": "a", "evidence": {}, "expct": "reject"}', "`expct` is not known"),
+        ('{"action": "a", "evidence": {}, "expct": "reject"}', "unknown key `expct`"),
         ('{"action": "a", "evidence": {}, "expect": "rejected"}', "Invalid enum value 'rejected' - at `expect`"),
         ('{"action": "a", "evidence": {}, "expect": {"decision": "approved"}}', "status"),
         ('{"action": "a", "evidence": {}, "votes": {"node-1": ["approve"]}}', "Expected `str`, got `array`"),
@@ -205,7 +205,9 @@ def test_invalid_incident_error_includes_the_line_number(
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("replication.cli.policy.judging", lambda *_: nullcontext((None, ())))  # never evaluated
+    monkeypatch.setattr(
+        "replication.cli.policy.policy_evaluator", lambda *_: nullcontext((None, ()))
+    )  # never evaluated
     file = lines(tmp_path, LINE, line)
     assert main(["policy", "test", str(file), "--file", str(rules)]) == ExitCode.OPERATOR
     error = capsys.readouterr().err

@@ -206,7 +206,7 @@ def test_picked_port_stays_reserved_until_a_server_binds_it(monkeypatch: pytest.
     """Check that no process can pick the same port again before its server starts listening."""
     (port,) = pick_free_ports(1)
     monkeypatch.setattr("replication.admin.addresses.PORT_RANGE", range(port, port + 1))
-    with pytest.raises(OperatorError, match="Fewer than 1 ports are free"):
+    with pytest.raises(OperatorError, match="Could not find 1 free"):
         pick_free_ports(1)
     for host in ("127.0.0.1", ""):
         socket.create_server((host, port)).close()
@@ -259,7 +259,7 @@ def test_stop_pids_kills_process_that_ignores_sigterm(tmp_path: Path) -> None:
             assert process.wait() == -9
         finally:
             process.kill()
-    assert "killed" in messages[0]
+    assert "SIGKILL" in messages[0]
 
 
 @pytest.mark.parametrize("text", ["", "x", "-5", "0", "1", "99999999999999999999", "12 13"])
@@ -299,7 +299,7 @@ def test_percentile_uses_nearest_rank(values: list[float], share: float, expecte
     [
         ("{", "line 1: .*Expecting property name"),
         ("[]", "must be a JSON object"),
-        ('{"nmae": "x"}', "`nmae` is not known|required field `action`"),
+        ('{"nmae": "x"}', "unknown key `nmae`|required field `action`"),
         ('{"name": 1}', "Expected `str`, got `int` - at `name`"),
         ('{"name": "x"}', "required field `action`"),
         ('{"name":"x","action":"a","target":"t","evidence":{},"expect":{"decision":"maybe"}}', "expect"),

@@ -177,7 +177,7 @@ def test_supervise_without_status_list_exits_75_after_grace_period(
     process = start_supervised("sleep", "600", options=("--grace", "0.1"))
     until(lambda: children(process.pid), "the program is running")
     fleet.forget()
-    assert "stands still" in process.communicate()[1]
+    assert "suspended agent-7" in process.communicate()[1]
     assert process.returncode == 75
     assert start_supervised("sleep", "600").wait(60) == 75, "a new program does not start either"
 

@@ -155,7 +155,7 @@ def test_dsse_envelope_verifies_with_independent_code(
     file = tmp_path / "envelope.json"
     acp("proposal", "certificate", "prop-0001", "--format", "dsse", "-o", str(file))
     assert main(["verify", str(file)]) == ExitCode.VERIFICATION
-    assert "this is a DSSE envelope" in capsys.readouterr().err
+    assert "is a DSSE envelope" in capsys.readouterr().err
     envelope = json.loads(file.read_bytes())
     kind = envelope["payloadType"].encode()
     payload = b64decode(envelope["payload"])
