@@ -25,10 +25,10 @@ _UNUSUAL: Final = re.compile(r"[^ -\[\]-~]+")
 _UNUSUAL_IN_JSON: Final = re.compile(r"[^\n -~]+")
 """A run of characters that may need escaping in JSON, where newlines and backslashes are already part of the syntax."""
 
-_NOT_THEIRS: Final = re.compile(
+_ALWAYS_ESCAPED: Final = re.compile(
     f"[{RESULT_MARKER}\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180d\u180f\u2800\u3164\ufe00-\ufe0f\uffa0\U000e0100-\U000e01ef]"
 )
-"""`RESULT_MARKER`, and invisible characters that Python counts as printable."""
+"""`RESULT_MARKER`, and the invisible characters that Python considers printable."""
 
 
 def printable(text: str) -> str:
@@ -61,7 +61,9 @@ def _escaped(run: re.Match[str], escape: Callable[[str], str]) -> str:
     pieces = []
     for char in run[0]:
         is_mark = unicodedata.category(char).startswith("M")
-        is_visible = char.isprintable() and char != "\\" and not _NOT_THEIRS.match(char) and (has_base or not is_mark)
+        is_visible = (
+            char.isprintable() and char != "\\" and not _ALWAYS_ESCAPED.match(char) and (has_base or not is_mark)
+        )
         pieces.append(char if is_visible else escape(char))
         has_base = is_visible and (is_mark or char.isalnum())
     return "".join(pieces)

@@ -58,8 +58,8 @@ class RateLimiter:
 Owner = TypeVar("Owner", bound=Hashable)
 Item = TypeVar("Item")
 
-_REMEMBERED: Final = 256
-"""Number of idle owners above which obsolete costs are pruned."""
+_MAX_IDLE_OWNERS: Final = 256
+"""The number of idle owners above which obsolete costs are pruned."""
 
 
 class FairQueue(Generic[Owner, Item]):
@@ -121,7 +121,7 @@ class FairQueue(Generic[Owner, Item]):
         if owner not in self._waiting:
             self._waiting[owner] = deque()
             self._cost[owner] = max(self._cost.get(owner, 0.0), self._level)
-            if len(self._cost) > len(self._waiting) + _REMEMBERED:
+            if len(self._cost) > len(self._waiting) + _MAX_IDLE_OWNERS:
                 level = self._level
                 waiting = self._waiting
                 self._cost = {name: cost for name, cost in self._cost.items() if cost > level or name in waiting}

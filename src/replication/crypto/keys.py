@@ -72,7 +72,7 @@ class VerificationCounter:
 
 verifications: Final = VerificationCounter()
 
-_VALID_REMEMBERED: Final = 4096
+_CACHE_SIZE: Final = 4096
 _valid: Final[dict[tuple[bytes, bytes], bytes]] = {}
 """The SHA-256 of the message for each recently created or verified signature, by public key and signature."""
 
@@ -100,7 +100,7 @@ def verify(public_key: bytes, signature: bytes, message: bytes) -> bool:
 
 
 def _cache_valid(public_key: bytes, signature: bytes, message: bytes) -> None:
-    if len(_valid) >= _VALID_REMEMBERED:
+    if len(_valid) >= _CACHE_SIZE:
         _valid.clear()
     _valid[public_key, signature] = sha256(message).digest()
 

@@ -54,7 +54,7 @@ class Tree:
         return [level[sibling] for level, sibling in siblings if sibling < len(level)]
 
     def hex_paths(self) -> list[tuple[str, ...]]:
-        """Return the inclusion paths of all leaves in hex. This is faster than `path`, since neighbors share a suffix."""
+        """Return the inclusion paths of all leaves in hex, which is faster than calling `path` for each leaf."""
         paths: list[tuple[str, ...]] = [()] * len(self._levels[-1])
         for level in reversed(self._levels[:-1]):
             above = paths

@@ -330,7 +330,7 @@ class Mempool:
     def restart_crowded_out_timers(
         self, ordered: Sequence[Command], voters: int, now_ms: int, entered_ms: int, busy_timeout_ms: int
     ) -> None:
-        """Restart the timers of other authors' commands that their author's own commands kept out of a block (§8).
+        """Restart the timers of remote commands that were crowded out of a block by the same author's commands (§8).
 
         A faulty author can show each node a different command, and a correct coordinator needs several blocks for all
         of them. A timer restarts only if the author got its full share of the block: one batch, or an equal part of a

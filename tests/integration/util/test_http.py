@@ -1,4 +1,4 @@
-"""Who only connects keeps nobody out, at whatever serves HTTP."""
+"""Tests that idle connections cannot lock clients out of an HTTP server."""
 
 from __future__ import annotations
 
@@ -17,38 +17,38 @@ from tests.support.served_http import ServedHttp
 
 from replication._util import http
 from replication._util import listener as listening
-from replication._util.http import Message, Receive, Send, serve_http, visit_of
-from replication.crypto.pki import create_authority
+from replication._util.http import Message, Receive, Send, connection_of, serve_http
+from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
 
-ROOM = 16
+MAX_CONNECTIONS = 16
 HELLO = b"GET /%s HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
-async def answer(send: Send, body: bytes) -> None:
+async def respond(send: Send, body: bytes) -> None:
     await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(body))]})
     await send({"type": "http.response.body", "body": body})
 
 
 async def application(scope: Message, receive: Receive, send: Send) -> None:
-    """Whoever names itself in the path is known."""
+    """Respond to every request, and identify the client by the name in the path."""
     if name := scope["path"].strip("/"):
-        visit_of(scope).used_by(name)
-    await answer(send, b"hello")
+        connection_of(scope).mark_used(name)
+    await respond(send, b"hello")
 
 
-async def serve(place: socket.socket) -> None:
-    await serve_http(application, place)
+async def serve(listener: socket.socket) -> None:
+    await serve_http(application, listener)
 
 
 @pytest.fixture
-def no_patience(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listening, "REQUEST_SECONDS", 0.1)
-    monkeypatch.setattr(listening, "TIDY_SECONDS", 0.01)
+    monkeypatch.setattr(listening, "SWEEP_SECONDS", 0.01)
 
 
 def is_open(connection: socket.socket, name: bytes = b"") -> bool:
-    """Whether a connection still leads to an answer."""
+    """Return whether a request on the connection still gets a response."""
     try:
         connection.sendall(HELLO % name)
         return bool(connection.recv(65536))
@@ -56,43 +56,44 @@ def is_open(connection: socket.socket, name: bytes = b"") -> bool:
         return False
 
 
-def test_who_is_known_keeps_its_connection_and_gets_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http, "room_for_connections", lambda: ROOM)
+def test_http_server_under_connection_flood_keeps_serving_identified_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "connection_limit", lambda: MAX_CONNECTIONS)
     with ServedHttp(serve) as served:
         known = [served.connect() for _ in range(3)]
         assert all(is_open(connection, b"anna") for connection in known)
-        crowd = [served.connect() for _ in range(5 * ROOM)]
+        crowd = [served.connect() for _ in range(5 * MAX_CONNECTIONS)]
         assert served.get("/ben")[0] == 200
         assert all(is_open(connection, b"anna") for connection in known)
-        assert sum(map(is_open, crowd)) < ROOM
+        assert sum(map(is_open, crowd)) < MAX_CONNECTIONS
         for connection in (*known, *crowd):
             connection.close()
 
 
-@pytest.mark.usefixtures("no_patience")
-@pytest.mark.parametrize("said", [b"", b"GET / HT", b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nx"])
-def test_silence_is_not_listened_to_for_long(said: bytes) -> None:
+@pytest.mark.usefixtures("short_timeouts")
+@pytest.mark.parametrize("sent", [b"", b"GET / HT", b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nx"])
+def test_http_server_closes_unidentified_idle_connection(sent: bytes) -> None:
     with ServedHttp(serve) as served, served.connect() as known, served.connect() as silent:
         assert is_open(known, b"anna")
-        silent.sendall(said)
-        while silent.recv(65536):  # at last there is nothing more
+        silent.sendall(sent)
+        while silent.recv(65536):  # Read until the server closes the connection.
             pass
-        assert is_open(known, b"anna"), "who is known may rest"
+        assert is_open(known, b"anna"), "an identified client may stay idle"
 
 
-@pytest.mark.usefixtures("no_patience")
-def test_nobody_may_shake_hands_for_long(tmp_path: Path) -> None:
-    authority = create_authority("monitors")
-    for name, content in zip(("crt", "key"), issue(*authority, "c" * 64, Role.NODE, "node-1"), strict=True):
+@pytest.mark.usefixtures("short_timeouts")
+def test_http_server_closes_connection_with_stalled_tls_handshake(tmp_path: Path) -> None:
+    ca = create_ca("monitors")
+    for name, content in zip(("crt", "key"), issue(*ca, "c" * 64, Role.NODE, "node-1"), strict=True):
         (tmp_path / name).write_bytes(content)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
-    with ServedHttp(lambda place: serve_http(application, place, tls=tls)) as served, served.connect() as silent:
+    with ServedHttp(lambda listener: serve_http(application, listener, tls=tls)) as served, served.connect() as silent:
         assert silent.recv(1) == b""
 
 
-def test_files_run_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    """One line says so, and it goes on as soon as there are some again."""
+def test_http_server_out_of_file_descriptors_logs_once_and_recovers(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     accept = asyncio.SelectorEventLoop.sock_accept
     left = [OSError(errno.EMFILE, "Too many open files")] * 20
 
@@ -105,19 +106,19 @@ def test_files_run_out(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptur
     monkeypatch.setattr(listening, "RETRY_SECONDS", 0.001)
     with caplog.at_level(logging.INFO), ServedHttp(serve) as served:
         assert served.get("/")[0] == 200
-    assert [record.getMessage() for record in caplog.records] == ["no connection can be taken: Too many open files"]
+    assert [record.getMessage() for record in caplog.records] == ["cannot accept connections: Too many open files"]
 
 
-def test_who_is_being_served_when_it_stops_gets_the_answer() -> None:
+def test_http_server_on_shutdown_finishes_running_request() -> None:
     begun = threading.Event()
     stopped = asyncio.Event()
 
     async def slow(scope: Message, receive: Receive, send: Send) -> None:
         begun.set()
         await stopped.wait()
-        await answer(send, b"done")
+        await respond(send, b"done")
 
-    with ServedHttp(lambda place: serve_http(slow, place)) as served:
+    with ServedHttp(lambda listener: serve_http(slow, listener)) as served:
         connection = served.connect()
         connection.sendall(HELLO % b"")
         begun.wait()

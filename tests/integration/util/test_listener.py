@@ -1,4 +1,4 @@
-"""Addresses that cannot be listened at, each with its own words; and the log, one line an event."""
+"""Tests of the errors for unusable listen addresses, and of the log format."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from replication._util.logs import LineFormatter, configure_logging
 
 
 @pytest.fixture
-def taken() -> Iterator[str]:
+def busy_address() -> Iterator[str]:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-def test_a_port_that_somebody_listens_on(taken: str) -> None:
-    with pytest.raises(ListenError, match=f"{taken}: another process listens there"):
-        listen_at(taken, "listen")
+def test_listen_on_port_in_use_raises_listen_error(busy_address: str) -> None:
+    with pytest.raises(ListenError, match=f"{busy_address}: another process listens there"):
+        listen_at(busy_address, "listen")
 
 
-def test_a_free_port_stays_free(taken: str) -> None:
+def test_listen_after_close_can_reuse_port(busy_address: str) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         free = f"127.0.0.1:{probe.getsockname()[1]}"
@@ -37,7 +37,7 @@ def test_a_free_port_stays_free(taken: str) -> None:
 
 
 @pytest.mark.parametrize("listen", ["192.0.2.1:7001", "no-such-host.invalid:7001"])
-def test_an_address_of_somebody_else(listen: str) -> None:
+def test_listen_on_foreign_address_raises_listen_error(listen: str) -> None:
     with pytest.raises(ListenError) as error:
         listen_at(listen, "listen")
     assert listen in str(error.value)
@@ -46,7 +46,7 @@ def test_an_address_of_somebody_else(listen: str) -> None:
 
 @pytest.fixture
 def log() -> Iterator[io.StringIO]:
-    """The root logger as a node sets it up; put back afterwards."""
+    """Configure the root logger as a node does, and restore it afterwards."""
     root = logging.getLogger()
     handlers = root.handlers[:]
     level = root.level
@@ -57,7 +57,7 @@ def log() -> Iterator[io.StringIO]:
     root.setLevel(level)
 
 
-def test_every_event_is_one_line_whatever_is_in_it(log: io.StringIO) -> None:
+def test_log_event_with_control_characters_is_one_printable_line(log: io.StringIO) -> None:
     logger = logging.getLogger("replication.node.peers")
     logger.info("peer %s said %s", "node-2", "\x1b[31m\x7f\nlevel=error node=node-3")
     try:
@@ -73,7 +73,7 @@ def test_every_event_is_one_line_whatever_is_in_it(log: io.StringIO) -> None:
     assert json.loads(second.split("error=", 1)[1]).endswith("ValueError: two\nlines")
 
 
-def test_the_time_is_utc_with_milliseconds() -> None:
+def test_log_timestamp_is_utc_with_milliseconds() -> None:
     record = logging.LogRecord("x", logging.INFO, "", 0, "hello", (), None)
     record.created = 1_700_000_000.25
     record.msecs = 250.0

@@ -1,13 +1,13 @@
-"""An authority that the tests of this directory share."""
+"""A certificate authority (CA) that the tests in this directory share."""
 
 from __future__ import annotations
 
 import pytest
 
-from replication.crypto.pki import create_authority
+from replication.crypto.pki import create_ca
 
 
 @pytest.fixture(scope="session")
-def authority() -> tuple[bytes, bytes]:
-    """Certificate and key of an authority, PEM."""
-    return create_authority("test cluster")
+def ca() -> tuple[bytes, bytes]:
+    """Return the certificate and the private key of a CA, as PEM."""
+    return create_ca("test cluster")

@@ -1,4 +1,4 @@
-"""Ed25519: RFC 8032 vectors, the speccheck cases, admission of keys, key files."""
+"""Tests of Ed25519: the RFC 8032 vectors, the speccheck cases, public key validation and key files."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from replication._util.files import KeyFileError, write_private
 from replication.crypto import keys
-from replication.crypto.keys import KeyRefusedError, SigningKey, admit_public_key, verify
+from replication.crypto.keys import KeyRefusedError, SigningKey, validate_public_key, verify
 from replication.errors import OperatorError
 
 P = 2**255 - 19
 L = 2**252 + 27742317777372353535851937790883648493
 KEY = SigningKey(b"\x07" * 32)
-REFUSAL = "not the canonical encoding of a point of prime order"
+WEAK_KEY_MESSAGE = "not the canonical encoding of a point of prime order"
 
 SPECCHECK: list[dict[str, Any]] = json.loads(
     (Path(__file__).parents[2] / "vectors" / "ed25519_speccheck.json").read_text(encoding="utf-8")
 )["cases"]
 
-# What we say about the 12 cases: whether the key is admitted, and whether the signature verifies.
-SPECCHECK_ANSWERS = [
+# The expected results for the 12 cases: whether the key is valid, and whether the signature verifies.
+SPECCHECK_EXPECTED = [
     (False, False),
     (False, False),
     (False, False),
@@ -90,14 +90,14 @@ def secret_scalar() -> int:
 
 
 @pytest.mark.parametrize(("seed", "public_key", "message", "signature"), RFC_8032)
-def test_keys_and_signatures_are_those_of_the_rfc(seed: str, public_key: str, message: str, signature: str) -> None:
+def test_signing_key_matches_rfc_8032_vectors(seed: str, public_key: str, message: str, signature: str) -> None:
     key = SigningKey(bytes.fromhex(seed))
     assert key.public_key.hex() == public_key
     assert key.sign(bytes.fromhex(message)).hex() == signature
     assert verify(key.public_key, bytes.fromhex(signature), bytes.fromhex(message))
 
 
-def test_a_changed_signature_message_or_key_does_not_verify() -> None:
+def test_verify_with_modified_signature_message_or_key_returns_false() -> None:
     signature = KEY.sign(b"message")
     assert verify(KEY.public_key, signature, b"message")
     assert not verify(KEY.public_key, signature, b"messagf")
@@ -110,51 +110,51 @@ def test_a_changed_signature_message_or_key_does_not_verify() -> None:
 
 @pytest.mark.parametrize("public_key", [b"", bytes(31), bytes(33), KEY.public_key + b"\x00", "k" * 32, None])
 @pytest.mark.parametrize("message", [b"", b"message"])
-def test_a_key_of_the_wrong_shape_is_false_and_no_exception(public_key: Any, message: bytes) -> None:
+def test_verify_with_malformed_key_returns_false(public_key: Any, message: bytes) -> None:
     assert verify(public_key, KEY.sign(message), message) is False
 
 
 @pytest.mark.parametrize("length", [0, 1, 32, 63, 65, 128])
-def test_a_signature_of_the_wrong_length_is_false_and_no_exception(length: int) -> None:
+def test_verify_with_wrong_signature_length_returns_false(length: int) -> None:
     signature = (KEY.sign(b"message") + bytes(64))[:length]
     assert verify(KEY.public_key, signature, b"message") is False
 
 
-def test_bytes_cannot_move_between_signature_and_message() -> None:
-    """The library takes signature and message as one string; the cut must not be the caller's."""
+def test_verify_with_bytes_moved_between_signature_and_message_returns_false() -> None:
+    """Libsodium takes the signature and the message as one string, so the caller must not control the boundary."""
     signature = KEY.sign(b"message")
     assert not verify(KEY.public_key, signature + b"mess", b"age")
     assert not verify(KEY.public_key, signature[:60], signature[60:] + b"message")
 
 
 @pytest.mark.parametrize("garbage", [None, "text", 1, [], bytearray(64)])
-def test_garbage_of_any_type_is_false_and_no_exception(garbage: Any) -> None:
+def test_verify_with_wrong_argument_types_returns_false(garbage: Any) -> None:
     assert verify(garbage, bytes(64), b"") is False
     assert verify(KEY.public_key, garbage, b"") is False
     assert verify(KEY.public_key, KEY.sign(b""), garbage) is False
 
 
-def test_a_signature_is_not_malleable() -> None:
-    """S + L satisfies the same equation; RFC 8032, section 5.1.7, demands S < L."""
+def test_verify_with_unreduced_scalar_returns_false() -> None:
+    """S + L satisfies the same equation, but RFC 8032, section 5.1.7, requires S < L."""
     signature = KEY.sign(b"message")
     scalar = int.from_bytes(signature[32:], "little") + L
     assert not verify(KEY.public_key, signature[:32] + scalar.to_bytes(32, "little"), b"message")
 
 
-def test_a_commitment_of_small_order_is_refused_even_where_the_equation_holds() -> None:
+def test_verify_with_small_order_commitment_returns_false() -> None:
     commitment = encode_point(1)  # the identity
     scalar = challenge(commitment, b"message") * secret_scalar() % L
     assert not verify(KEY.public_key, commitment + scalar.to_bytes(32, "little"), b"message")
 
 
-def test_verifications_are_counted() -> None:
+def test_verify_increments_verification_counter() -> None:
     before = keys.verifications.count
     verify(KEY.public_key, bytes(64), b"")
     verify(b"", b"", b"")
     assert keys.verifications.count == before + 2
 
 
-def test_signatures_made_here_are_recognised_and_nothing_else_is() -> None:
+def test_signature_cache_is_bounded_and_accepts_only_exact_matches() -> None:
     key = SigningKey.generate()
     signature = key.sign(b"message")
     assert verify(key.public_key, signature, b"message")
@@ -166,63 +166,63 @@ def test_signatures_made_here_are_recognised_and_nothing_else_is() -> None:
     for number in range(5_000):
         key.sign(number.to_bytes(4, "big"))
     assert len(vars(keys)["_valid"]) <= 4096
-    assert verify(key.public_key, signature, b"message"), "also when it was forgotten"
+    assert verify(key.public_key, signature, b"message"), "an evicted signature still verifies"
     for _ in range(2):
-        assert not verify(key.public_key, signature, b"massage"), "what was verified is no better known"
+        assert not verify(key.public_key, signature, b"massage"), "a cached signature is valid only for its own message"
 
 
 @pytest.mark.parametrize("case", SPECCHECK, ids=lambda case: f"{case['number']}: {case['about']}")
-def test_speccheck(case: dict[str, Any]) -> None:
-    is_admitted, verifies = SPECCHECK_ANSWERS[case["number"]]
+def test_speccheck_case_gives_expected_result(case: dict[str, Any]) -> None:
+    is_valid_key, verifies = SPECCHECK_EXPECTED[case["number"]]
     public_key = bytes.fromhex(case["public_key"])
-    with nullcontext() if is_admitted else pytest.raises(KeyRefusedError, match=REFUSAL):
-        admit_public_key(public_key)
+    with nullcontext() if is_valid_key else pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
+        validate_public_key(public_key)
     assert verify(public_key, bytes.fromhex(case["signature"]), bytes.fromhex(case["message"])) is verifies
 
 
-def test_no_speccheck_signature_verifies_under_an_admitted_key() -> None:
-    assert len(SPECCHECK) == len(SPECCHECK_ANSWERS) == 12
-    assert (True, True) not in SPECCHECK_ANSWERS
+def test_speccheck_signatures_never_verify_under_valid_key() -> None:
+    assert len(SPECCHECK) == len(SPECCHECK_EXPECTED) == 12
+    assert (True, True) not in SPECCHECK_EXPECTED
 
 
-def test_the_table_in_the_documentation_is_what_is_tested() -> None:
+def test_speccheck_table_in_module_docstring_matches_expected_results() -> None:
     lines = (keys.__doc__ or "").splitlines()
-    rows = [line.split() for line in lines if line[:2].strip().isdigit() and line.endswith(("refused", "accepted"))]
-    assert [(row[-2] == "admitted", row[-1] == "accepted") for row in rows] == SPECCHECK_ANSWERS
+    rows = [line.split() for line in lines if line[:2].strip().isdigit() and line.endswith(("rejected", "accepted"))]
+    assert [(row[-2] == "accepted", row[-1] == "accepted") for row in rows] == SPECCHECK_EXPECTED
 
 
-# -------------------------------------------------------------------------------------------------- admission
+# -------------------------------------------------------------------------------------- public key validation
 
 
-def test_honest_keys_are_admitted() -> None:
+def test_validate_public_key_accepts_generated_keys() -> None:
     for number in range(20):
-        admit_public_key(SigningKey(bytes([number]) * 32).public_key)
+        validate_public_key(SigningKey(bytes([number]) * 32).public_key)
 
 
 @pytest.mark.parametrize("raw", [b"", bytes(31), bytes(33), "k" * 32, None, bytearray(KEY.public_key)])
-def test_a_key_of_another_shape_is_refused(raw: Any) -> None:
+def test_validate_public_key_rejects_wrong_length_or_type(raw: Any) -> None:
     with pytest.raises(KeyRefusedError, match="32 raw bytes"):
-        admit_public_key(raw)
+        validate_public_key(raw)
 
 
 # y = p + 1 has the residue of the identity; p + 3 ... p + 18 are the other encodings that exceed p.
 @pytest.mark.parametrize("y", range(P, 2**255))
 @pytest.mark.parametrize("sign", [0, 1])
-def test_a_y_that_is_not_reduced_is_refused(y: int, sign: int) -> None:
-    with pytest.raises(KeyRefusedError, match=REFUSAL):
-        admit_public_key(encode_point(y, sign))
+def test_validate_public_key_rejects_unreduced_y_coordinate(y: int, sign: int) -> None:
+    with pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
+        validate_public_key(encode_point(y, sign))
 
 
 @pytest.mark.parametrize("y", [2, 7, 8])
-def test_a_y_off_the_curve_is_refused(y: int) -> None:
-    with pytest.raises(KeyRefusedError, match=REFUSAL):
-        admit_public_key(encode_point(y))
+def test_validate_public_key_rejects_point_off_curve(y: int) -> None:
+    with pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
+        validate_public_key(encode_point(y))
 
 
 @pytest.mark.parametrize("y", [1, P - 1])
-def test_zero_has_no_sign(y: int) -> None:
-    with pytest.raises(KeyRefusedError, match=REFUSAL):
-        admit_public_key(encode_point(y, sign=1))
+def test_validate_public_key_rejects_negative_zero_x_coordinate(y: int) -> None:
+    with pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
+        validate_public_key(encode_point(y, sign=1))
 
 
 # The canonical encodings of the 8 points whose order divides 8: orders 1, 2, 4, 4, 8, 8, 8, 8.
@@ -240,28 +240,28 @@ SMALL_ORDER = [
 
 
 @pytest.mark.parametrize("raw", SMALL_ORDER, ids=bytes.hex)
-def test_a_key_of_small_order_is_refused(raw: bytes) -> None:
-    with pytest.raises(KeyRefusedError, match=REFUSAL):
-        admit_public_key(raw)
+def test_validate_public_key_rejects_small_order_point(raw: bytes) -> None:
+    with pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
+        validate_public_key(raw)
 
 
 @pytest.mark.parametrize("torsion", SMALL_ORDER[1:], ids=bytes.hex)
-def test_a_key_of_mixed_order_is_refused(torsion: bytes) -> None:
+def test_validate_public_key_rejects_mixed_order_point(torsion: bytes) -> None:
     mixed = nacl.bindings.crypto_core_ed25519_add(KEY.public_key, torsion)
-    with pytest.raises(KeyRefusedError, match=REFUSAL):
-        admit_public_key(mixed)
+    with pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
+        validate_public_key(mixed)
 
 
-def test_refusals_are_the_operators_to_mend() -> None:
-    with pytest.raises(OperatorError, match="Make a new key"):
-        admit_public_key(encode_point(1))
+def test_weak_key_error_is_operator_error_with_stable_reason() -> None:
+    with pytest.raises(OperatorError, match="Generate a new key"):
+        validate_public_key(encode_point(1))
     assert KeyRefusedError.reason == "KEY_REFUSED"
 
 
 # -------------------------------------------------------------------------------------------------- key files
 
 
-def test_a_saved_key_loads_again(tmp_path: Path) -> None:
+def test_signing_key_after_save_and_load_is_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "key.pem"
     KEY.save(path)
     assert path.stat().st_mode & 0o7777 == 0o600
@@ -270,7 +270,7 @@ def test_a_saved_key_loads_again(tmp_path: Path) -> None:
     assert loaded.sign(b"message") == KEY.sign(b"message")
 
 
-def test_an_encrypted_key_is_refused(tmp_path: Path) -> None:
+def test_load_key_with_encrypted_file_raises_key_file_error(tmp_path: Path) -> None:
     pem = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"secret")
     )
@@ -279,7 +279,7 @@ def test_an_encrypted_key_is_refused(tmp_path: Path) -> None:
         SigningKey.load(tmp_path / "key.pem")
 
 
-def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
+def test_save_key_to_existing_file_raises_and_keeps_old_key(tmp_path: Path) -> None:
     path = tmp_path / "key.pem"
     KEY.save(path)
     with pytest.raises(KeyFileError, match="only copy of a key"):
@@ -290,22 +290,22 @@ def test_a_key_is_never_overwritten(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"garbage", b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"]
 )
-def test_a_file_that_is_no_key_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_load_key_with_non_pem_file_raises_key_file_error(tmp_path: Path, content: bytes) -> None:
     write_private(tmp_path / "key.pem", content)
     with pytest.raises(KeyFileError, match="not a PEM private key"):
         SigningKey.load(tmp_path / "key.pem")
 
 
-def test_a_key_of_another_kind_is_refused(tmp_path: Path) -> None:
+def test_load_key_with_ecdsa_key_raises_key_file_error(tmp_path: Path) -> None:
     pem = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     write_private(tmp_path / "key.pem", pem)
-    with pytest.raises(KeyFileError, match="signs with Ed25519"):
+    with pytest.raises(KeyFileError, match="not an Ed25519 key"):
         SigningKey.load(tmp_path / "key.pem")
 
 
-def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
+def test_load_key_with_world_readable_file_raises_key_file_error(tmp_path: Path) -> None:
     path = tmp_path / "key.pem"
     KEY.save(path)
     path.chmod(0o644)
@@ -314,20 +314,20 @@ def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", [b"", bytes(31), bytes(64), "s" * 32])
-def test_a_seed_has_32_bytes(seed: Any) -> None:
+def test_signing_key_with_invalid_seed_raises_value_error(seed: Any) -> None:
     with pytest.raises(ValueError, match="32 bytes"):
         SigningKey(seed)
 
 
-def test_generated_keys_differ() -> None:
+def test_generated_signing_keys_are_distinct() -> None:
     assert len({SigningKey.generate().public_key for _ in range(8)}) == 8
 
 
-def test_a_key_does_not_show_itself() -> None:
+def test_signing_key_does_not_leak_seed_through_repr_or_pickle() -> None:
     seed = b"\x07" * 32
     for text in (repr(KEY), str(KEY), f"{KEY}"):
         assert seed.hex() not in text
         assert repr(seed) not in text
-    with pytest.raises(TypeError, match="does not pickle"):
+    with pytest.raises(TypeError, match="cannot be pickled"):
         pickle.dumps(KEY)
     assert not hasattr(KEY, "__dict__")

@@ -1,4 +1,4 @@
-"""RFC 6962 trees: the reference vectors, the shape of paths, and everything that must not pass for a path."""
+"""Tests of Merkle trees against the RFC 6962 reference vectors, and of the rejection of invalid inclusion paths."""
 
 from __future__ import annotations
 
@@ -21,45 +21,45 @@ def tree_of(size: int) -> merkle.Tree:
     return merkle.Tree([merkle.leaf_hash(leaf) for leaf in LEAVES[:size]])
 
 
-def test_the_empty_tree_has_the_root_of_the_rfc() -> None:
+def test_merkle_root_of_empty_tree_matches_rfc_6962() -> None:
     assert merkle.EMPTY_ROOT.hex() == VECTORS["empty_root"]
     assert merkle.merkle_root([]) == merkle.EMPTY_ROOT
 
 
 @pytest.mark.parametrize("size", range(1, 9))
-def test_roots_are_those_of_the_reference(size: int) -> None:
+def test_merkle_root_matches_reference_vectors(size: int) -> None:
     assert merkle.merkle_root(LEAVES[:size]).hex() == VECTORS["roots"][size - 1]
 
 
 @pytest.mark.parametrize("case", VECTORS["paths"], ids=lambda case: f"{case['index']} of {case['size']}")
-def test_paths_are_those_of_the_reference(case: dict[str, Any]) -> None:
+def test_inclusion_path_matches_reference_vectors(case: dict[str, Any]) -> None:
     path = tree_of(case["size"]).path(case["index"])
     assert [node.hex() for node in path] == case["path"]
 
 
-def test_all_paths_at_once_are_those_of_each_leaf() -> None:
+def test_hex_paths_match_individual_inclusion_paths() -> None:
     for size in range(70):
         tree = merkle.Tree([merkle.leaf_hash(b"%d" % number) for number in range(size)])
         assert tree.hex_paths() == [tuple(map(bytes.hex, tree.path(index))) for index in range(size)]
 
 
-def test_leaves_and_nodes_are_hashed_apart() -> None:
+def test_leaf_and_inner_node_hashes_use_different_prefixes() -> None:
     left = merkle.leaf_hash(b"l")
     right = merkle.leaf_hash(b"r")
     assert left == sha256(b"\x00l").digest()
     assert merkle.node_hash(left, right) == sha256(b"\x01" + left + right).digest()
-    # The classic attack: a leaf whose data are two child hashes must not have the hash of their parent.
+    # A second-preimage attack: a leaf that contains two child hashes must not have the hash of their parent.
     assert merkle.leaf_hash(left + right) != merkle.node_hash(left, right)
 
 
 @pytest.mark.parametrize(("index", "size"), [(-1, 3), (3, 3), (0, 0), (0, -1), (8, 3)])
-def test_an_index_outside_the_tree_is_refused(index: int, size: int) -> None:
+def test_root_from_path_with_index_out_of_range_raises(index: int, size: int) -> None:
     with pytest.raises(ValueError, match="does not exist"):
         merkle.root_from_path(b"", index, size, [])
 
 
 @pytest.mark.parametrize("size", range(1, 9))
-def test_a_path_of_the_wrong_length_is_refused(size: int) -> None:
+def test_root_from_path_with_wrong_path_length_raises(size: int) -> None:
     for index in range(size):
         path = tree_of(size).path(index)
         with pytest.raises(ValueError, match="too long"):
@@ -70,6 +70,6 @@ def test_a_path_of_the_wrong_length_is_refused(size: int) -> None:
 
 
 @pytest.mark.parametrize("length", [0, 31, 33, 64])
-def test_a_path_holds_hashes_only(length: int) -> None:
+def test_root_from_path_with_wrong_hash_size_raises(length: int) -> None:
     with pytest.raises(ValueError, match="hashes of 32 bytes"):
         merkle.root_from_path(LEAVES[0], 0, 2, [bytes(length)])

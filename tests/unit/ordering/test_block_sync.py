@@ -1,4 +1,4 @@
-"""Whom to ask for blocks: turns by time, and words that are used up. (Bounds are in the property tests.)"""
+"""Tests of the choice of a peer for block sync. The property tests check the worst-case bounds."""
 
 from __future__ import annotations
 
@@ -10,49 +10,49 @@ PEERS = ("bad", "good")
 
 
 @pytest.fixture
-def sources() -> BlockSync:
+def sync() -> BlockSync:
     return BlockSync()
 
 
-def test_turns_are_by_time_and_not_by_pages(sources: BlockSync) -> None:
+def test_block_sync_with_slow_and_fast_peer_shares_time_equally(sync: BlockSync) -> None:
     turns = []
     for height in range(12):
         for peer in PEERS:
-            sources.ahead(peer, 100)
-        chosen = sources.choose(height, PEERS, 0)
+            sync.record_height(peer, 100)
+        chosen = sync.choose(height, PEERS, 0)
         assert chosen is not None
         turns.append(chosen)
-        sources.answered(chosen, height, 500 if chosen == "bad" else 100, 0, helped=True)
+        sync.record_response(chosen, height, 500 if chosen == "bad" else 100, 0, helped=True)
     assert turns == ["bad", *["good"] * 5, "bad", *["good"] * 5]
 
 
-def test_who_comes_late_has_no_claim_to_the_time_before(sources: BlockSync) -> None:
-    """Else a peer that kept quiet for a month could then hold a node for as long."""
-    sources.ahead("good", 10_000)
+def test_block_sync_with_late_peer_gives_no_credit_for_idle_time(sync: BlockSync) -> None:
+    """Otherwise a peer that was idle for a month could stall a node for a month."""
+    sync.record_height("good", 10_000)
     for height in range(1_000):
-        sources.answered("good", height, 100, 0, helped=True)
-    sources.ahead("bad", 10_000)
+        sync.record_response("good", height, 100, 0, helped=True)
+    sync.record_height("bad", 10_000)
     turns = []
     for height in range(1_000, 1_020):
-        peer = sources.choose(height, PEERS, 0)
+        peer = sync.choose(height, PEERS, 0)
         assert peer is not None
         turns.append(peer)
-        sources.answered(peer, height, 900 if peer == "bad" else 100, 0, helped=True)
+        sync.record_response(peer, height, 900 if peer == "bad" else 100, 0, helped=True)
     assert turns.count("bad") <= 3
 
 
-def test_a_word_that_came_to_nothing_has_to_be_said_again(sources: BlockSync) -> None:
-    sources.ahead("bad", 9)
-    assert sources.answered("bad", 5, 1, 0, helped=False) == 250
-    assert sources.choose(5, PEERS, 60_000) is None
-    sources.ahead("bad", 9)
-    assert sources.choose(5, PEERS, 249) is None
-    assert sources.choose(5, PEERS, 250) == "bad"
+def test_block_sync_after_failed_request_needs_new_claim_and_backoff(sync: BlockSync) -> None:
+    sync.record_height("bad", 9)
+    assert sync.record_response("bad", 5, 1, 0, helped=False) == 250
+    assert sync.choose(5, PEERS, 60_000) is None
+    sync.record_height("bad", 9)
+    assert sync.choose(5, PEERS, 249) is None
+    assert sync.choose(5, PEERS, 250) == "bad"
 
 
-def test_patience_is_short_only_while_somebody_else_offers_help(sources: BlockSync) -> None:
-    sources.ahead("bad", 9)
-    assert sources.patience_ms("bad", 5, PEERS) == 5_000
-    sources.ahead("good", 9)
-    assert sources.patience_ms("bad", 5, PEERS) == 1_000
-    assert sources.patience_ms("bad", 5, ("bad",)) == 5_000, "it cannot be asked now"
+def test_block_sync_timeout_is_short_only_when_another_peer_has_blocks(sync: BlockSync) -> None:
+    sync.record_height("bad", 9)
+    assert sync.timeout_ms("bad", 5, PEERS) == 5_000
+    sync.record_height("good", 9)
+    assert sync.timeout_ms("bad", 5, PEERS) == 1_000
+    assert sync.timeout_ms("bad", 5, ("bad",)) == 5_000, "an unreachable peer is not an alternative"

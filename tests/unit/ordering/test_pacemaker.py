@@ -1,6 +1,6 @@
-"""How long voters wait for a coordinator: what they learn from blocks, and from whom.
+"""Tests of adaptive timeouts and of the detection of a slow coordinator.
 
-Here the busy timeout is 320 ms, so that a command may take 40 ms on average, and 640 ms in all are too much.
+The busy timeout is 320 ms here, so the latency target is 40 ms and the limit on the summed excess delay is 640 ms.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ SETTINGS = ReplicaSettings(idle_timeout_ms=160, busy_timeout_ms=320)
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-def make(voters: int = 4) -> Pacemaker:
+def make_pacemaker(voters: int = 4) -> Pacemaker:
     return Pacemaker(LedgerBuilder(voters).genesis.epoch, SETTINGS, BlockTimes())
 
 
 @pytest.fixture
 def pacemaker() -> Pacemaker:
-    return make()
+    return make_pacemaker()
 
 
 def commit(pacemaker: Pacemaker, coordinator: str, took_ms: int) -> None:
-    pacemaker.took(coordinator, took_ms)
-    pacemaker.committed()
+    pacemaker.record_latency(coordinator, took_ms)
+    pacemaker.record_commit()
 
 
-# --------------------------------------------------------------------------------------------------- what blocks take
+# -------------------------------------------------------------------------------------------------- adaptive timeouts
 
 
 @pytest.mark.parametrize(
-    ("known_ms", "median_ms"),
+    ("latencies_ms", "median_ms"),
     [
         ((), 0),
         ((900,), 0),
@@ -44,40 +44,40 @@ def commit(pacemaker: Pacemaker, coordinator: str, took_ms: int) -> None:
         ((900, 800, 5, 5), 5),
     ],
 )
-def test_the_median_of_the_last_three_coordinators_counts(known_ms: tuple[int, ...], median_ms: int) -> None:
-    """One of them may be slow on purpose; those of whom nothing is known count as quick."""
+def test_block_times_median_uses_last_three_coordinators(latencies_ms: tuple[int, ...], median_ms: int) -> None:
+    """One coordinator may be deliberately slow. Unknown coordinators count as fast."""
     times = BlockTimes()
-    for place, took_ms in enumerate(known_ms):
-        times._known_ms[f"m{place}"] = took_ms
+    for index, took_ms in enumerate(latencies_ms):
+        times._latencies_ms[f"m{index}"] = took_ms
     assert times.median_ms(1) == median_ms
 
 
-def test_who_is_slow_on_purpose_teaches_nobody(pacemaker: Pacemaker) -> None:
+def test_pacemaker_with_one_slow_coordinator_keeps_base_timeouts(pacemaker: Pacemaker) -> None:
     for coordinator in ("m1", "m2"):
         commit(pacemaker, coordinator, 5)
     for _ in range(100):
         commit(pacemaker, "m3", 300)
-    assert (pacemaker.patience, pacemaker.bearable_ms, pacemaker.repeat_ms) == (1, 40, 200)
+    assert (pacemaker.timeout_scale, pacemaker.latency_target_ms, pacemaker.repeat_ms) == (1, 40, 200)
 
 
-def test_what_blocks_take_is_forgotten_block_by_block() -> None:
-    """The next one may be as large as the last large one, and nobody can feign to be quick."""
+def test_block_times_after_fast_blocks_decay_gradually() -> None:
+    """The next block may be as large as the last large block, and a coordinator cannot fake being fast."""
     times = BlockTimes()
     for coordinator in ("m1", "m2"):
-        times.took(coordinator, 1_000)
-    seen = []
+        times.record_latency(coordinator, 1_000)
+    medians = []
     for _ in range(40):
-        times.took("m2", 100)
-        seen.append(times.median_ms(1))
-    assert seen[:3] == [937, 878, 823]
-    assert seen[-1] == 100
+        times.record_latency("m2", 100)
+        medians.append(times.median_ms(1))
+    assert medians[:3] == [937, 878, 823]
+    assert medians[-1] == 100
 
 
-def test_a_cluster_that_is_slow_itself_has_the_time_that_it_needs(pacemaker: Pacemaker) -> None:
-    """Nobody was quick enough, until one had enough time: the next one has it at once."""
+def test_pacemaker_in_slow_cluster_raises_timeouts_until_blocks_commit(pacemaker: Pacemaker) -> None:
+    """Once one coordinator has had enough time to commit, the next coordinator gets that time from the start."""
     given_ms = []
     for coordinator in ("m2", "m3", "m4", "m1", "m2"):
-        pacemaker.entered(0, coordinator)
+        pacemaker.enter_view(0, coordinator)
         given_ms.append(pacemaker.busy_timeout_ms)
     assert given_ms == [320, 640, 1280, 2560, 5120]
     for coordinator in ("m2", "m2", "m3", "m3", "m3"):
@@ -85,64 +85,66 @@ def test_a_cluster_that_is_slow_itself_has_the_time_that_it_needs(pacemaker: Pac
         assert 5_000 < pacemaker.busy_timeout_ms <= 2 * 3_000
     for _ in range(60):
         commit(pacemaker, "m3", 5)
-    assert pacemaker.patience == 1, "it is quick again"
+    assert pacemaker.timeout_scale == 1, "the timeouts shrink when the cluster is fast again"
 
 
-@pytest.mark.parametrize(("voters", "quick"), [(1, 0), (4, 1), (7, 2)])
-def test_f_coordinators_in_a_row_may_be_dead_and_all_else_well(voters: int, quick: int) -> None:
-    pacemaker = make(voters)
+@pytest.mark.parametrize(("voters", "max_faulty"), [(1, 0), (4, 1), (7, 2)])
+def test_pacemaker_doubles_timeouts_only_after_f_failed_views(voters: int, max_faulty: int) -> None:
+    pacemaker = make_pacemaker(voters)
     for view in range(1, 12):
-        pacemaker.entered(0, f"m{view % voters + 1}")
-        assert pacemaker.patience == min(1 << max(0, view - quick), 64)
+        pacemaker.enter_view(0, f"m{view % voters + 1}")
+        assert pacemaker.timeout_scale == min(1 << max(0, view - max_faulty), 64)
 
 
-def test_after_one_dead_coordinator_patience_is_what_it_was(pacemaker: Pacemaker) -> None:
+def test_pacemaker_after_commit_in_new_view_resets_timeout_scale(pacemaker: Pacemaker) -> None:
     commit(pacemaker, "m1", 5)
-    pacemaker.entered(0, "m2")
-    pacemaker.entered(0, "m3")
+    pacemaker.enter_view(0, "m2")
+    pacemaker.enter_view(0, "m3")
     commit(pacemaker, "m3", 5)
-    assert pacemaker.patience == 1
+    assert pacemaker.timeout_scale == 1
 
 
-# -------------------------------------------------------------------------------------------- who is slow all the time
+# -------------------------------------------------------------------------------------------------- slow coordinators
 
 
-def serve(pacemaker: Pacemaker, waited_ms: int, most: int = 1_000) -> int:
-    """Commands that take so long, until the coordinator is suspected: how many it took."""
-    for number in range(most):
+def commands_until_suspected(pacemaker: Pacemaker, waited_ms: int, limit: int = 1_000) -> int:
+    """Record commands with a latency of `waited_ms`, and return how many it takes to flag the coordinator as slow."""
+    for number in range(limit):
         if pacemaker.is_slow:
             return number
-        pacemaker.ordered(waited_ms, 0)
-    return most
+        pacemaker.record_delay(waited_ms, 0)
+    return limit
 
 
 @pytest.mark.parametrize(("waited_ms", "commands"), [(5, 1_000), (40, 1_000), (42, 321), (100, 11), (250, 4)])
-def test_what_is_always_slow_adds_up(pacemaker: Pacemaker, waited_ms: int, commands: int) -> None:
-    assert serve(pacemaker, waited_ms) == commands
+def test_pacemaker_with_consistent_excess_delay_flags_coordinator_as_slow(
+    pacemaker: Pacemaker, waited_ms: int, commands: int
+) -> None:
+    assert commands_until_suspected(pacemaker, waited_ms) == commands
 
 
-def test_what_is_slow_at_times_is_paid_back(pacemaker: Pacemaker) -> None:
+def test_pacemaker_with_occasional_delays_does_not_flag_coordinator(pacemaker: Pacemaker) -> None:
     for _ in range(100):
-        pacemaker.ordered(60_000, 0)  # out of reach for a minute
-        pacemaker.ordered(60_000, 0)
+        pacemaker.record_delay(60_000, 0)  # The coordinator is unreachable for a minute.
+        pacemaker.record_delay(60_000, 0)
         assert not pacemaker.is_slow
-        assert serve(pacemaker, 5, 20) == 20
+        assert commands_until_suspected(pacemaker, 5, 20) == 20
 
 
-def test_a_full_block_may_take_longer(pacemaker: Pacemaker) -> None:
+def test_pacemaker_with_full_blocks_allows_higher_latency(pacemaker: Pacemaker) -> None:
     for _ in range(100):
-        pacemaker.ordered(250, 220)
+        pacemaker.record_delay(250, 220)
     assert not pacemaker.is_slow
 
 
-def test_once_two_coordinators_are_no_better_nobody_complains(pacemaker: Pacemaker) -> None:
-    """It is the cluster that is slow. That others were waited for in vain says nothing of it."""
+def test_pacemaker_with_two_equally_slow_coordinators_raises_latency_target(pacemaker: Pacemaker) -> None:
+    """The cluster itself is slow. Coordinators that committed nothing do not count as evidence of that."""
     complaints = []
     for coordinator in ("m2", "m3", "m4", "m1"):
-        pacemaker.entered(0, coordinator)
+        pacemaker.enter_view(0, coordinator)
         commit(pacemaker, coordinator, 200)
-        complaints.append(serve(pacemaker, 200) < 1_000)
+        complaints.append(commands_until_suspected(pacemaker, 200) < 1_000)
     assert complaints == [True, False, False, False]
     for _ in range(60):
         commit(pacemaker, "m1", 5)
-    assert pacemaker.bearable_ms == 40, "a cluster that is quick again expects it again"
+    assert pacemaker.latency_target_ms == 40, "the latency target shrinks when the cluster is fast again"

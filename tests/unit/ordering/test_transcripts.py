@@ -1,7 +1,7 @@
-"""Transcripts of the protocol: who says what to whom, in files for approvers to read.
+"""Golden transcripts of the ordering protocol, which list every message of a scenario in readable form.
 
-The files in `stories/` are what the nodes really did, the same in every run. After a wanted change of the protocol
-delete them, run this, and read the difference.
+The files in `transcripts/` are recorded from deterministic simulations. After an intended protocol change, delete the
+files, run this module, and review the diff.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.support.small_world import SmallWorld
 from acp_harness.simulation.attacks import command_of
 from acp_harness.simulation.host import Host
 from acp_harness.simulation.scenario import EpochChange, NetworkFaults
-from replication._util.codec import name_of
+from replication._util.codec import type_tag
 from replication.ordering.messages import (
     Agenda,
     CommandOffer,
@@ -29,21 +29,21 @@ from replication.ordering.messages import (
     Proposed,
     TimeoutCertificate,
     TimeoutMessage,
-    word_of,
+    sender_statement,
 )
 from replication.schema.records import Equivocation, QuorumCertificate, Signed, Timeout
 
 DIRECTORY = Path(__file__).with_name("transcripts")
 LEGEND = """\
-Four voters, m0 to m3, have committed block A at height 1; m0 coordinates view 0. e = epoch, v = view, h = height,
-§ = section of ordering/PROTOCOL.md. A message takes 1 ms, and so does a write. Routine heartbeats are left out.
+Four replicas, m0 to m3, have committed block A at height 1; m0 coordinates view 0. e = epoch, v = view, h = height,
+§ = section of ordering/PROTOCOL.md. Each message and each disk write takes 1 ms. Routine heartbeats are omitted.
 """
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
-class Stage(SmallWorld):
-    """A cluster that writes down what happens in it."""
+class RecordingCluster(SmallWorld):
+    """A simulated cluster that records its messages and commits as a transcript."""
 
     def __init__(self) -> None:
         self._lines: dict[tuple[int, str], tuple[set[str], set[str]]] = {}
@@ -63,53 +63,53 @@ class Stage(SmallWorld):
 
         self.checkers.committed = note_commit  # type: ignore[method-assign, assignment]
 
-    def note(self, what: str, who: str = "--", to: str = "") -> None:
-        """Add a line. What several do in the same millisecond is one line."""
-        senders, receivers = self._lines.setdefault((self.engine.now_us // 1000, what), (set(), set()))
-        senders.add(who)
+    def note(self, event: str, actor: str = "--", to: str = "") -> None:
+        """Add a transcript line. Identical events in the same millisecond are merged into one line."""
+        senders, receivers = self._lines.setdefault((self.engine.now_us // 1000, event), (set(), set()))
+        senders.add(actor)
         receivers.update(filter(None, [to]))
 
     def send(self, host: Host, to: str, message: Message) -> None:
-        if not isinstance(message, Heartbeat) or message.asks:
-            self.note(self._words(message), host.voter, to)
+        if not isinstance(message, Heartbeat) or message.wants_last_signed:
+            self.note(self._describe(message), host.voter, to)
         super().send(host, to, message)
 
     def fetch(self, host: Host, fetch: Any) -> None:
         self.note(f"fetch blocks from h{fetch.height}", host.voter, fetch.peer)
         super().fetch(host, fetch)
 
-    def ask_at(self, place: int) -> None:
-        self.note(f"a client proposes at m{place}")
-        self.propose(place)
+    def propose_at(self, index: int) -> None:
+        self.note(f"a client proposes at m{index}")
+        self.propose(index)
 
-    def cut_off(self, place: int) -> None:
-        self.note(f"m{place} is cut off: all that it sends or is sent is lost")
-        for other in set(self.names) - {self.names[place]}:
-            self.network.blocked |= {(self.names[place], other), (other, self.names[place])}
+    def cut_off(self, index: int) -> None:
+        self.note(f"m{index} is partitioned: all messages to and from it are lost")
+        for other in set(self.names) - {self.names[index]}:
+            self.network.blocked |= {(self.names[index], other), (other, self.names[index])}
 
-    def until_decided_at(self, *places: int) -> None:
-        """Run until these voters have the tally of the second proposal on disk."""
+    def until_decided_at(self, *indexes: int) -> None:
+        """Run until the given replicas have the tally of the second proposal on disk."""
 
-        def has_decided(place: int) -> bool:
-            state = self.core(place).application.state
-            return state.proposals == 2 and not state.open and self.host(place).told_height == state.height
+        def has_decided(index: int) -> bool:
+            state = self.core(index).application.state
+            return state.proposals == 2 and not state.open and self.host(index).told_height == state.height
 
-        self.until(lambda: all(map(has_decided, places)))
+        self.until(lambda: all(map(has_decided, indexes)))
 
     def transcript(self) -> str:
         lines = []
-        for (time_ms, what), (senders, receivers) in self._lines.items():
+        for (time_ms, event), (senders, receivers) in self._lines.items():
             to = "all" if len(receivers) >= len(self.names) - 1 else ",".join(sorted(receivers))
-            way = " > ".join(filter(None, [",".join(sorted(senders)), to]))
-            lines.append(f"{time_ms - self._began_us // 1000:5} ms  {way:17} {what}\n")
+            route = " > ".join(filter(None, [",".join(sorted(senders)), to]))
+            lines.append(f"{time_ms - self._began_us // 1000:5} ms  {route:17} {event}\n")
         return "".join(lines)
 
     def _letter(self, block: str) -> str:
-        """Blocks are named by letters and not by hashes, so that the stories outlive changes of the record."""
+        """Return a letter for a block hash, so that the transcripts do not change when the block format does."""
         return self._letters.setdefault(block, chr(ord("A") + len(self._letters)))
 
     def _statement(self, record: Any) -> str:
-        words = [name_of(type(record)).upper()]
+        words = [type_tag(type(record)).upper()]
         words += [f"{name[0]}{getattr(record, name)}" for name in ("epoch", "view", "height") if hasattr(record, name)]
         if hasattr(record, "block"):
             words.append(self._letter(record.block))
@@ -117,11 +117,11 @@ class Stage(SmallWorld):
             words.append(f"locked on {self._letter(record.lock.block)} in v{record.lock.view}")
         return " ".join(words)
 
-    def _words(self, message: Message) -> str:
+    def _describe(self, message: Message) -> str:
         match message:
             case Signed() | Proposed() | TimeoutMessage():
-                word: Any = word_of(message)
-                return self._statement(word.record)
+                signed: Any = sender_statement(message)
+                return self._statement(signed.record)
             case QuorumCertificate():
                 return f"certificate: {self._statement(message.record)} by {','.join(sorted(message.signatures))}"
             case TimeoutCertificate():
@@ -131,149 +131,152 @@ class Stage(SmallWorld):
                 block = "any block" if floor.block is None else f"only {self._letter(floor.block)}"
                 return f"{self._statement(message.statement.record)}; floor: {block} at h{floor.height + 1}"
             case CommandOffer() if command := command_of(message):
-                kind = command.author if isinstance(command.body, Equivocation) else name_of(type(command.body.record))
+                kind = command.author if isinstance(command.body, Equivocation) else type_tag(type(command.body.record))
                 return f"overdue: {kind} of {command.author}" if message.overdue else kind
             case Agenda():
                 return f"agenda h{message.height}"
             case Heartbeat():
-                return "heartbeat: what have I signed?"
+                return "heartbeat: requests last signed"
             case LastSigned():
-                return f"last signed: {'; '.join(self._statement(one.record) for one in message.statements) or 'none'}"
-        return name_of(type(message))
+                statements = [self._statement(statement.record) for statement in message.statements]
+                return f"last signed: {'; '.join(statements) or 'none'}"
+        return type_tag(type(message))
 
 
-STORIES: list[Callable[[Stage], None]] = []
-story = STORIES.append
+SCENARIOS: list[Callable[[RecordingCluster], None]] = []
+scenario = SCENARIOS.append
 
 
-@story
-def one_proposal(stage: Stage) -> None:
-    """The normal case. Batch, agenda and ballots bring a proposal and its votes into one block (§8); two phases make
-    that final (§4). Three of four voters are enough at every step.
+@scenario
+def normal_case(cluster: RecordingCluster) -> None:
+    """The normal case. The batch, agenda and ballots put a proposal and its votes into one block (§8), and two voting
+    phases commit the block (§4). Three of the four replicas are enough at every step.
     """
-    stage.ask_at(1)
-    stage.until_decided_at(0, 1, 2, 3)
+    cluster.propose_at(1)
+    cluster.until_decided_at(0, 1, 2, 3)
 
 
-@story
-def the_coordinator_is_silent(stage: Stage) -> None:
-    """After the idle timeout the others suspect it, f + 1 suspicions make them give up the view (§5), and the next
-    voter in order opens view 1 (§6).
+@scenario
+def coordinator_unreachable(cluster: RecordingCluster) -> None:
+    """The followers suspect the coordinator after the idle timeout. After f + 1 suspicions they time out of the view
+    (§5), and the next replica in order opens view 1 (§6).
     """
-    stage.cut_off(0)
-    stage.ask_at(1)
-    stage.until_decided_at(1, 2, 3)
+    cluster.cut_off(0)
+    cluster.propose_at(1)
+    cluster.until_decided_at(1, 2, 3)
 
 
-@story
-def a_lock_is_carried_into_the_next_view(stage: Stage) -> None:
-    """The coordinator disappears when the others have signed COMMIT for B. They cannot know whether it has committed
-    B, so their TIMEOUTs report the lock, and the floor of view 1 admits no other block (§6, §14).
+@scenario
+def lock_survives_view_change(cluster: RecordingCluster) -> None:
+    """The coordinator is partitioned after the followers have signed COMMIT for B. They cannot tell whether it has
+    committed B, so their TIMEOUTs report the lock, and the floor of view 1 allows no other block (§6, §14).
     """
-    stage.ask_at(0)
-    stage.until(lambda: all(stage.core(place).replica.possibly_final() for place in (1, 2, 3)))
-    stage.cut_off(0)
-    stage.until_decided_at(1, 2, 3)
+    cluster.propose_at(0)
+    cluster.until(lambda: all(cluster.core(index).replica.possibly_committed() for index in (1, 2, 3)))
+    cluster.cut_off(0)
+    cluster.until_decided_at(1, 2, 3)
 
 
-@story
-def a_lie_and_its_proof(stage: Stage) -> None:
-    """The coordinator signs two blocks for one height. m3 sees both, and that pair of signatures is evidence (§12).
-    Once it is on record, all suspect the coordinator.
+@scenario
+def coordinator_equivocates(cluster: RecordingCluster) -> None:
+    """The coordinator signs two blocks for one height. m3 receives both, and the two signatures form an equivocation
+    proof (§12). Once the proof is committed, all followers suspect the coordinator.
     """
-    liar = stage.host(0)
-    stage.guilty = frozenset({"m0"})
+    byzantine = cluster.host(0)
+    cluster.guilty = frozenset({"m0"})
 
     def send(to: str, message: Message) -> None:
-        stage.send(liar, to, message)
+        cluster.send(byzantine, to, message)
         if isinstance(message, Proposed) and to == "m3":
             other = replace(message.block, header=replace(message.block.header, time_ms=1))
-            statement = Signed.by("m0", liar.key, replace(message.statement.record, block=other.hash))
-            stage.send(liar, to, replace(message, statement=statement, block=other))
+            statement = Signed.by("m0", byzantine.key, replace(message.statement.record, block=other.hash))
+            cluster.send(byzantine, to, replace(message, statement=statement, block=other))
 
-    liar.send = send  # type: ignore[method-assign]
-    stage.ask_at(1)
-    stage.until(lambda: stage.host(2).told_height == 4)
+    byzantine.send = send  # type: ignore[method-assign]
+    cluster.propose_at(1)
+    cluster.until(lambda: cluster.host(2).told_height == 4)
 
 
-@story
-def the_coordinator_censors_a_voter(stage: Stage) -> None:
-    """m0 sends heartbeats, but ignores commands. m2's complaint alone would move nobody, so it shows its batch to all;
-    they pass it on, wait for it themselves, and then suspect m0 too (§8).
+@scenario
+def coordinator_censors_voter(cluster: RecordingCluster) -> None:
+    """m0 sends heartbeats but ignores commands. A suspicion from m2 alone would have no effect, so m2 broadcasts its
+    batch. The other followers forward the batch, start their own timers, and then suspect m0 too (§8).
     """
-    censor: Any = stage.host(0)
+    censor: Any = cluster.host(0)
     receive = censor.receive
     censor.receive = lambda sender, message: isinstance(message, CommandOffer) or receive(sender, message)
-    stage.ask_at(2)
-    stage.until_decided_at(1, 2, 3)
+    cluster.propose_at(2)
+    cluster.until_decided_at(1, 2, 3)
 
 
-@story
-def the_epoch_changes(stage: Stage) -> None:
-    """The voters vote m0 out, once the proposal is on record (§17.7). The block that approves it ends epoch 0; epoch 1
-    begins at view 0, with three voters and m1 as the first of them (§10).
+@scenario
+def epoch_change(cluster: RecordingCluster) -> None:
+    """The voters remove m0, voting after the proposal is committed (§17.7). The block that approves the removal ends
+    epoch 0. Epoch 1 starts in view 0 with three voters, of which m1 is the first (§10).
     """
-    stage.note("somebody proposes to remove m0")
-    stage._change_voters(EpochChange(0, "remove", 0), 0)
-    stage.until(lambda: all(stage.core(number).application.epoch.number == 1 for number in (1, 2, 3)))
-    height = stage.core(2).application.state.height
-    stage.ask_at(2)
-    stage.until(lambda: stage.host(2).told_height == height + 1)
+    cluster.note("a client proposes to remove m0")
+    cluster._change_voters(EpochChange(0, "remove", 0), 0)
+    cluster.until(lambda: all(cluster.core(number).application.epoch.number == 1 for number in (1, 2, 3)))
+    height = cluster.core(2).application.state.height
+    cluster.propose_at(2)
+    cluster.until(lambda: cluster.host(2).told_height == height + 1)
 
 
-@story
-def a_voter_comes_back_with_an_empty_disk(stage: Stage) -> None:
-    """m2 cannot know what it has signed, so it signs no statement. It fetches the record and has a REJOIN ordered,
-    which ends the epoch and so voids all that it may have signed (§9).
+@scenario
+def rejoin_after_disk_loss(cluster: RecordingCluster) -> None:
+    """m2 has lost the statements that it signed, so it signs no new statement. It fetches the log and submits a REJOIN,
+    which ends the epoch and so invalidates every statement that m2 may have signed (§9).
     """
-    stage.note("m2 starts with an empty disk")
-    stage.host(2).wipe()
-    stage.until(lambda: not stage.core(2).replica.signing_disabled_reason)
+    cluster.note("m2 starts with an empty disk")
+    cluster.host(2).wipe()
+    cluster.until(lambda: not cluster.core(2).replica.signing_disabled_reason)
 
 
-@story
-def the_coordinator_restarts_in_the_middle_of_a_block(stage: Stage) -> None:
-    """Its PROPOSE and the block were on disk before they left (§3). After the restart it asks what it has signed,
-    finds that its disk knows all of it (§9), and goes on with the same block in the same view.
+@scenario
+def coordinator_restarts_mid_block(cluster: RecordingCluster) -> None:
+    """The coordinator wrote its PROPOSE and the block to disk before it sent them (§3). After the restart it requests
+    its last statements, finds all of them on its disk (§9), and continues with the same block in the same view.
     """
-    stage.ask_at(1)
-    stage.until(lambda: stage.core(1).replica.is_busy)
-    stage.note("m0 crashes")
-    stage.host(0).stop()
-    stage.pass_ms(100)
-    stage.note("m0 starts")
-    stage.host(0).boot()
-    stage.until_decided_at(0, 1, 2, 3)
+    cluster.propose_at(1)
+    cluster.until(lambda: cluster.core(1).replica.is_busy)
+    cluster.note("m0 crashes")
+    cluster.host(0).stop()
+    cluster.pass_ms(100)
+    cluster.note("m0 starts")
+    cluster.host(0).boot()
+    cluster.until_decided_at(0, 1, 2, 3)
 
 
-@story
-def a_voter_catches_up(stage: Stage) -> None:
-    """m3 misses a block. The certificate in the next heartbeat shows it that, and it fetches the block (§11)."""
-    stage.cut_off(3)
-    stage.ask_at(1)
-    stage.until_decided_at(0, 1, 2)
-    stage.note("m3 is connected again")
-    stage.network.blocked = set()
-    stage.until_decided_at(3)
+@scenario
+def follower_catches_up(cluster: RecordingCluster) -> None:
+    """m3 misses a block. It learns of the block from the certificate in the next heartbeat, and fetches it (§11)."""
+    cluster.cut_off(3)
+    cluster.propose_at(1)
+    cluster.until_decided_at(0, 1, 2)
+    cluster.note("m3 is connected again")
+    cluster.network.blocked = set()
+    cluster.until_decided_at(3)
 
 
-@story
-def one_disk_is_slow(stage: Stage) -> None:
-    """Each write of m3 takes 100 ms, and nothing leaves before it is written (§3). The other three are a quorum, so
-    they wait for nothing, and repeat nothing.
+@scenario
+def slow_disk(cluster: RecordingCluster) -> None:
+    """Each write on m3 takes 100 ms, and m3 sends no statement before it is written (§3). The other three replicas form
+    a quorum, so they neither wait for m3 nor resend any message.
     """
-    stage.host(3)._sync_us = 99_000
-    stage.ask_at(1)
-    stage.until_decided_at(0, 1, 2, 3)
+    cluster.host(3)._sync_us = 99_000
+    cluster.propose_at(1)
+    cluster.until_decided_at(0, 1, 2, 3)
 
 
-@pytest.mark.parametrize("tell", STORIES)
-def test_a_story(tell: Callable[[Stage], None], monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("play", SCENARIOS)
+def test_transcript_of_scenario_matches_golden_file(
+    play: Callable[[RecordingCluster], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Host, "policy_us", 1)
-    stage = Stage()
-    tell(stage)
-    text = f"{inspect.getdoc(tell)}\n\n{LEGEND}\n{stage.transcript()}"
-    file = DIRECTORY / f"{tell.__name__}.txt"
+    cluster = RecordingCluster()
+    play(cluster)
+    text = f"{inspect.getdoc(play)}\n\n{LEGEND}\n{cluster.transcript()}"
+    file = DIRECTORY / f"{play.__name__}.txt"
     if not file.exists():
         file.write_text(text, encoding="utf-8")
     assert file.read_text(encoding="utf-8") == text

@@ -36,7 +36,7 @@ VECTORS = Path(__file__).parents[2] / "vectors" / "records.json"
 
 @cache
 def builder() -> LedgerBuilder:
-    """With real signatures, and keys that are always the same."""
+    """Return a ledger with many types of audit entries, signed with fixed Ed25519 keys."""
     return sample_ledger(real_key)
 
 

@@ -1,4 +1,4 @@
-"""Text of others as it is shown: nothing in it is obeyed, hidden, or taken for something else."""
+"""Tests that escaped text cannot control a terminal, hide characters, or imitate other text."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from replication._util.escape import printable, printable_json
 
 ANY = st.text(st.characters()) | st.text(st.sampled_from("\\nx1bu\x1b\n\x9b\u202e\u0338= aé\U000e0001\ud800"))
-"""All characters, surrogates included, and those of which confusable escapes can be made."""
+"""Text with arbitrary characters, including surrogates, or with characters that can form ambiguous escapes."""
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "escaped"),
     [
         ("agent-7", "agent-7"),
         ("Überlast ≥ 90 %, 過負荷", "Überlast ≥ 90 %, 過負荷"),
@@ -35,24 +35,26 @@ ANY = st.text(st.characters()) | st.text(st.sampled_from("\\nx1bu\x1b\n\x9b\u202
         ("decision=\u0338\u0338approved", r"decision=\u0338\u0338approved"),
     ],
 )
-def test_what_is_shown_is_what_was_written(text: str, shown: str) -> None:
-    assert printable(text) == shown
+def test_printable_escapes_control_and_invisible_characters(text: str, escaped: str) -> None:
+    assert printable(text) == escaped
 
 
 @given(ANY)
-def test_nothing_shown_is_obeyed_and_nothing_is_ambiguous(text: str) -> None:
-    shown = printable(text)
-    assert shown.isprintable()
-    assert not [char for char in shown if unicodedata.category(char)[0] in "CZ" and char != " "]
-    letters = shown.encode("ascii", "backslashreplace").decode("ascii")
-    assert letters.encode("ascii").decode("unicode_escape") == text, "it reads back, so no two look alike"
+def test_printable_output_is_printable_and_reversible(text: str) -> None:
+    escaped = printable(text)
+    assert escaped.isprintable()
+    assert not [char for char in escaped if unicodedata.category(char)[0] in "CZ" and char != " "]
+    letters = escaped.encode("ascii", "backslashreplace").decode("ascii")
+    assert letters.encode("ascii").decode("unicode_escape") == text, (
+        "the escaping is reversible, so different texts stay different"
+    )
 
 
 @given(st.recursive(st.none() | ANY, lambda inner: st.lists(inner) | st.dictionaries(ANY, inner)))
-def test_json_says_the_same_and_drives_no_terminal(value: object) -> None:
+def test_printable_json_is_printable_and_parses_to_same_value(value: object) -> None:
     for indent in (None, 2):
-        shown = printable_json(json.dumps(value, ensure_ascii=False, indent=indent))
-        assert all(line.isprintable() for line in shown.split("\n"))
-        assert shown.count("\n") == json.dumps(value, indent=indent).count("\n")
-        # Two halves of a surrogate pair that stand apart become one character, as with any JSON encoder.
-        assert json.loads(shown) == json.loads(json.dumps(value))
+        escaped = printable_json(json.dumps(value, ensure_ascii=False, indent=indent))
+        assert all(line.isprintable() for line in escaped.split("\n"))
+        assert escaped.count("\n") == json.dumps(value, indent=indent).count("\n")
+        # Adjacent high and low surrogates become one character, as with any JSON encoder.
+        assert json.loads(escaped) == json.loads(json.dumps(value))

@@ -1,4 +1,4 @@
-"""Private files: modes are judged by their bits (so for root as well), and writes are whole or not at all."""
+"""Tests of atomic writes, and of permission checks, which use mode bits and so apply to root too."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from replication._util.files import (
     KeyFileError,
     read_file,
     read_private,
-    require_guarded,
-    require_own,
-    require_safe_way,
+    require_owned,
+    require_protected,
+    require_safe_parents,
     write_file,
     write_private,
 )
@@ -33,14 +33,14 @@ def umask(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("umask")
-def test_the_mode_is_0600_whatever_the_umask(tmp_path: Path) -> None:
+def test_write_private_with_any_umask_sets_mode_0600(tmp_path: Path) -> None:
     write_private(tmp_path / "secret", b"data")
     assert stat.S_IMODE((tmp_path / "secret").stat().st_mode) == 0o600
     assert read_private(tmp_path / "secret") == b"data"
     assert [path.name for path in tmp_path.iterdir()] == ["secret"]
 
 
-def test_the_file_never_exists_with_another_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_private_creates_file_with_mode_0600_from_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     modes = []
     real = os.fchmod
 
@@ -57,7 +57,7 @@ def test_the_file_never_exists_with_another_mode(tmp_path: Path, monkeypatch: py
     assert modes == [0o600]
 
 
-def test_an_open_file_is_replaced_by_a_closed_one(tmp_path: Path) -> None:
+def test_write_private_over_world_readable_file_makes_it_private(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.write_bytes(b"old")
     path.chmod(0o666)
@@ -65,7 +65,7 @@ def test_an_open_file_is_replaced_by_a_closed_one(tmp_path: Path) -> None:
     assert read_private(path) == b"new"
 
 
-def test_data_is_on_disk_before_the_rename_and_the_rename_before_the_return(
+def test_write_private_syncs_file_then_renames_then_syncs_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events = []
@@ -88,7 +88,7 @@ def test_data_is_on_disk_before_the_rename_and_the_rename_before_the_return(
 
 
 @pytest.mark.parametrize("call", ["fsync", "fchmod"])
-def test_a_failed_write_leaves_the_old_file_and_no_draft(
+def test_write_private_on_failure_keeps_old_file_and_removes_temporary_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     path = tmp_path / "secret"
@@ -104,8 +104,8 @@ def test_a_failed_write_leaves_the_old_file_and_no_draft(
     assert [path.name for path in tmp_path.iterdir()] == ["secret"]
 
 
-def test_a_pipe_or_device_is_written_to_and_not_replaced(tmp_path: Path) -> None:
-    """`acp audit export --output /dev/null` as root left a regular file there, for all programs of the host."""
+def test_write_file_to_pipe_writes_without_replacing_it(tmp_path: Path) -> None:
+    """Otherwise `acp audit export --output /dev/null`, run as root, would replace /dev/null with a regular file."""
     path = tmp_path / "pipe"
     os.mkfifo(path)
     reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
@@ -113,17 +113,17 @@ def test_a_pipe_or_device_is_written_to_and_not_replaced(tmp_path: Path) -> None
     assert os.read(reader, 9) == b"x"
     os.close(reader)
     with pytest.raises(OperatorError, match="could not be written"):
-        write_file(path, b"nobody reads it")
+        write_file(path, b"no reader")
     assert path.is_fifo()
 
 
-def test_a_missing_directory_is_named(tmp_path: Path) -> None:
+def test_write_private_to_missing_directory_names_it_in_error(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match="nowhere"):
         write_private(tmp_path / "nowhere" / "secret", b"data")
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o620, 0o610, 0o604, 0o602, 0o601, 0o644, 0o777, 0o440])
-def test_a_file_open_to_others_is_refused_with_the_fix(tmp_path: Path, mode: int) -> None:
+def test_read_private_with_group_or_other_access_raises_and_suggests_chmod(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "my key"
     write_private(path, b"data")
     path.chmod(mode)
@@ -132,14 +132,14 @@ def test_a_file_open_to_others_is_refused_with_the_fix(tmp_path: Path, mode: int
 
 
 @pytest.mark.parametrize("mode", [0o600, 0o400, 0o700])
-def test_a_file_for_the_owner_alone_is_accepted(tmp_path: Path, mode: int) -> None:
+def test_read_private_with_owner_only_mode_returns_contents(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "secret"
     write_private(path, b"data")
     path.chmod(mode)
     assert read_private(path) == b"data"
 
 
-def test_a_link_is_judged_by_what_it_points_to(tmp_path: Path) -> None:
+def test_read_private_through_symlink_checks_target_mode(tmp_path: Path) -> None:
     write_private(tmp_path / "secret", b"data")
     (tmp_path / "link").symlink_to("secret")
     assert read_private(tmp_path / "link") == b"data"
@@ -148,7 +148,7 @@ def test_a_link_is_judged_by_what_it_points_to(tmp_path: Path) -> None:
         read_private(tmp_path / "link")
 
 
-def test_what_is_no_regular_file_is_refused_and_hangs_nobody(tmp_path: Path) -> None:
+def test_read_private_of_non_regular_file_raises_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe", 0o600)
     with pytest.raises(KeyFileError, match="not a regular file"):
         read_private(tmp_path / "pipe")
@@ -158,7 +158,7 @@ def test_what_is_no_regular_file_is_refused_and_hangs_nobody(tmp_path: Path) -> 
         read_private(tmp_path / "nothing")
 
 
-def test_a_huge_file_is_refused(tmp_path: Path) -> None:
+def test_read_private_of_oversized_file_raises_key_file_error(tmp_path: Path) -> None:
     write_private(tmp_path / "secret", bytes(files.MAX_PEM_BYTES))
     assert len(read_private(tmp_path / "secret")) == files.MAX_PEM_BYTES
     write_private(tmp_path / "secret", bytes(files.MAX_PEM_BYTES + 1))
@@ -166,13 +166,13 @@ def test_a_huge_file_is_refused(tmp_path: Path) -> None:
         read_private(tmp_path / "secret")
 
 
-def test_a_public_file_is_whole_too_and_errors_are_of_the_kind_that_is_asked_for(tmp_path: Path) -> None:
+def test_public_file_helpers_respect_umask_and_raise_requested_error_class(tmp_path: Path) -> None:
     before = os.umask(0o027)
     try:
         write_file(tmp_path / "public", b"data")
     finally:
         os.umask(before)
-    assert stat.S_IMODE((tmp_path / "public").stat().st_mode) == 0o640, "as the umask has it"
+    assert stat.S_IMODE((tmp_path / "public").stat().st_mode) == 0o640, "the umask applies"
     assert read_file(tmp_path / "public", 4) == b"data"
     with pytest.raises(KeyFileError, match="larger than 3 bytes"):
         read_file(tmp_path / "public", 3, KeyFileError)
@@ -183,61 +183,67 @@ def test_a_public_file_is_whole_too_and_errors_are_of_the_kind_that_is_asked_for
 
 
 @pytest.fixture
-def others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]) -> Path:
-    """A directory of root's, in which this process is another user, who has a group to itself."""
+def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]) -> Path:
+    """Return a directory that root owns, while this process poses as another user with a private group."""
     if os.geteuid():
-        not_run("only root can give files to others")
+        not_run("only root can change file ownership")
     monkeypatch.setattr(os, "geteuid", lambda: 4711)
     monkeypatch.setattr(os, "getegid", lambda: 4711)
     (directory := tmp_path / "shared").mkdir()
     return directory
 
 
-def test_who_else_may_write_to_a_directory_could_exchange_what_is_in_it(others: Path) -> None:
-    (file := others / "deep" / "rules.toml").parent.mkdir()
+def test_safe_parents_check_with_directory_writable_by_other_users_raises(root_owned_dir: Path) -> None:
+    (file := root_owned_dir / "deep" / "rules.toml").parent.mkdir()
     file.touch()
-    require_safe_way(file)
+    require_safe_parents(file)
     for mode, group, is_safe in (
         (0o777, 0, False),
-        (0o1777, 0, True),  # as /tmp: nobody can rename what belongs to others
+        (0o1777, 0, True),  # Sticky, like /tmp: users cannot rename each other's files.
         (0o775, 4712, False),
-        (0o775, 4711, True),  # nobody else is in it
+        (0o775, 4711, True),  # The group has no other member.
         (0o755, 0, True),
     ):
-        os.chown(others, 0, group)
-        others.chmod(mode)
-        with nullcontext() if is_safe else pytest.raises(KeyFileError, match=rf"{others} can be written.*chmod go-w"):
-            require_safe_way(file)
+        os.chown(root_owned_dir, 0, group)
+        root_owned_dir.chmod(mode)
+        with (
+            nullcontext()
+            if is_safe
+            else pytest.raises(KeyFileError, match=rf"{root_owned_dir} can be written.*chmod go-w")
+        ):
+            require_safe_parents(file)
 
 
-def test_a_directory_or_link_of_somebody_else_leads_to_what_they_like(others: Path, tmp_path: Path) -> None:
-    (file := others / "rules.toml").touch()
+def test_safe_parents_check_with_foreign_directory_or_symlink_raises(root_owned_dir: Path, tmp_path: Path) -> None:
+    (file := root_owned_dir / "rules.toml").touch()
     (link := tmp_path / "link").symlink_to("shared/../shared")
-    require_safe_way(link / "rules.toml")
+    require_safe_parents(link / "rules.toml")
     os.chown(link, 4712, 0, follow_symlinks=False)
-    with pytest.raises(KeyFileError, match=rf"{link} belongs to another user, who could exchange"):
-        require_safe_way(link / "rules.toml")
-    require_safe_way(file)
-    os.chown(others, 4712, 0)
-    with pytest.raises(KeyFileError, match=rf"{others} belongs to another user"):
-        require_safe_way(file)
+    with pytest.raises(KeyFileError, match=rf"{link} belongs to another user, who could replace"):
+        require_safe_parents(link / "rules.toml")
+    require_safe_parents(file)
+    os.chown(root_owned_dir, 4712, 0)
+    with pytest.raises(KeyFileError, match=rf"{root_owned_dir} belongs to another user"):
+        require_safe_parents(file)
 
 
-def test_a_volume_is_open_to_all_and_safe(others: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    others.chmod(0o777)
-    monkeypatch.setattr(Path, "is_mount", lambda directory: directory == others)
-    require_safe_way(others / "rules.toml")
+def test_safe_parents_check_with_world_writable_mount_point_passes(
+    root_owned_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root_owned_dir.chmod(0o777)
+    monkeypatch.setattr(Path, "is_mount", lambda directory: directory == root_owned_dir)
+    require_safe_parents(root_owned_dir / "rules.toml")
 
 
-def test_what_belongs_to_another_user_is_refused(others: Path) -> None:
-    write_private(others / "key", b"data")
-    assert read_private(others / "key") == b"data", "root could read it anyway"
-    require_own(others)
-    os.chown(others / "key", 4711, 4711)
-    assert read_private(others / "key") == b"data"
-    os.chown(others / "key", 4712, 0)
+def test_file_owned_by_another_user_is_rejected(root_owned_dir: Path) -> None:
+    write_private(root_owned_dir / "key", b"data")
+    assert read_private(root_owned_dir / "key") == b"data", "root could read it anyway"
+    require_owned(root_owned_dir)
+    os.chown(root_owned_dir / "key", 4711, 4711)
+    assert read_private(root_owned_dir / "key") == b"data"
+    os.chown(root_owned_dir / "key", 4712, 0)
     with pytest.raises(KeyFileError, match=r"key belongs to another user \(uid 4712\)"):
-        read_private(others / "key")
-    os.chown(others, 4712, 0)
+        read_private(root_owned_dir / "key")
+    os.chown(root_owned_dir, 4712, 0)
     with pytest.raises(KeyFileError, match="belongs to another user"):
-        require_guarded(others)
+        require_protected(root_owned_dir)

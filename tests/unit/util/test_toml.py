@@ -1,4 +1,4 @@
-"""TOML that an approver wrote: a value that judges itself, or one error that names the place."""
+"""Tests of TOML parsing and its error messages."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from replication.errors import OperatorError
     ],
     ids=lambda text: text[:20],
 )
-def test_what_is_no_toml(text: str) -> None:
+def test_parse_toml_with_invalid_document_raises_toml_error(text: str) -> None:
     with pytest.raises(TomlError):
         parse_toml(text)
     with pytest.raises(OperatorError, match="rules is not valid TOML: "):
         read_toml(text, dict[str, int], "rules")
 
 
-def test_errors_name_file_and_place() -> None:
+def test_read_toml_with_invalid_value_names_file_in_error() -> None:
     assert read_toml(b"a = 1", dict[str, int], "x") == {"a": 1}
     with pytest.raises(OperatorError, match="rules: Expected `int`, got `str`"):
         read_toml("a = 'b'", dict[str, int], "rules")
@@ -36,6 +36,6 @@ def test_errors_name_file_and_place() -> None:
 
 
 @given(st.text(st.sampled_from("\"'[]{}#\\\na=., "), max_size=60))
-def test_any_text_gives_a_table_or_the_one_error(text: str) -> None:
+def test_parse_toml_with_arbitrary_text_raises_only_toml_error(text: str) -> None:
     with contextlib.suppress(TomlError):
         assert isinstance(parse_toml(text), dict)
