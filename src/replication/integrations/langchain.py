@@ -56,6 +56,7 @@ class GateMiddleware(AgentMiddleware):
     """LangChain middleware that lets `agent` call tools only while the gate allows it."""
 
     def __init__(self, gate: Gate, agent: str, **options: Unpack[PermitOptions]) -> None:
+        """Create the middleware for an agent."""
         super().__init__()
         self._gate = gate
         self._filter = ToolFilter(**options)

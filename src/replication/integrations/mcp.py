@@ -34,6 +34,7 @@ from replication.schema.permits import permit_denied, read_object
 __all__ = ["PERMIT_KEY", "GateExtension"]
 
 PERMIT_KEY: Final = "agent-consensus/permit"
+"""The key in a request's `_meta` under which an MCP client can send a permit."""
 
 Context = ServerRequestContext[Any, Any]
 
@@ -54,6 +55,7 @@ class GateExtension(Extension):
         server: Callable[[], MCPServer] | None = None,
         **options: Unpack[PermitOptions],
     ) -> None:
+        """Create the extension for an MCP server."""
         if options.get("require_permit") and server is None:
             raise CallerError(
                 "require_permit= also needs server=lambda: server, which returns the MCPServer that uses this "

@@ -50,6 +50,7 @@ class GateHooks(RunHooks[Any]):
     def __init__(
         self, gate: Gate, agent: str, *, first: Agent[Any] | None = None, **options: Unpack[PermitOptions]
     ) -> None:
+        """Create the hooks for an agent's runs."""
         self._gate = gate
         self._filter = ToolFilter(**options)
         self._agent = agent

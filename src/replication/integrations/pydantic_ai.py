@@ -27,6 +27,7 @@ class GateCapability(AbstractCapability[Any]):
     """A Pydantic AI capability that continues a run only while the gate allows `agent`."""
 
     def __init__(self, gate: Gate, agent: str, **options: Unpack[PermitOptions]) -> None:
+        """Create the capability for an agent."""
         self._gate = gate
         self._filter = ToolFilter(**options)
         self._agent = agent

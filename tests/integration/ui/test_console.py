@@ -155,10 +155,12 @@ def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(clus
     with served_console(ClientConfig.from_directory(cluster.directory).only("node-3")) as served:
         visitor = served.visitor()
         denied = grpc.StatusCode.PERMISSION_DENIED
-        cluster.fail_next("CastVote", denied, reason="VOTE_NOT_ALLOWED", message="carol may not have node-3 vote.")
+        cluster.fail_next(
+            "CastVote", denied, reason="VOTE_NOT_ALLOWED", message="carol is not authorized to cast the vote of node-3."
+        )
         assert visitor.ask(PAGE, {"key": visitor.key(PAGE), "vote": "reject"}).status == 303
         page = visitor.ask(PAGE).text
-        assert "carol may not have node-3 vote." in page
+        assert "carol is not authorized to cast the vote of node-3." in page
         assert page.count("disabled") == 3
 
 

@@ -254,8 +254,10 @@ def status(
         version=package_version(),
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
-        approver_policy=core.local_voter.approver_policy
-        and _copy_into(messages.ApproverPolicyInfo, core.local_voter.approver_policy),
+        approver_policy=(policy := core.local_voter.approver_policy)
+        and messages.ApproverPolicyInfo(
+            policy.group, policy.min_approvals, policy.min_rejections, policy.vote_on_governance
+        ),
         vote_allowlist=("*",) if vote_allowlist is None else tuple(vote_allowlist),
         certificate_expires_ms=certificate_expires_ms,
         unrecorded_votes=_backlog(core.local_voter.unrecorded_since_ms(), driver.clock()),
