@@ -1,29 +1,96 @@
-"""Agent Consensus: monitoring agents vote on what happens to other agents, and prove what they decided.
+"""Agent Consensus: a Byzantine fault-tolerant cluster whose voters approve AI agents' tool calls and quarantine agents.
 
-Start with `forms` (how every value is written) and `records` (what is signed and on record). Then follow a vote: `api`
-has the calls, `node.service` takes them, `node.core` is a node without I/O, `ordering` agrees on the next block,
-`ledger` says what it does to the record. `verify` judges all that from outside. `consensus` has the voting rules, and
-works alone in one process.
+Use a `PermitClient` to get a tool call approved, a `Gate` to check whether an agent may run, and a `Client` or
+`AsyncClient` to propose actions, vote and read the audit log.
+
+Example:
+    ```python
+    from replication import Gate, PermitClient
+
+    Gate.from_directory("demo").require("agent-7")
+    with PermitClient.from_directory("demo") as permits:
+        permit = permits.permit("agent-7", "transfer_funds", {"amount": 900})
+    print(permit.arguments)
+    ```
+
+The public API consists of the names in `__all__` of this module and of the following modules. All other modules are
+internal and can change in any release.
+
+* `replication.errors`: the exceptions.
+* `replication.policy`: the types for writing a voting policy in Python.
+* `replication.verify`: offline verification of decision certificates and audit log exports.
+* `replication.consensus`: the voting rules as a single-process library.
+* `replication.integrations.*`: one module for each supported agent framework.
+
+Names are imported on first use. Importing this package, or using a `Gate`, does not load gRPC.
 """
 
 from __future__ import annotations
 
-from functools import cache
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
 
-__all__ = ["__version__"]  # by __getattr__
+from replication._util.version import package_version
+
+if TYPE_CHECKING:
+    from replication.api.messages import ProposalInfo
+    from replication.client.async_client import AsyncClient, Certificate
+    from replication.client.config import ClientConfig, Endpoint
+    from replication.client.session import ClusterSession, connect
+    from replication.client.sync_client import Client
+    from replication.gate.gate import AgentStatus, Gate, GateResult
+    from replication.permits.client import PermitClient
+    from replication.schema.permits import Permit
+
+    __version__: str
+
+__all__ = [
+    "AgentStatus",
+    "AsyncClient",
+    "Certificate",
+    "Client",
+    "ClientConfig",
+    "ClusterSession",
+    "Endpoint",
+    "Gate",
+    "GateResult",
+    "Permit",
+    "PermitClient",
+    "ProposalInfo",
+    "__version__",
+    "connect",
+]
+
+_MODULES: Final = {
+    "AgentStatus": "gate.gate",
+    "AsyncClient": "client.async_client",
+    "Certificate": "client.async_client",
+    "Client": "client.sync_client",
+    "ClientConfig": "client.config",
+    "ClusterSession": "client.session",
+    "Endpoint": "client.config",
+    "Gate": "gate.gate",
+    "GateResult": "gate.gate",
+    "Permit": "schema.permits",
+    "PermitClient": "permits.client",
+    "ProposalInfo": "api.messages",
+    "connect": "client.session",
+}
+"""The module that defines each lazily imported name."""
 
 
-@cache
-def _version() -> str:
-    from importlib.metadata import PackageNotFoundError, version  # a tenth of the time that `acp` takes
-
-    try:
-        return version("agent-consensus")
-    except PackageNotFoundError:  # run from a source tree that was never installed
-        return "0+unknown"
-
-
-def __getattr__(name: str) -> str:
+def _load(name: str) -> object:
+    """Import and return a public name on first use (PEP 562)."""
     if name == "__version__":
-        return _version()
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return package_version()
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # A type checker that sees `__getattr__` accepts every misspelled name.
+    __getattr__ = _load

@@ -1,60 +1,523 @@
-"""The one tree of errors, ordered by who is at fault.
+"""The exceptions of Agent Consensus.
 
-Every error of this project is a `ReplicationError` (the voting library's errors are also the built-in
-`ValueError` or `KeyError` that its interface promises). The branch says who has to act:
+Every exception derives from `ReplicationError` and has a `reason`: a stable, machine-readable error code. Compare the
+class or the `reason`, because messages may change between releases.
 
-* `CallerError`: the request is wrong; sending it again unchanged will fail again.
-* `PeerError`: another voter sent something invalid; drop it, keep the rest.
-* `OperatorError`: files, keys, configuration, certificates or the host are wrong.
-* `StorageError`: the disk failed or the record is damaged; the node stops and signs nothing.
-* `InvariantError`: something that must always hold does not; the node stops at once.
+Five base classes tell you who has to act:
 
-`reason` is the stable, machine-readable name that travels in `google.rpc.ErrorInfo`; the message says what
-was wrong, why, and what to do.
+* `CallerError`: the request is invalid, and repeating it unchanged fails again.
+* `PeerError`: a node sent invalid data.
+* `OperatorError`: a file, key, TLS certificate, setting or host needs attention.
+* `StorageError`: a disk failed, or stored data is corrupt.
+* `InvariantError`: an internal safety check failed.
+
+A failed RPC raises a `RemoteError`. Each gRPC status code has a subclass, which also derives from one of the five base
+classes unless the failure is transient. The errors of `replication.consensus` are also a `ValueError` or a `KeyError`.
+
+```text
+ReplicationError
+├── CallerError
+│   ├── AgentBlockedError
+│   ├── PermitDeniedError
+│   │   └── PermitPendingError
+│   ├── VerificationError
+│   ├── UsageError
+│   │   └── UnknownNodeError
+│   ├── InvalidRequestError
+│   │   ├── CanonicalJSONError
+│   │   ├── InvalidConfigError
+│   │   ├── InvalidEvidenceError
+│   │   ├── ReasonRequiredError
+│   │   ├── TargetLockedError
+│   │   └── UnknownVoterError
+│   ├── AlreadyVotedError
+│   ├── ProposalLimitError
+│   ├── ProposalNotOpenError
+│   │   └── ProposalExpiredError
+│   └── UnknownProposalError
+├── PeerError
+│   └── ResponseError
+├── OperatorError
+│   └── ConnectionSettingsError
+├── StorageError
+├── InvariantError
+└── RemoteError
+    ├── CallCancelledError
+    ├── ConflictError (also a CallerError)
+    ├── DataLossError (also a StorageError)
+    ├── DeadlineExceededError
+    │   └── UndecidedError
+    ├── InternalServerError (also an InvariantError)
+    ├── InvalidArgumentError (also a CallerError)
+    ├── NotFoundError (also a CallerError)
+    ├── PermissionDeniedError (also an OperatorError)
+    ├── ResourceExhaustedError
+    ├── UnauthenticatedError (also an OperatorError)
+    │   └── TlsHandshakeError
+    ├── UnavailableError
+    └── UnimplementedError (also an OperatorError)
+```
+
+An exception may belong to an internal subclass with a more specific `reason`. Catch the classes of this module.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar, Final
+
+if TYPE_CHECKING:
+    from replication.gate.gate import GateResult
+
+__all__ = [
+    "AgentBlockedError",
+    "AlreadyVotedError",
+    "CallCancelledError",
+    "CallerError",
+    "CanonicalJSONError",
+    "ConflictError",
+    "ConnectionSettingsError",
+    "DataLossError",
+    "DeadlineExceededError",
+    "InternalServerError",
+    "InvalidArgumentError",
+    "InvalidConfigError",
+    "InvalidEvidenceError",
+    "InvalidRequestError",
+    "InvariantError",
+    "NotFoundError",
+    "OperatorError",
+    "PeerError",
+    "PermissionDeniedError",
+    "PermitDeniedError",
+    "PermitPendingError",
+    "ProposalExpiredError",
+    "ProposalLimitError",
+    "ProposalNotOpenError",
+    "ReasonRequiredError",
+    "RemoteError",
+    "ReplicationError",
+    "ResourceExhaustedError",
+    "ResponseError",
+    "StorageError",
+    "TargetLockedError",
+    "TlsHandshakeError",
+    "UnauthenticatedError",
+    "UnavailableError",
+    "UndecidedError",
+    "UnimplementedError",
+    "UnknownNodeError",
+    "UnknownProposalError",
+    "UnknownVoterError",
+    "UsageError",
+    "VerificationError",
+    "VotingBlocsTruncatedWarning",
+]
+
+_MAX_TIME_MS: Final = 253_402_300_799_999
+"""The end of the year 9999, which is the latest time that can be formatted."""
+
+_MAX_REPR_LENGTH: Final = 100
+"""The number of characters of a value that an error message includes. The value itself can have any size."""
+
+
+# Base classes
 
 
 class ReplicationError(Exception):
-    """Root of all errors raised by this package. A subclass names its `reason` beside its bases."""
+    """The base class of all errors that Agent Consensus raises."""
 
     reason: ClassVar[str] = "INTERNAL"
+    """The stable error code, in UPPER_SNAKE_CASE. A node sends it to clients in `google.rpc.ErrorInfo`."""
 
     def __init_subclass__(cls, *, reason: str = "") -> None:
+        """Set the error code of a subclass that is declared as `class MyError(Base, reason="MY_CODE")`."""
         super().__init_subclass__()
         if reason:
             cls.reason = reason
 
 
 class CallerError(ReplicationError, reason="BAD_REQUEST"):
-    """The caller's request cannot be carried out as it is."""
+    """The request is invalid or not allowed.
+
+    Repeating the request unchanged fails again. Correct it as the message describes.
+    """
 
 
 class PeerError(ReplicationError, reason="BAD_PEER_MESSAGE"):
-    """A message from another voter is malformed, unauthorized or contradicts the protocol."""
+    """A message from a node is malformed or unauthorized, or violates the protocol.
+
+    The receiver discards the message and continues. If the error recurs, check the sending node's version and log.
+    """
 
 
 class OperatorError(ReplicationError, reason="OPERATOR_ACTION_NEEDED"):
-    """The node's surroundings (configuration, keys, certificates, ports) have to be put right by an approver."""
+    """A configuration file, key, TLS certificate, port or other part of the environment is unusable.
+
+    An operator has to correct the problem that the message names.
+    """
 
 
 class StorageError(ReplicationError, reason="STORAGE_FAILED"):
-    """The disk refused a write, or what is on it is not what was written."""
+    """A write to disk failed, or stored data is corrupt.
+
+    A node stops signing and shuts down after this error. Check the disk and its free space.
+    """
 
 
-class InvariantError(ReplicationError, reason="INVARIANT_BROKEN"):
-    """A safety invariant is broken. Never caught and passed over: the node stops."""
+class InvariantError(ReplicationError, reason="INVARIANT_VIOLATED"):
+    """An internal safety invariant was violated.
+
+    A node shuts down immediately after this error. Do not catch and ignore it. Keep the node directory and the log,
+    and report a bug.
+    """
+
+
+# Gates, permits and verification
+
+
+class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
+    """The agent may not run, because it is quarantined or terminated, or because its status cannot be verified.
+
+    An approved `release` proposal ends a hold. If the status is `unverifiable`, check that `acp service follow` (or
+    `acp up`) keeps the status list on this host up to date.
+
+    Attributes:
+        result: The result of the gate check, with the agent's status and holds.
+    """
+
+    def __init__(self, result: GateResult) -> None:
+        """Create the error for a gate check that blocked an agent."""
+        super().__init__(f"{result.agent} may not run: {result.reason}")
+        self.result = result
+
+
+class PermitDeniedError(CallerError, reason="PERMIT_DENIED"):
+    """The tool call has no valid permit and must not be executed.
+
+    The voters denied the call, too few voters responded, a hold blocks the agent, or a presented permit is invalid.
+    The message lists the reasons, and is suitable for returning to the agent's model.
+    """
+
+
+class PermitPendingError(PermitDeniedError, reason="PERMIT_PENDING"):
+    """The tool call is waiting for human approval and must not be executed yet.
+
+    Request the permit again later with the same `call_id`, arguments and context.
+
+    Attributes:
+        proposal_id: The proposal that approvers vote on, or an empty string if its ID is not known yet.
+    """
+
+    def __init__(self, message: str, proposal_id: str = "") -> None:
+        """Create the error for a tool call that waits for the decision on `proposal_id`."""
+        super().__init__(message)
+        self.proposal_id = proposal_id
+
+
+class VerificationError(CallerError, reason="VERIFICATION_FAILED"):
+    """A decision certificate, audit log export, status list or permit failed verification.
+
+    The input is corrupt or forged, or belongs to another cluster. The message names the check that failed. Make sure
+    that you use the right genesis file, then fetch the input from another node.
+    """
+
+
+# Client errors that are detected locally
+
+
+class UsageError(CallerError, reason="USAGE"):
+    """An argument or option is missing or invalid, so the request was not sent.
+
+    Correct the argument that the message names.
+    """
+
+
+class UnknownNodeError(UsageError, reason="UNKNOWN_VOTER"):
+    """The client has no endpoint for the requested voter.
+
+    Check the voter ID, or add the voter's address with `--endpoint ID=HOST:PORT`.
+    """
+
+
+class ConnectionSettingsError(OperatorError, reason="CONNECTION_SETTINGS"):
+    """A TLS certificate, key or genesis file that the client needs is missing or unreadable.
+
+    Check the cluster directory, or the paths given with `--cert`, `--key` and `--ca`.
+    """
+
+
+class ResponseError(PeerError, reason="BAD_RESPONSE"):
+    """A node's response violates the protocol.
+
+    The node is faulty or compromised, or runs an incompatible version. Send the request to another node.
+    """
+
+
+# Failed RPCs
+
+
+class RemoteError(ReplicationError):
+    """The base class of errors from a failed RPC to a node.
+
+    On an instance, `reason` is the node's specific error code, such as `ALREADY_VOTED`. If the node sent no code, it
+    is the default code of the class.
+
+    Attributes:
+        metadata: Additional details of the error, as strings.
+        fields: The invalid fields of the request, as `(field, problem)` pairs.
+        call_id: The ID that identifies the call in the nodes' logs. Tracebacks include it.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        *,
+        reason: str = "",
+        metadata: Mapping[str, str] | None = None,
+        fields: tuple[tuple[str, str], ...] = (),
+    ) -> None:
+        """Create the error from the message and the error details that a node returned."""
+        super().__init__(message)
+        if reason:
+            vars(self)["reason"] = reason  # Set on the instance, so that the class keeps its default.
+        self.metadata = dict(metadata or {})
+        self.fields = fields
+        self.call_id = ""
+
+
+class InvalidArgumentError(RemoteError, CallerError, reason="INVALID_ARGUMENT"):
+    """The node rejected the request because a field is malformed or out of range.
+
+    Correct the fields that the message and the `fields` attribute name.
+    """
+
+
+class NotFoundError(RemoteError, CallerError, reason="NOT_FOUND"):
+    """The requested proposal, voter, audit entry or file does not exist on the node.
+
+    Check the ID. A node that lags behind may not have a recent item yet.
+    """
+
+
+class ConflictError(RemoteError, CallerError, reason="FAILED_PRECONDITION"):
+    """The request conflicts with the current state of the cluster.
+
+    For example, the voter has already voted, the proposal is already decided, or the request ID was used for different
+    content. Read the current state before you retry.
+    """
+
+
+class PermissionDeniedError(RemoteError, OperatorError, reason="PERMISSION_DENIED"):
+    """The role in the client's TLS certificate does not allow the call.
+
+    Use a TLS certificate with a role that does.
+    """
+
+
+class UnauthenticatedError(RemoteError, OperatorError, reason="UNAUTHENTICATED"):
+    """The node does not accept the client's TLS certificate.
+
+    Use a valid TLS certificate from the cluster's certificate authority (CA).
+    """
+
+
+class TlsHandshakeError(UnauthenticatedError, reason="TLS_HANDSHAKE_REFUSED"):
+    """The TLS handshake failed, because the client or the node rejected the other's TLS certificate.
+
+    Check that `--cert`, `--key` and `--ca` belong to this cluster, that the address belongs to the expected voter, and
+    that both clocks are correct.
+    """
+
+
+class UnavailableError(RemoteError, reason="UNAVAILABLE"):
+    """No node is reachable, or no node can handle the call at the moment.
+
+    Check the cluster with `acp status`, and retry later.
+    """
+
+
+class DeadlineExceededError(RemoteError, reason="DEADLINE_EXCEEDED"):
+    """The call timed out before a node responded.
+
+    A write may still have been committed. Retry it with the same request ID, which is safe.
+    """
+
+
+class UndecidedError(DeadlineExceededError, reason="UNDECIDED"):
+    """The proposal was committed, but the wait for its decision timed out.
+
+    Check the proposal later with `acp show`. Its ID is in `metadata["proposal_id"]`.
+    """
+
+    def __init__(self, proposal_id: str, ends_ms: int) -> None:
+        """Create the error for a proposal whose voting ends at `ends_ms`, in milliseconds since the Unix epoch."""
+        deadline = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(min(ends_ms, _MAX_TIME_MS) / 1000))
+        super().__init__(
+            f"{proposal_id} is not decided yet. Voting is open until {deadline} UTC. "
+            f"Check its status with: acp show {proposal_id}",
+            metadata={"proposal_id": proposal_id},
+        )
+
+
+class CallCancelledError(RemoteError, reason="CANCELLED"):
+    """The call was canceled by this process or by a node that is shutting down.
+
+    Retry the call. For a write, use the same request ID.
+    """
+
+
+class ResourceExhaustedError(RemoteError, reason="RESOURCE_EXHAUSTED"):
+    """The call exceeds a limit: too many requests are pending, or a message is too large.
+
+    Retry later, or send less data.
+    """
+
+
+class UnimplementedError(RemoteError, OperatorError, reason="UNIMPLEMENTED"):
+    """The node does not implement the RPC, because the client and the node run different versions.
+
+    Upgrade the older of the two.
+    """
+
+
+class DataLossError(RemoteError, StorageError, reason="DATA_LOSS"):
+    """The node's audit log is corrupt, or its disk failed.
+
+    Send the request to another node. Check the affected node's disk, and restore the node with `acp node restore`.
+    """
+
+
+class InternalServerError(RemoteError, InvariantError, reason="INTERNAL"):
+    """The node failed unexpectedly while handling the call.
+
+    Search the node's log for the call ID, and report a bug.
+    """
+
+
+# Errors of `replication.consensus`
+
+
+class InvalidRequestError(CallerError, ValueError, reason="INVALID_ARGUMENT"):
+    """An argument has the wrong type or is out of range.
+
+    The call changed nothing. Correct the argument that the message names.
+    """
+
+
+class ReasonRequiredError(InvalidRequestError, reason="REASON_REQUIRED"):
+    """The voting rules require a reason for this vote.
+
+    Vote again and give a reason.
+    """
+
+
+class TargetLockedError(InvalidRequestError, reason="TARGET_LOCKED"):
+    """The target already has an open proposal, and the voting rules allow only one per target.
+
+    Wait until the open proposal is decided.
+    """
+
+
+class InvalidConfigError(InvalidRequestError, reason="INVALID_CONFIG"):
+    """A consensus setting, voter ID or voter weight is invalid.
+
+    Use a value in the range that the message states.
+    """
+
+
+class CanonicalJSONError(InvalidRequestError, reason="NOT_CANONICAL_JSON"):
+    """The value cannot be encoded as canonical JSON (RFC 8785).
+
+    Use only JSON types, with string keys and finite numbers.
+    """
+
+
+class InvalidEvidenceError(InvalidRequestError, reason="INVALID_EVIDENCE"):
+    """The evidence of a proposal is not a JSON object.
+
+    Pass a dictionary that contains only JSON values.
+    """
+
+
+class UnknownVoterError(InvalidRequestError, reason="UNKNOWN_VOTER"):
+    """The voter ID does not belong to a voter of the session.
+
+    Check the ID, which is the exception's only argument.
+    """
+
+    def __str__(self) -> str:
+        return f"Unknown voter {short_repr(self.args[0])}: not one of the voters of this session"
+
+
+class UnknownProposalError(CallerError, KeyError, reason="UNKNOWN_PROPOSAL"):
+    """No proposal has the given ID.
+
+    Use an ID that `propose()` returned. The unknown ID is the exception's only argument.
+    """
+
+    def __str__(self) -> str:
+        return f"Unknown proposal {short_repr(self.args[0])}: use an id that propose() returned"
+
+
+class ProposalNotOpenError(CallerError, ValueError, reason="PROPOSAL_NOT_OPEN"):
+    """The proposal no longer accepts votes.
+
+    Read its decision, or create a new proposal.
+    """
+
+
+class ProposalExpiredError(ProposalNotOpenError, reason="PROPOSAL_EXPIRED"):
+    """The proposal has expired and no longer accepts votes.
+
+    Create a new proposal.
+    """
+
+
+class AlreadyVotedError(CallerError, ValueError, reason="ALREADY_VOTED"):
+    """The voter has already voted on the proposal, and the configuration does not allow changing a vote.
+
+    The first vote stands. To let voters change their votes, enable `allow_vote_change`.
+    """
+
+
+class ProposalLimitError(CallerError, ValueError, reason="TOO_MANY_PROPOSALS"):
+    """The number of open proposals has reached the configured limit.
+
+    Wait until a proposal is decided, or raise the limit.
+    """
+
+
+class VotingBlocsTruncatedWarning(UserWarning):
+    """The search for voting blocs reached its step limit, so the result may be incomplete."""
+
+
+# Internal helpers
+
+
+def short_repr(value: object) -> str:
+    """Return `repr(value)`, shortened for an error message.
+
+    This function never raises, even for values without a repr, such as very long integers.
+    """
+    try:
+        text = repr(value)
+    except Exception:
+        return f"a value of type {type(value).__name__}"
+    return text if len(text) <= _MAX_REPR_LENGTH else text[:_MAX_REPR_LENGTH] + "..."
 
 
 @contextmanager
-def naming(place: object, kind: type[OperatorError] | None = None) -> Iterator[None]:
-    """Prefix the message of an OperatorError with `place`, usually a file. It keeps its class, or becomes `kind`."""
+def prefix_errors(prefix: object, error_class: type[OperatorError] | None = None) -> Iterator[None]:
+    """Add a prefix to the message of any `OperatorError` that the `with` block raises.
+
+    Args:
+        prefix: The source of the error, usually a file path.
+        error_class: The class of the new error. By default, the error keeps its class.
+    """
     try:
         yield
     except OperatorError as error:
-        raise (kind or type(error))(f"{place}: {error}") from error
+        raise (error_class or type(error))(f"{prefix}: {error}") from error

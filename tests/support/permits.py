@@ -13,7 +13,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 from tests.support import acp_processes
 from tests.support.ledger_builder import LedgerBuilder
-from tests.support.real_cluster import Cluster, made_cluster, until
+from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
 from replication._util.codec import encode
 from replication.admin.provision import configure
@@ -78,11 +78,11 @@ def bank_cluster(directory: Path, commit_interval_seconds: int = 1, **more: Any)
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
     (directory / "rules.toml").write_text(RULES)
     policy = PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
-    with made_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
+    with provisioned_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
             configure(cluster.node_dir(node), permits=PermitSettings(commit_interval_seconds=commit_interval_seconds))
         cluster.start()
-        cluster.keep_gate()
+        cluster.start_gate()
         yield cluster
 
 

@@ -1,16 +1,22 @@
-"""TODO: describe this module (split from api.py)."""
+"""Conversion between the typed API values of `replication.api.messages` and their protobuf messages.
+
+A struct and its message have the same field names, with two mappings:
+
+* A dictionary field `x` is sent as JSON text in the message field `x_json`.
+* A string enum value is sent as the protobuf enum value with the same name. For example, "no_quorum" is
+  `DECISION_NO_QUORUM`.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from enum import Enum
 from functools import cache
 from math import isfinite
 from typing import Any, Final, NoReturn
 
 import msgspec
-from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from msgspec import Raw, Struct
 
@@ -18,21 +24,16 @@ from replication._util.limits import MAX_PAGE_SIZE, MAX_TEXT
 from replication.api.messages import MAX_DURATION_MS, T
 from replication.consensus.canonical import read_integer
 from replication.consensus.model import ACTION_FORM, TARGET_FORM
-from replication.consensus.model import Decision as Decision
-from replication.consensus.model import ProposalStatus as ProposalStatus
-from replication.consensus.model import VoteValue as VoteValue
 
-_SCALARS: Final = frozenset({str, int, bool, float, bytes})
-
-_NAMES: Final = "1 to 64 characters of A-Z a-z 0-9 . _ -"
-LEGAL: Final[Mapping[str, str]] = {
-    "request_id": _NAMES,
-    "voter_id": _NAMES,
+_ID_FORMAT: Final = "1 to 64 characters of A-Z a-z 0-9 . _ -"
+_ALLOWED_VALUES: Final[Mapping[str, str]] = {
+    "request_id": _ID_FORMAT,
+    "voter_id": _ID_FORMAT,
     "proposal_id": "an id such as prop-0001",
     "action": ACTION_FORM,
     "target": TARGET_FORM,
-    "evidence": "a JSON object in which no name stands twice",
-    "salt": "32 lower-case hex digits that nobody can guess",
+    "evidence": "a JSON object without duplicate keys",
+    "salt": "32 random lowercase hex digits",
     "value": "approve, reject or abstain",
     "outcome": "succeeded, failed or partial",
     "status": "open, decided, executed or expired",
@@ -45,11 +46,14 @@ LEGAL: Final[Mapping[str, str]] = {
     "seen": "the number of a proposal, such as 7 for prop-0007",
     "level": "debug, info, warning or error",
 }
-"""The legal values of each request field, in words, for error messages."""
+"""A description of the allowed values of each request field, for error messages."""
 
 
 class FieldError(ValueError):
-    """A field of a message is invalid. `field` and `problem` together form the sentence shown to the caller."""
+    """A field of an API message is invalid.
+
+    `field` is the name of the field, and `problem` completes the sentence that is shown to the caller.
+    """
 
     def __init__(self, field: str, problem: str) -> None:
         super().__init__(f"{field} {problem}")
@@ -57,112 +61,158 @@ class FieldError(ValueError):
         self.problem = problem
 
 
-# ------------------------------------------------------------------------------------------------------------- messages
+def to_message(value: Struct, message_class: type[Message]) -> Message:
+    """Convert a struct to a protobuf message, field by field.
+
+    Raises:
+        ValueError: The message has no field or enum value that corresponds to one in the struct.
+    """
+    return message_class(**_message_fields(value, message_class.DESCRIPTOR))
 
 
-def to_message(value: Struct, kind: type[Message]) -> Message:
-    """Convert `value` to a protobuf message, field by field. Raises ValueError for a field that `kind` lacks."""
-    return kind(**_fields(value))
+def from_message(message: Message, struct_class: type[T]) -> T:
+    """Convert a protobuf message to a validated struct.
+
+    Raises:
+        FieldError: A field is invalid. This includes enum values that are unspecified or unknown.
+    """
+    return _validate(_struct_fields(message), struct_class)
 
 
-def from_message(message: Message, kind: type[T]) -> T:
-    """Convert a protobuf message to a validated value of `kind`. Raises FieldError."""
-    return _converted(_plain(message), kind)
-
-
-def _converted(found: dict[str, Any], kind: type[T]) -> T:
+def _validate(fields: dict[str, Any], struct_class: type[T]) -> T:
     try:
-        return msgspec.convert(found, kind)
+        return msgspec.convert(fields, struct_class)
     except msgspec.ValidationError as error:
-        text, _, place = str(error).partition(" - at `")
-        field = place.removeprefix("$.").rstrip("`") or kind.__name__
-        problem = f"must be {LEGAL[field]}" if field in LEGAL else f"is not legal: {text}"
+        text, _, path = str(error).partition(" - at `")
+        field = path.removeprefix("$.").rstrip("`") or struct_class.__name__
+        problem = f"must be {_ALLOWED_VALUES[field]}" if field in _ALLOWED_VALUES else f"is invalid: {text}"
         raise FieldError(field, problem) from error
 
 
 def checked(value: T) -> T:
-    """A copy of `value` with every field validated against its declared type. Raises FieldError."""
-    found = msgspec.to_builtins(value, builtin_types=(bytes,))
-    for name, item in found.items():
+    """Return a copy of a struct with every field validated against its declared type.
+
+    Raises:
+        FieldError: A field is invalid.
+    """
+    fields = msgspec.to_builtins(value, builtin_types=(bytes,))
+    for name, item in fields.items():
         _require_text(name, item)
-    return _converted(found, type(value))
+    return _validate(fields, type(value))
 
 
 def _require_text(name: str, item: object) -> None:
-    """Refuse lone surrogates: Python strings and JSON escapes can hold them, but UTF-8 cannot."""
+    """Reject text with lone surrogates, which Python strings and JSON escapes can contain but UTF-8 cannot encode."""
     try:
         msgspec.json.encode(item)
     except UnicodeEncodeError as error:
-        raise FieldError(name, "must be text that UTF-8 can write") from error
+        raise FieldError(name, "must be valid UTF-8 text") from error
 
 
 def plain(value: Any) -> Any:
-    """`value` as dicts, lists and scalars, for JSON output."""
+    """Convert a struct to dictionaries, lists and scalars for JSON output."""
     return msgspec.to_builtins(value)
 
 
-def _fields(value: Struct) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for name in value.__struct_fields__:
-        item = getattr(value, name)
-        kind = type(item)
-        if kind in _SCALARS:
-            found[name] = item
-        elif kind is dict or kind is Raw:
-            found[f"{name}_json"] = msgspec.json.encode(item, order="sorted").decode()
-        elif kind is tuple:
-            found[name] = [_fields(each) if isinstance(each, Struct) else each for each in item]
-        elif item is not None:
-            found[name] = item.value if isinstance(item, Enum) else _fields(item)
-    return found
+@cache
+def _enum_numbers(field: FieldDescriptor) -> dict[str, int]:
+    """Return the numbers of an enum field's values, by their lowercase names without the enum's prefix.
+
+    The UNSPECIFIED value is omitted, so that it is neither sent nor accepted.
+    """
+    unspecified, *values = field.enum_type.values if field.enum_type else ()
+    prefix = unspecified.name.removesuffix("UNSPECIFIED")
+    return {value.name.removeprefix(prefix).lower(): value.number for value in values}
 
 
 @cache
-def _layout(kind: Any) -> tuple[FieldDescriptor, ...]:
-    return tuple(kind.DESCRIPTOR.fields)
+def _enum_names(field: FieldDescriptor) -> dict[int, str]:
+    """Return the lowercase names of an enum field's values, by number."""
+    return {number: name for name, number in _enum_numbers(field).items()}
 
 
-def _plain(message: Message) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    for field in _layout(type(message)):  # type: ignore[arg-type]  # types can be hashed
-        name = field.name
-        item = getattr(message, field.name)
-        if name.endswith("_json"):
-            found[name.removesuffix("_json")] = json_object(item, name) if item else None
-        elif field.has_presence and not message.HasField(name):
-            found[name] = None
+def _message_fields(value: Struct, descriptor: Any) -> dict[str, Any]:
+    """Return the constructor arguments of the protobuf message that corresponds to a struct."""
+    fields: dict[str, Any] = {}
+    layout = _layout(descriptor)
+    for name in value.__struct_fields__:
+        item = getattr(value, name)
+        if item is None:
+            continue
+        if (field := layout.get(name)) is None:
+            if not isinstance(item, dict | Raw):
+                raise ValueError(f"protobuf message {descriptor.name} has no field {name!r}")
+            fields[f"{name}_json"] = msgspec.json.encode(item, order="sorted").decode()
+        elif field.enum_type is not None:
+            # For an unknown name, protobuf raises the ValueError.
+            fields[name] = _enum_numbers(field).get(item, item)
         elif field.message_type is None:
-            found[name] = list(item) if field.is_repeated else item
+            fields[name] = item
+        elif field.is_repeated:
+            fields[name] = [_message_fields(element, field.message_type) for element in item]
         else:
-            found[name] = [_plain(each) for each in item] if field.is_repeated else _plain(item)
-    return found
+            fields[name] = _message_fields(item, field.message_type)
+    return fields
+
+
+@cache
+def _layout(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
+    """Return the fields of a protobuf message type, by name."""
+    return {field.name: field for field in descriptor.fields}
+
+
+def _struct_fields(message: Message) -> dict[str, Any]:
+    """Return the unvalidated field values of the struct that corresponds to a protobuf message."""
+    fields: dict[str, Any] = {}
+    for name, field in _layout(message.DESCRIPTOR).items():
+        item = getattr(message, name)
+        if name.endswith("_json"):
+            fields[name.removesuffix("_json")] = json_object(item, name) if item else None
+        elif field.has_presence and not message.HasField(name):
+            fields[name] = None
+        elif field.enum_type is not None:
+            # An unspecified or unknown value stays a number, which fails validation against a string enum.
+            fields[name] = _enum_names(field).get(item, item)
+        elif field.message_type is None:
+            fields[name] = list(item) if field.is_repeated else item
+        else:
+            fields[name] = [_struct_fields(element) for element in item] if field.is_repeated else _struct_fields(item)
+    return fields
 
 
 def json_object(text: str, name: str) -> dict[str, Any]:
-    """Parse a JSON object, refusing duplicate keys and non-finite numbers. Raises FieldError for the field `name`."""
+    """Parse a JSON object, rejecting duplicate keys and non-finite numbers.
+
+    Raises:
+        FieldError: The text is not such an object. The error names the field `name`.
+    """
     try:
         value = json.loads(
-            text, object_pairs_hook=_unique, parse_constant=_refuse, parse_float=_finite, parse_int=read_integer
+            text,
+            object_pairs_hook=_dict_without_duplicates,
+            parse_constant=_reject_constant,
+            parse_float=_parse_finite_float,
+            parse_int=read_integer,
         )
     except (ValueError, RecursionError) as error:
-        raise FieldError(name, f"must be {LEGAL['evidence']}: {error!s:.200}") from error
+        raise FieldError(name, f"must be {_ALLOWED_VALUES['evidence']}: {error!s:.200}") from error
     if not isinstance(value, dict):
-        raise FieldError(name, f"must be {LEGAL['evidence']}")
+        raise FieldError(name, f"must be {_ALLOWED_VALUES['evidence']}")
     _require_text(name, value)
     return value
 
 
-def _unique(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(items)
-    if len(found) != len(items):
-        raise ValueError("a name stands twice in one object")
-    return found
+def _dict_without_duplicates(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    result = dict(items)
+    if len(result) != len(items):
+        raise ValueError("an object has a duplicate key")
+    return result
 
 
-def _finite(digits: str) -> float:
+def _parse_finite_float(digits: str) -> float:
     number = float(digits)
-    return number if isfinite(number) else _refuse(digits)
+    return number if isfinite(number) else _reject_constant(digits)
 
 
-def _refuse(name: str) -> NoReturn:
-    raise ValueError(f"{name} is not JSON")
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a valid JSON number")

@@ -1,9 +1,9 @@
-"""The client API: request and response types of each call, and the roles that may make it.
+"""The request and response types of the client API.
 
-Typed values stand on both sides, protobuf messages between them (`proto/replication/v1/api.proto`): the same names for
-the same fields, written by `to_message` and read by `from_message`. So a new field is one line here and one there.
+Each struct corresponds to the message of the same name in `proto/replication/v1/api.proto`, which documents every
+field. `replication.api.convert` converts between the two by field name, so a new field must be added in both places.
 
-Times are milliseconds since the Unix epoch (names end in ``_ms``), 0 where there is none; hashes lower-case hex.
+Times are milliseconds since the Unix epoch, and 0 means not set. Hashes are lowercase hexadecimal.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision as Decision
 from replication.consensus.model import ProposalStatus as ProposalStatus
 from replication.consensus.model import VoteValue as VoteValue
-from replication.schema.records import Text
+from replication.schema.records import TallyCause, Text
 
 T = TypeVar("T")
 
 MAX_DURATION_MS: Final = 10 * 365 * 24 * 3600 * 1000
-"""Longest voting window or expiry in a request: ten years. More is taken for a mistake in the unit."""
+"""The longest voting window or expiry in a request (ten years). A larger value is probably in the wrong unit."""
 
 ProposalId = Annotated[str, Meta(pattern=r"\Aprop-(?:[0-9]{4}|[1-9][0-9]{4,14})\Z")]
 PageSize = Annotated[int, Meta(ge=0, le=MAX_PAGE_SIZE)]
@@ -32,25 +32,30 @@ Duration = Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)]
 
 
 class ExecutionOutcome(StrEnum):
-    """How an execution ended, as its executor reports it."""
+    """The result of executing an approved proposal, as reported by the executor."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     PARTIAL = "partial"
 
 
-class LogLevelName(StrEnum):
+class LogLevel(StrEnum):
+    """The minimum severity of the messages that a node logs."""
+
     DEBUG = "debug"
     INFO = "info"
     WARNING = "warning"
     ERROR = "error"
 
 
-# -------------------------------------------------------------------------------------------------------------- answers
+# Responses
 
 
 class VoteInfo(Struct, frozen=True):
-    """A committed vote. `revision` counts how often it was changed; `entry` is the sequence number of its entry."""
+    """A voter's committed vote on a proposal.
+
+    `revision` is the number of times that the vote was changed, and `entry` is its sequence number in the audit log.
+    """
 
     voter_id: Name
     value: VoteValue
@@ -59,11 +64,11 @@ class VoteInfo(Struct, frozen=True):
     voted_ms: int
     entry: int
     requested_by: str = ""
-    """The certificate on whose order the voter says that it voted; nobody else vouches for that."""
+    """The name in the TLS certificate of the client that requested the vote. Only the voter attests to this name."""
 
 
 class ApprovalInfo(Struct, frozen=True):
-    """An approver's own word on a proposal, signed by their device with this `key`."""
+    """An approver's vote on a proposal, signed by the device whose public key is `key`."""
 
     approver: Name
     value: VoteValue
@@ -74,8 +79,9 @@ class ApprovalInfo(Struct, frozen=True):
 
 
 class TallyInfo(Struct, frozen=True):
-    """The final count of a proposal's votes. `threshold_used` is an exact fraction such as ``2/3``; `cause` is what
-    ended the vote: settled, window, closed, expired, released or superseded.
+    """The final count of the votes on a proposal.
+
+    `threshold_used` is an exact fraction such as `2/3`, and `cause` is the reason why voting ended.
     """
 
     decision: Decision
@@ -89,14 +95,14 @@ class TallyInfo(Struct, frozen=True):
     reject_weight: int
     threshold_used: str
     is_critical: bool
-    cause: str
+    cause: TallyCause
     entry: int
     requested_by: str = ""
-    """On whose order the proposer says that it closed the vote."""
+    """For a proposal that was closed early: the client that requested the close, as reported by the proposer."""
 
 
 class ReceiptInfo(Struct, frozen=True):
-    """What an executor reported about an approved proposal."""
+    """The reported result of executing an approved proposal."""
 
     executor_id: Name
     outcome: ExecutionOutcome
@@ -105,9 +111,11 @@ class ReceiptInfo(Struct, frozen=True):
     entry: int
 
 
-class MissingInfo(Struct, frozen=True):
-    """One condition of approval that an open proposal does not meet yet: it needs `count` more of `voters`, who have
-    not voted. `condition` is quorum, approvals, majority or "group NAME".
+class UnmetCondition(Struct, frozen=True):
+    """A condition for approval that the votes on an open proposal do not meet yet.
+
+    The condition requires `count` more votes from `voters`, which have not voted. `condition` is "quorum", "approvals",
+    "majority" or "group NAME".
     """
 
     condition: str
@@ -116,7 +124,7 @@ class MissingInfo(Struct, frozen=True):
 
     @property
     def is_possible(self) -> bool:
-        """Whether the voters who are left could still fulfil it."""
+        """Whether enough voters remain to meet the condition."""
         return len(self.voters) >= self.count
 
 
@@ -130,85 +138,117 @@ class HoldInfo(Struct, frozen=True):
 
 
 class Holds(Struct, frozen=True):
-    """The holds on an agent and on its parents: the nearest name first, and for each name the oldest proposal first."""
+    """The holds on an agent and its parents, with the nearest name first and then the oldest proposal first."""
 
     items: tuple[HoldInfo, ...]
 
 
 class ProposalInfo(Struct, frozen=True):
-    """A proposal with what is on record about it. In lists only changes have evidence, and only open ones votes and
-    what is missing. Elsewhere `evidence` is None if the node has erased it, or has yet to fetch it.
+    """A proposal and its current state, as reported by one node.
+
+    Times are milliseconds since the Unix epoch. Proposals from `list_proposals` omit some details: only governance
+    proposals include `evidence`, and only open proposals include `votes` and `missing`.
     """
 
     id: ProposalId
+    """The ID of the proposal, such as `prop-0001`."""
     proposer_id: Name
+    """The ID of the voter that signed the proposal."""
     action: str
+    """The proposed action, such as `quarantine`."""
     target: str
+    """The agent that the action applies to, `*` for every agent, or an empty string."""
     evidence: dict[str, Any] | None
+    """The evidence, or None if the node has erased it, has not fetched it yet, or omitted it from a list."""
     status: ProposalStatus
+    """The stage of the proposal's life cycle: open, decided, executed or expired."""
     decision: Decision
+    """The result of voting: pending, approved, rejected or no_quorum."""
     digest: Digest
+    """The hash of the proposal, which votes refer to."""
     request_id: str
+    """The idempotency key of the request that created the proposal."""
     created_ms: int
+    """The time at which the proposal was created."""
     closes_ms: int
+    """The time at which the voting window ends, or 0 if there is no window."""
     expires_ms: int
+    """The time at which the proposal expires."""
     decided_ms: int
+    """The time at which voting ended, or 0 while the proposal is open."""
     votes: tuple[VoteInfo, ...] = ()
+    """The committed votes, each with a `voter_id`, a `value` and a `reason`."""
     tally: TallyInfo | None = None
+    """The final count of the votes, or None while the proposal is open."""
     receipts: tuple[ReceiptInfo, ...] = ()
-    missing: tuple[MissingInfo, ...] = ()
+    """The execution receipts, each with an `executor_id`, an `outcome` and a `detail`."""
+    missing: tuple[UnmetCondition, ...] = ()
+    """For an open proposal: the conditions for approval that the votes do not meet yet."""
     approvals: tuple[ApprovalInfo, ...] = ()
+    """The votes that approvers have signed, each with an `approver`, a `value` and a `reason`."""
     requested_by: str = ""
-    """On whose order the proposer says that it proposed."""
+    """The client that requested the proposal, as reported by the proposer."""
     entry: int = 0
-    """The audit entry with the signed proposal."""
+    """The sequence number of the audit entry that contains the signed proposal."""
     seen: Number = 0
-    """For a release: it ends the holds on its target that are numbered up to this."""
+    """For a release: the highest proposal number whose hold on the target the release ends."""
     ends: tuple[HoldInfo, ...] = ()
     """For an open release: the holds that its approval would end."""
     remaining: tuple[HoldInfo, ...] = ()
-    """For an open release: the other holds on its target, and the holds on the target's parents. Not in lists."""
+    """For an open release: the other holds on its target and on the target's parents. Lists omit them."""
 
     def __post_init__(self) -> None:
         if (self.status is ProposalStatus.OPEN) != (self.decision is Decision.PENDING):
-            raise ValueError(f"a proposal cannot be {self.status.value} and {self.decision.value}")
+            raise ValueError(f"a proposal cannot have status {self.status.value} and decision {self.decision.value}")
         if self.tally is not None and self.tally.decision is not self.decision:
-            raise ValueError(f"the tally says {self.tally.decision.value}, the proposal {self.decision.value}")
+            raise ValueError(
+                f"the tally's decision {self.tally.decision.value} differs from the proposal's decision "
+                f"{self.decision.value}"
+            )
 
     @property
     def approved(self) -> bool:
-        """Whether the decision is APPROVED. To act on it, verify its certificate: this is one node's word."""
+        """Whether the node reports the proposal as approved. Verify the decision certificate before you act on it."""
         return self.decision is Decision.APPROVED
 
     @property
     def decided(self) -> bool:
-        """Whether it is past voting, by a decision or by expiry."""
+        """Whether voting has ended, with a decision or by expiry."""
         return self.status is not ProposalStatus.OPEN
 
     @property
     def ends_ms(self) -> int:
-        """When voting ends at the latest: the earlier of `closes_ms` and `expires_ms`; 0 if neither is set."""
+        """The latest time at which voting ends: the earlier of `closes_ms` and `expires_ms`, or 0 if neither is set."""
         return min(filter(None, (self.closes_ms, self.expires_ms)), default=0)
 
     def vote_of(self, voter: str) -> VoteInfo | None:
-        """The vote of `voter`, or None if there is none."""
+        """Return a voter's vote on this proposal.
+
+        Args:
+            voter: The ID of the voter.
+
+        Returns:
+            The vote, or None if the voter has not voted.
+        """
         return next((vote for vote in self.votes if vote.voter_id == voter), None)
 
 
 class ProposalPage(Struct, frozen=True):
-    """Proposals in order. `next` is where the next page begins; 0 after the last."""
+    """One page of proposals. `next` is the position of the next page, or 0 on the last page."""
 
     items: tuple[ProposalInfo, ...]
     next: int
 
 
 class PastVote(Struct, frozen=True):
+    """A vote in a voter's history, with the ID of its proposal."""
+
     proposal_id: ProposalId
     vote: VoteInfo
 
 
 class VotePage(Struct, frozen=True):
-    """Votes of one voter, oldest first."""
+    """One page of a voter's votes, oldest first."""
 
     items: tuple[PastVote, ...]
     next: int
@@ -222,25 +262,27 @@ class AgreementRow(Struct, frozen=True):
 
 
 class Agreement(Struct, frozen=True):
-    """How often each pair of voters agreed, from 0 to 1; rows and columns in the order of `voter_ids`."""
+    """The pairwise agreement rates of the voters, from 0 to 1, with rows and columns in the order of `voter_ids`."""
 
     voter_ids: tuple[str, ...]
     rows: tuple[AgreementRow, ...]
 
 
 class Bloc(Struct, frozen=True):
+    """A group of voters that usually vote the same way."""
+
     voter_ids: tuple[str, ...]
 
 
 class Blocs(Struct, frozen=True):
-    """Groups of voters that vote alike, the largest first. `complete` is False if there may be more."""
+    """The groups of voters that usually vote the same way, largest first. If not `complete`, more may exist."""
 
     blocs: tuple[Bloc, ...]
     complete: bool
 
 
 class Summary(Struct, frozen=True):
-    """Counts of voters, proposals by state, and entries. `unconfirmed` are decisions that are to be carried out now."""
+    """The number of voters, proposals and audit entries. `unconfirmed` counts the decisions that await execution."""
 
     voter_count: int
     max_byzantine_faults: int
@@ -259,13 +301,13 @@ class Summary(Struct, frozen=True):
 
 
 class CertificateText(Struct, frozen=True):
-    """A decision certificate as the text of its file, not yet verified."""
+    """The content of a decision certificate file that has not been verified yet."""
 
     text: str
 
 
 class EntryInfo(Struct, frozen=True):
-    """One entry of the audit hash chain, with the time and height of its block."""
+    """One entry of the audit log, with the time and height of its block."""
 
     sequence: int
     event_type: str
@@ -277,18 +319,18 @@ class EntryInfo(Struct, frozen=True):
     prev_hash: str
     hash: Digest
     evidence: dict[str, Any] | None = None
-    """Of the proposal that this entry opens, while the node holds it. The hash covers only its salted digest."""
+    """The evidence of a newly created proposal, if the node has it. The hash covers only its salted digest."""
 
 
 class EntryPage(Struct, frozen=True):
-    """Some entries in order, and the length of the chain when the node answered."""
+    """One page of audit entries, with the total number of entries at the time of the response."""
 
     items: tuple[EntryInfo, ...]
     audit_size: int
 
 
 class AuditHead(Struct, frozen=True):
-    """Length and last hash of one node's chain, and the block they belong to."""
+    """The length and the latest hash of a node's audit log, with the latest block."""
 
     height: int
     block_hash: Digest
@@ -297,36 +339,38 @@ class AuditHead(Struct, frozen=True):
 
 
 class EpochPage(Struct, frozen=True):
-    """Proofs of consecutive epoch changes, each the canonical JSON of a `verify.EpochProof`."""
+    """One page of proofs of consecutive epoch changes, each an `EpochProof` in canonical JSON."""
 
-    links: tuple[bytes, ...]
+    proofs: tuple[bytes, ...]
 
 
 class StatusListFile(Struct, frozen=True):
-    """A file of the signed list."""
+    """The unverified content of a status list file."""
 
     content: bytes
 
 
 class VerdictPage(Struct, frozen=True):
-    """Parts of a voter's log of answers, newest first, each as canonical JSON (`verify.permits.LogExcerpt`). `next` is
-    the `before` of the next page; 0 after the last.
+    """One page of a voter's verdict log, newest first.
+
+    Each excerpt is a `verify.permits.LogExcerpt` in canonical JSON. `next` is the `before` value of the next page, or 0
+    on the last page.
     """
 
     excerpts: tuple[bytes, ...]
     next: Number
 
 
-class ApprovalRequest(Struct, frozen=True):
-    """The proposal by which a call was brought before approvers; `certificate` is empty until it is decided."""
+class ApprovalStatus(Struct, frozen=True):
+    """The status of the proposal that requests human approval of a tool call. `certificate` is empty while pending."""
 
     proposal_id: ProposalId
     decision: Decision
     certificate: str
 
 
-class ChainCheck(Struct, frozen=True):
-    """The result of a node verifying its own record. It detects damage, not a lying node."""
+class ChainVerification(Struct, frozen=True):
+    """The result of a node's check of its own audit log. It detects corruption, but not a compromised node."""
 
     valid: bool
     height: int
@@ -335,19 +379,21 @@ class ChainCheck(Struct, frozen=True):
     problem: str = ""
 
 
-class ExportPart(Struct, frozen=True):
-    """Lines of an exported record, without their line feeds."""
+class ExportChunk(Struct, frozen=True):
+    """Consecutive lines of an audit log export, without line feeds."""
 
     lines: tuple[str, ...]
 
 
-class LogLevel(Struct, frozen=True):
+class LogLevelChange(Struct, frozen=True):
+    """The result of changing a node's log level."""
+
     node_id: Name
-    previous: str
+    previous: LogLevel
 
 
 class Counters(Struct, frozen=True):
-    """Work of one node since its process started; CPU time in seconds."""
+    """The work that a node has done since its process started. CPU times are in seconds."""
 
     signatures_verified: int = 0
     fsyncs: int = 0
@@ -358,7 +404,7 @@ class Counters(Struct, frozen=True):
 
 
 class VoterState(Struct, frozen=True):
-    """One voter as the answering node sees it. `silent_ms` is the time since its last message."""
+    """The state of a voter as the responding node observes it. `silent_ms` is the time since its last message."""
 
     id: Name
     address: str
@@ -370,8 +416,12 @@ class VoterState(Struct, frozen=True):
     silent_ms: int
 
 
-class FollowsInfo(Struct, frozen=True):
-    """A node's policy `approvers`: it votes when so many of the group approve or reject; on membership if `changes`."""
+class ApproverPolicyInfo(Struct, frozen=True):
+    """The settings of a node's `approvers` policy.
+
+    The node votes when `approve` approvers in `group` have approved, or when `reject` have rejected. It does so on
+    governance proposals only if `changes` is set.
+    """
 
     group: str
     approve: int
@@ -379,24 +429,19 @@ class FollowsInfo(Struct, frozen=True):
     changes: bool = False
 
     def applies_to(self, action: str) -> bool:
-        """Whether the node follows its approvers on proposals of this action."""
+        """Return whether the policy votes on proposals with this action."""
         return self.changes or action != GOVERNANCE
 
 
 class Backlog(Struct, frozen=True):
-    """A number of waiting items, and how long the oldest has waited."""
+    """The number of waiting items in a queue, and the time for which the oldest has waited."""
 
     count: int = 0
     oldest_ms: int = 0
 
 
 class ClusterStatus(Struct, frozen=True):
-    """The cluster as node `node_id` sees it.
-
-    `signing_disabled_reason` says why this node signs nothing, `suspected` why it suspects the coordinator; both are empty when all
-    is well. `can_progress`: whether it hears from a commit quorum, itself included. `clock_skew_ms`: by how much the
-    node's clock is at least ahead of this host's (behind it, if negative); known after a survey.
-    """
+    """The status of the cluster from the point of view of the node `node_id`."""
 
     cluster_id: Digest
     name: str
@@ -413,14 +458,18 @@ class ClusterStatus(Struct, frozen=True):
     counters: Counters
     version: str
     signing_disabled_reason: str = ""
+    """The reason why this node does not sign, or an empty string."""
     suspected: str = ""
+    """The reason why this node suspects that the coordinator is faulty, or an empty string."""
     can_progress: bool = True
+    """Whether this node is in contact with a commit quorum of voters, counting itself."""
     clock_ms: int = 0
     certificate_expires_ms: int = 0
     clock_skew_ms: int = 0
-    follows: FollowsInfo | None = None
-    may_vote: tuple[str, ...] = ()
-    """Names of the certificates that can cast this voter's vote from elsewhere; "*" for every operator."""
+    """The minimum amount by which the node's clock is ahead of this host's (negative if behind). Set by `survey`."""
+    approver_policy: ApproverPolicyInfo | None = None
+    vote_allowlist: tuple[str, ...] = ()
+    """The names in the TLS certificates that may cast this voter's vote remotely. "*" means every operator."""
     unrecorded_votes: Backlog = Backlog()
     """This node's votes on open proposals that have not reached the audit log."""
     missing_evidence: Backlog = Backlog()
@@ -428,18 +477,19 @@ class ClusterStatus(Struct, frozen=True):
     status_list_age_ms: int = 0
     """The age of the newest status list that this node can prove, but at most the node's uptime."""
     max_status_list_age_ms: int = 0
-    """The age at which gates close, from the voting rules."""
+    """The status list age above which gates block all agents, from the voting rules."""
 
     def voter(self, voter_id: str) -> VoterState | None:
-        """What the node says about one voter, None if it does not list it."""
+        """Return the state that the node reports for a voter, or None if the node does not list the voter."""
         return next((voter for voter in self.voters if voter.id == voter_id), None)
 
 
 class VoterInfo(Struct, frozen=True):
-    """One voter as the record knows it.
+    """A voter, as recorded in the audit log.
 
-    `incarnation` names the disk with which it came back, and is empty for its first. A `faulty` voter is proven to
-    have contradicted itself, by the audit entry `proven_by`; its votes count as abstentions.
+    `incarnation` identifies the storage with which the voter rejoined after a restore, and is empty for its original
+    storage. A `faulty` voter has equivocated, as proven by the audit entry `equivocation_entry`, and its votes count as
+    abstentions.
     """
 
     id: Name
@@ -448,11 +498,15 @@ class VoterInfo(Struct, frozen=True):
     weight: int
     incarnation: str = ""
     faulty: bool = False
-    proven_by: int = 0
+    equivocation_entry: int = 0
 
 
 class ExecutorInfo(Struct, frozen=True):
-    """`requested_ms`: when it last asked this node for the list; 0 if not since the node started."""
+    """An executor of the current epoch.
+
+    `requested_ms` is the time at which it last requested the status list from this node, or 0 if it has not done so
+    since the node started.
+    """
 
     id: Name
     public_key: bytes
@@ -466,19 +520,19 @@ class Membership(Struct, frozen=True):
     base_height: int
     voters: tuple[VoterInfo, ...]
     executors: tuple[ExecutorInfo, ...] = ()
-    newcomers: tuple[VoterInfo, ...] = ()
+    pending_voters: tuple[VoterInfo, ...] = ()
 
 
 class DeviceInfo(Struct, frozen=True):
-    """A device's public key. `places` are the consoles that can use it, or could have made it."""
+    """A device with which an approver signs. `trust_domains` can use its key or could have created it."""
 
     key: bytes
     label: Name
-    places: tuple[str, ...]
+    trust_domains: tuple[str, ...]
 
 
 class ApproverInfo(Struct, frozen=True):
-    """An enrolled approver, and the groups that name them. A change of their devices has to name `sequence`."""
+    """An enrolled approver with their devices and groups. Their next device change must include `sequence`."""
 
     name: Name
     devices: tuple[DeviceInfo, ...]
@@ -487,24 +541,28 @@ class ApproverInfo(Struct, frozen=True):
 
 
 class Approvers(Struct, frozen=True):
+    """The enrolled approvers, sorted by name."""
+
     items: tuple[ApproverInfo, ...]
 
 
 class StatementInfo(Struct, frozen=True):
-    """The audit entry with an approver's statement, and the proposal that it is about, if any."""
+    """The audit entry that contains an approver's statement, and the proposal that the statement is about, if any."""
 
     proposal_id: str
     entry: int
 
 
-# ------------------------------------------------------------------------------------------------------------- requests
+# Requests
 
 
 class Request(Struct, Generic[T], frozen=True):
-    """Base of all requests; `T` is the response type. The fields are documented on the `AsyncClient` method."""
+    """The base class of all requests. `T` is the response type."""
 
 
 class ProposeRequest(Request[ProposalInfo], frozen=True):
+    """A request to create a proposal."""
+
     request_id: Name
     action: Annotated[str, Meta(pattern=r"\A[a-z0-9][a-z0-9_.-]{0,63}\Z")]
     target: Annotated[str, Meta(pattern=r"\A(?:[!-~](?:[ -~]{0,254}[!-~])?)?\Z")] = ""
@@ -518,6 +576,8 @@ class ProposeRequest(Request[ProposalInfo], frozen=True):
 
 
 class CastVoteRequest(Request[ProposalInfo], frozen=True):
+    """A request to cast the vote of the receiving node's voter."""
+
     request_id: Name
     proposal_id: ProposalId
     value: VoteValue
@@ -525,10 +585,14 @@ class CastVoteRequest(Request[ProposalInfo], frozen=True):
 
 
 class CloseProposalRequest(Request[ProposalInfo], frozen=True):
+    """A request to end voting on a proposal early."""
+
     proposal_id: ProposalId
 
 
 class RecordExecutionRequest(Request[ProposalInfo], frozen=True):
+    """A request to record the result of executing an approved proposal."""
+
     request_id: Name
     proposal_id: ProposalId
     outcome: ExecutionOutcome
@@ -536,27 +600,33 @@ class RecordExecutionRequest(Request[ProposalInfo], frozen=True):
 
 
 class ReportExecutionRequest(Request[ProposalInfo], frozen=True):
-    """A signed receipt in canonical JSON."""
+    """A request to add an executor's signed receipt, in canonical JSON, to the audit log."""
 
     receipt: bytes
 
 
 class SubmitStatementRequest(Request[StatementInfo], frozen=True):
-    """A `records.Statement` in canonical JSON."""
+    """A request to add an approver's signed statement, in canonical JSON, to the audit log."""
 
     statement: Annotated[bytes, Meta(max_length=8 * MAX_TEXT)]
 
 
 class GetProposalRequest(Request[ProposalInfo], frozen=True):
+    """A request for one proposal."""
+
     proposal_id: ProposalId
 
 
 class GetCertificateRequest(Request[CertificateText], frozen=True):
+    """A request for the decision certificate of a proposal."""
+
     proposal_id: ProposalId
 
 
 class ListProposalsRequest(Request[ProposalPage], frozen=True):
-    status: Annotated[str, Meta(pattern=r"\A(?:open|decided|executed|expired)?\Z")] = ""
+    """A request for one page of proposals."""
+
+    status: ProposalStatus | None = None
     page_size: PageSize = 0
     after: Number = 0
     unconfirmed: bool = False
@@ -565,35 +635,41 @@ class ListProposalsRequest(Request[ProposalPage], frozen=True):
 
 
 class ListHoldsRequest(Request[Holds], frozen=True):
+    """A request for the holds on an agent and on its parents."""
+
     target: Text
 
 
 class WatchRequest(Request[EntryInfo], frozen=True):
+    """A request to stream audit entries as they are committed."""
+
     from_sequence: Number = 0
 
 
 class GetHistoryRequest(Request[VotePage], frozen=True):
+    """A request for one page of a voter's votes."""
+
     voter_id: Name
     page_size: PageSize = 0
     after: Number = 0
 
 
 class GetAgreementRequest(Request[Agreement], frozen=True):
-    """Asks for the pairwise agreement rates of the voters."""
+    """A request for the pairwise agreement rates of the voters."""
 
 
 class GetBlocsRequest(Request[Blocs], frozen=True):
-    """Asks for groups of voters whose pairwise agreement is at least `threshold`; 0 selects the default."""
+    """A request for the groups of voters whose pairwise agreement is at least `threshold` (0 selects the default)."""
 
     threshold: Annotated[float, Meta(ge=0, le=1)] = 0.0
 
 
 class GetSummaryRequest(Request[Summary], frozen=True):
-    """Asks for the counts of voters, proposals and entries."""
+    """A request for the number of voters, proposals and audit entries."""
 
 
 class ListEntriesRequest(Request[EntryPage], frozen=True):
-    """Audit entries in order; of one type, if it is given."""
+    """A request for one page of audit entries, optionally of one event type."""
 
     from_sequence: Number = 0
     page_size: PageSize = 0
@@ -601,36 +677,41 @@ class ListEntriesRequest(Request[EntryPage], frozen=True):
 
 
 class GetHeadRequest(Request[AuditHead], frozen=True):
-    """Asks for the length and last hash of the node's audit chain."""
+    """A request for the length and the latest hash of the node's audit log."""
 
 
 class ListEpochsRequest(Request[EpochPage], frozen=True):
+    """A request for the proofs of the epoch changes since `from_epoch`."""
+
     from_epoch: Number = 0
 
 
 class GetStatusListFileRequest(Request[StatusListFile], frozen=True):
+    """A request for a status list file, with optional long polling for a change of the head file."""
+
     name: Annotated[str, Meta(max_length=100)]
-    unless: Annotated[str, Meta(max_length=64)] = ""
+    if_none_match: Annotated[str, Meta(max_length=64)] = ""
     wait_ms: Number = 0
 
 
-class VerifyChainRequest(Request[ChainCheck], frozen=True):
-    """Asks the node to verify its own record."""
+class VerifyChainRequest(Request[ChainVerification], frozen=True):
+    """A request for the node to check its own audit log for corruption."""
 
 
-class ExportChainRequest(Request[ExportPart], frozen=True):
-    """Asks for the whole record, as a stream of lines."""
+class ExportChainRequest(Request[ExportChunk], frozen=True):
+    """A request to stream the whole audit log as the lines of an export file."""
 
 
-class ReferRequest(Request[ApprovalRequest], frozen=True):
-    """A `permits.Permit` in canonical JSON, whose answers send its call to approvers."""
+class RequestApprovalRequest(Request[ApprovalStatus], frozen=True):
+    """A request for human approval of a tool call. `permit` contains, in canonical JSON, the verdicts that need it."""
 
     permit: Annotated[bytes, Meta(max_length=256 * 1024)]
 
 
 class ListVerdictsRequest(Request[VerdictPage], frozen=True):
-    """A voter's answers with numbers below `before`, given in a span of time, about an agent or one below it, and
-    about a tool. What is 0 or empty does not restrict.
+    """A query of a voter's verdict log by number, time range, agent (including sub-agents) and tool.
+
+    A filter that is 0 or empty matches every verdict.
     """
 
     page_size: PageSize = 0
@@ -642,16 +723,18 @@ class ListVerdictsRequest(Request[VerdictPage], frozen=True):
 
 
 class GetStatusRequest(Request[ClusterStatus], frozen=True):
-    """Asks for the node's view of the cluster."""
+    """A request for the status of the cluster from the node's point of view."""
 
 
 class ListVotersRequest(Request[Membership], frozen=True):
-    """Asks for the voters and executors of the current epoch."""
+    """A request for the voters and executors of the current epoch."""
 
 
 class ListApproversRequest(Request[Approvers], frozen=True):
-    """Asks for the approvers who are enrolled."""
+    """A request for the enrolled approvers."""
 
 
-class SetLogLevelRequest(Request[LogLevel], frozen=True):
-    level: LogLevelName
+class SetLogLevelRequest(Request[LogLevelChange], frozen=True):
+    """A request to change the node's log level until the node restarts."""
+
+    level: LogLevel

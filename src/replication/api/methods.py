@@ -1,4 +1,4 @@
-"""TODO: describe this module (split from api.py)."""
+"""The table of client RPCs, with the request and response types of each and the roles that may call it."""
 
 from __future__ import annotations
 
@@ -31,53 +31,48 @@ from replication.api.messages import (
     ListVotersRequest,
     ProposeRequest,
     RecordExecutionRequest,
-    ReferRequest,
     ReportExecutionRequest,
     Request,
+    RequestApprovalRequest,
     SetLogLevelRequest,
     SubmitStatementRequest,
     VerifyChainRequest,
     WatchRequest,
 )
-from replication.consensus.model import Decision as Decision
-from replication.consensus.model import ProposalStatus as ProposalStatus
-from replication.consensus.model import VoteValue as VoteValue
 from replication.crypto.roles import Role
 from replication.v1 import api_pb2
 
-# ---------------------------------------------------------------------------------------------------------------- calls
-
 
 class Call(Struct, frozen=True):
-    """One RPC: its gRPC `path`, its typed request and response, their protobuf classes, and the permitted roles."""
+    """The description of one RPC: its gRPC path, request and response types, protobuf classes and allowed roles."""
 
     service: str
     method: str
     path: str
     request: type[Request[Any]]
-    answer: type[Any]
+    response: type[Any]
     request_message: type[Message]
-    answer_message: type[Message]
+    response_message: type[Message]
     is_stream: bool
     roles: frozenset[Role]
 
 
-ASK_PATH: Final = "/replication.v1.PermitService/Ask"
-"""The stream of an enforcer. It carries signed bytes in both directions, and so is not among the typed `CALLS`."""
+REQUEST_PERMITS_PATH: Final = "/replication.v1.PermitService/RequestPermits"
+"""The gRPC path of the permit stream, which transports signed bytes and is therefore not one of the typed `CALLS`."""
 
 ENFORCERS: Final = frozenset({Role.ENFORCER})
-READERS: Final = frozenset(Role) - ENFORCERS  # the hosts of suspects do not read the evidence against them
+READERS: Final = frozenset(Role) - ENFORCERS  # An agent's host must not read the evidence against the agent.
 OPERATORS: Final = frozenset({Role.OPERATOR, Role.ADMIN})
-SPEAKERS: Final = OPERATORS | {Role.NODE}
-"""Roles that may propose, vote and close. A node's certificate works at that node only (`node.access.MayVote`)."""
+VOTING_ROLES: Final = OPERATORS | {Role.NODE}
+"""The roles that may propose, vote and close proposals. A node's TLS certificate is accepted only by that node."""
 
 _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
-    ProposeRequest: SPEAKERS,
-    CastVoteRequest: SPEAKERS,
-    CloseProposalRequest: SPEAKERS,
+    ProposeRequest: VOTING_ROLES,
+    CastVoteRequest: VOTING_ROLES,
+    CloseProposalRequest: VOTING_ROLES,
     RecordExecutionRequest: OPERATORS,
     ReportExecutionRequest: frozenset({Role.EXECUTOR, Role.ADMIN}),
-    SubmitStatementRequest: READERS,  # the device's signature is the authority, not the certificate
+    SubmitStatementRequest: READERS,  # The device's signature authorizes the statement.
     GetProposalRequest: READERS,
     ListProposalsRequest: READERS,
     ListHoldsRequest: READERS,
@@ -93,7 +88,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     GetStatusListFileRequest: READERS,
     VerifyChainRequest: READERS,
     ExportChainRequest: READERS,
-    ReferRequest: ENFORCERS,
+    RequestApprovalRequest: ENFORCERS,
     ListVerdictsRequest: READERS,
     GetStatusRequest: READERS,
     ListVotersRequest: READERS,
@@ -106,16 +101,16 @@ def _call(request: type[Any], roles: frozenset[Role]) -> Call:
     method = request.__name__.removesuffix("Request")
     services = api_pb2.DESCRIPTOR.services_by_name.values()
     service = next(service for service in services if method in service.methods_by_name)
-    described = service.methods_by_name[method]
+    descriptor = service.methods_by_name[method]
     return Call(
         service=service.name,
         method=method,
         path=f"/{service.full_name}/{method}",
         request=request,
-        answer=get_args(request.__orig_bases__[0])[0],
-        request_message=GetMessageClass(described.input_type),
-        answer_message=GetMessageClass(described.output_type),
-        is_stream=described.server_streaming,
+        response=get_args(request.__orig_bases__[0])[0],
+        request_message=GetMessageClass(descriptor.input_type),
+        response_message=GetMessageClass(descriptor.output_type),
+        is_stream=descriptor.server_streaming,
         roles=roles,
     )
 

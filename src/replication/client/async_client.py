@@ -1,16 +1,4 @@
-"""The asyncio client: one method per call, with typed values and exceptions.
-
-    async with AsyncClient(open_directory("cluster")) as client:
-        proposal = await client.propose("quarantine", "agent-7", {"score": 0.97}, wait_for_decision=True)
-        certificate = await client.certificate(proposal.id)
-
-Every method takes the two settings of `CallOptions`. Writes carry a request id, chosen here unless given, so that a retry, also
-one by the caller after a `DeadlineExceededError`, cannot happen twice. A vote, a close and a receipt are signed by the
-node asked, and never move on to another.
-
-What is asked is judged here by the same types as at the node (`replication.api.messages`): `UsageError` says what is wrong with
-it.
-"""
+"""The asyncio client, with one typed method for each RPC."""
 
 from __future__ import annotations
 
@@ -22,12 +10,13 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypedDict, TypeVar, Unpack
+from pathlib import Path
+from typing import Any, Final, Self, TypedDict, TypeVar, Unpack
 
 import msgspec
 
 from replication._util.codec import encode
-from replication._util.limits import DEFAULT_PAGE_SIZE, number_of
+from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication.api import convert, messages
 from replication.api.messages import (
     ClusterStatus,
@@ -39,124 +28,202 @@ from replication.api.messages import (
     VoteValue,
 )
 from replication.client.config import ClientConfig, Endpoint
-from replication.client.errors import (
+from replication.client.transport import Transport
+from replication.consensus.approval import GOVERNANCE
+from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
+from replication.consensus.families import is_family
+from replication.consensus.holds import RELEASE
+from replication.errors import (
     ConflictError,
     DeadlineExceededError,
     InvalidArgumentError,
+    InvalidRequestError,
     NotFoundError,
     RemoteError,
     ResponseError,
     UnavailableError,
     UndecidedError,
     UsageError,
+    VerificationError,
 )
-from replication.client.transport import Transport
-from replication.consensus.approval import GOVERNANCE
-from replication.consensus.canonical import canonical_json, copy_evidence, parse_canonical
-from replication.consensus.errors import InvalidRequestError
-from replication.consensus.families import is_family
-from replication.consensus.holds import RELEASE
 from replication.schema.epochs import Epoch
 from replication.schema.records import Signed
-from replication.ui.text.status import followers
-from replication.verify import CertificateReport, EpochChain, VerificationError, verify_certificate
-from replication.verify.epochs import read_links
+from replication.verify import CertificateReport, EpochChain, verify_certificate
+from replication.verify.epochs import read_epoch_proofs
 
 T = TypeVar("T")
 
 DEFAULT_TIMEOUT_SECONDS: Final = 10.0
 
 EXPORT_TIMEOUT_SECONDS: Final = 600.0
-"""An export is as long as the record; minutes, not seconds."""
+"""The default time limit for exporting or verifying the whole audit log, which can take minutes."""
 
 SURVEY_TIMEOUT_SECONDS: Final = 2.0
 
-LOOK_SECONDS: Final = 1.0
-"""Timeout of the last query for a proposal whose decision did not come in time."""
+FINAL_QUERY_SECONDS: Final = 1.0
+"""The time limit of the last query that is made after a wait has timed out."""
 
 GRACE_MS: Final = 10_000
-"""How long to wait for a tally past the deadline, to allow for clock skew and a view change."""
+"""The time to wait for a decision after a proposal's deadline, to allow for clock skew and a view change."""
 
 CONTACT_SECONDS: Final = 2.5
-"""Silence after which nodes consider each other unreachable."""
+"""The time without a message after which a node considers a peer unreachable."""
 
-ASK_AGAIN_SECONDS: Final = 0.2
+RETRY_SECONDS: Final = 0.2
 
 
 class CallOptions(TypedDict, total=False):
-    """Options of every call. `timeout_seconds` covers all retries and defaults to the client's. `node` is the id of the
-    only voter to ask; by default any voter may answer.
-    """
+    """The keyword arguments that most client methods accept."""
 
     timeout_seconds: float
+    """The time limit of the call, including all retries. Defaults to the client's time limit."""
     node: str | None
+    """The ID of the only voter to call. By default, any node may respond."""
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A decision certificate. `report` is what it proves; None if there was no genesis file to verify it with."""
+    """A decision certificate that a client has fetched, with the result of its verification."""
 
     text: str
+    """The content of the decision certificate. Save it to a file for `acp verify`."""
     report: CertificateReport | None = None
+    """The facts that the decision certificate proves, or None if the client has no genesis file to verify it."""
 
     @property
     def verified(self) -> bool:
-        """Whether this client has verified it."""
+        """Whether the client has verified the decision certificate."""
         return self.report is not None
 
 
 def new_request_id() -> str:
-    """A random request id of 128 bits."""
+    """Return a random 128-bit request ID."""
     return secrets.token_hex(16)
 
 
 class AsyncClient:
-    """A connection to one cluster for code on one event loop: a second `asyncio.run` needs another one.
+    """An asyncio client for a cluster.
 
-    `rounds` limits how often all nodes are tried when none answers; None means until the time limit of the call, which
-    is `timeout_seconds` for all that name no other.
+    A client belongs to one event loop, so each `asyncio.run` needs its own. Call `close` when you are done, or use the
+    client as an asynchronous context manager.
+
+    Most methods accept two keyword options:
+
+    * `timeout_seconds`: The time limit of the call, including all retries. Defaults to the client's time limit.
+    * `node`: The ID of the only voter to call. By default, the client fails over between nodes.
+
+    Writes have a request ID, which the client generates unless you pass one. A retry with the same ID takes effect only
+    once, even after a `DeadlineExceededError`. A vote, a close and a receipt are signed by the node that receives them,
+    so they never fail over.
+
+    A response is the report of a single node, which may be compromised. Before you act on a decision, fetch it with
+    `certificate`, which verifies it against the genesis file.
+
+    In addition to the exceptions that it lists, any call can raise:
+
+    * `UsageError` if an argument is invalid. The client validates requests with the same rules as a node.
+    * A subclass of `RemoteError` if the RPC fails.
+    * `ResponseError` if the response violates the protocol.
+
+    Example:
+        ```python
+        import asyncio
+
+        from replication import AsyncClient
+
+
+        async def main() -> None:
+            async with AsyncClient.from_directory("demo") as client:
+                proposal = await client.propose("quarantine", "agent-7", {"score": 0.97}, wait_for_decision=True)
+                certificate = await client.certificate(proposal.id)
+                print(certificate.report)
+
+
+        asyncio.run(main())
+        ```
+
+    Attributes:
+        config: The connection settings.
     """
 
     def __init__(
-        self, handle: ClientConfig, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+        self, config: ClientConfig, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
     ) -> None:
-        self.handle = handle
+        """Create a client. Connections are opened on first use.
+
+        Args:
+            config: The connection settings.
+            rounds: The maximum number of times to try all nodes when none is available. By default, the client retries
+                until the call times out.
+            timeout_seconds: The default time limit of a call, including all retries.
+        """
+        self.config = config
         self._timeout_seconds = timeout_seconds
-        self._transport = Transport(handle, rounds=rounds)
-        self._known: EpochChain | None = None
+        self._transport = Transport(config, rounds=rounds)
+        self._epochs: EpochChain | None = None
         """The epochs verified so far, against which later certificates are checked."""
+
+    @classmethod
+    def from_directory(
+        cls, directory: str | Path, role: str = "", *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+    ) -> Self:
+        """Create a client from a cluster directory.
+
+        Args:
+            directory: The cluster directory, as created by `acp init` or `acp up`.
+            role: The role whose TLS certificate to use. Defaults to the most privileged role in the directory.
+            timeout_seconds: The default time limit of a call, including all retries.
+
+        Returns:
+            The client. It connects on first use.
+
+        Raises:
+            UsageError: The role is unknown.
+            OperatorError: A file is missing, unreadable or invalid.
+        """
+        return cls(ClientConfig.from_directory(directory, role), timeout_seconds=timeout_seconds)
 
     async def __aenter__(self) -> AsyncClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.disconnect()
+        await self.close()
 
-    async def disconnect(self) -> None:
-        """Close the connections. (`close` ends the vote on a proposal.)"""
+    async def close(self) -> None:
+        """Close the connections, and cancel the calls that are in progress."""
         await self._transport.close()
 
-    async def _ask(
+    async def _call(
         self, request: messages.Request[T], timeout_seconds: float | None = None, node: str | None = None
     ) -> T:
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
-        answer: T = await self._transport.unary(_checked(request), seconds, node)
-        return answer
+        response: T = await self._transport.unary(_checked(request), seconds, node)
+        return response
 
-    async def ask(self, request: messages.Request[T], **how: Unpack[CallOptions]) -> T:
-        """One node's answer to any request of `api`. For that of several, see `agreed`."""
-        return await self._ask(request, **how)
+    async def call(self, request: messages.Request[T], **options: Unpack[CallOptions]) -> T:
+        """Send a low-level request to one node.
 
-    async def _items(self, request: Any, **how: Unpack[CallOptions]) -> AsyncIterator[Any]:
-        """The items of a page and of all that follow."""
+        The request types are internal. Prefer the method for the specific RPC.
+
+        Args:
+            request: A request from `replication.api.messages`.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The node's response.
+        """
+        return await self._call(request, **options)
+
+    async def _items(self, request: Any, **options: Unpack[CallOptions]) -> AsyncIterator[Any]:
+        """Yield the items of a paginated request, fetching one page at a time."""
         while True:
-            page = await self._ask(request, **how)
+            page = await self._call(request, **options)
             for item in page.items:
                 yield item
             if not page.next:
                 return
-            if page.next <= request.after:  # a lying node could otherwise page for ever
-                raise ResponseError(f"the node sent the page after {request.after} again")
+            if page.next <= request.after:  # A Byzantine node could otherwise paginate forever.
+                raise ResponseError(f"the node repeated the page after {request.after}")
             request = msgspec.structs.replace(request, after=page.next)
 
     # --------------------------------------------------------------------------------------------------------- voting
@@ -176,68 +243,84 @@ class AsyncClient:
         timeout_seconds: float | None = None,
         node: str | None = None,
     ) -> ProposalInfo:
-        """Propose `action` against `target`; the node asked signs as proposer.
+        """Propose an action. The node that receives the request signs it as the proposer.
 
-        `evidence` is a JSON object. `window_ms` is how long votes are collected and `expiry_ms` how long the proposal
-        lives, both from the block time of the proposal: None for the cluster's default, 0 for no end before that of all
-        proposals, a week. With `wait_for_decision` the answer comes when the proposal is decided or expired, else when
-        it is committed. `timeout_seconds` is for all of that; None is that of the client, or with `wait_for_decision`
-        as long as the vote is open. If `window_ms` is shorter than the window in the voting rules, a proposal that is
-        not settled by then expires.
+        Args:
+            action: An action that the voting rules allow, such as `quarantine`, `terminate`, `restrict` or `release`.
+            target: The agent that the action applies to, or `*` for every agent.
+            evidence: A JSON object for the voters to evaluate.
+            window_ms: The length of the voting window, measured from the proposal's block time. Defaults to the voting
+                rules, and 0 means no window. If it is shorter than the window in the voting rules, a proposal whose
+                outcome is not yet certain expires when the window ends.
+            expiry_ms: The lifetime of the proposal, measured from its block time. Defaults to the voting rules, and 0
+                means the maximum of one week.
+            request_id: The idempotency key. Defaults to a random ID.
+            salt: 32 hexadecimal digits. The audit log stores a digest of the salt and the evidence, so a retry needs
+                the same salt. By default, the salt is derived from the request ID and the client's private key, so that
+                any process with that key can retry with the ID alone. With a random salt, not even the holder of that
+                key can confirm a guess about erased evidence.
+            seen: For a release: the highest proposal number whose hold on `target` the release ends (7 for
+                `prop-0007`). The default covers every current hold on `target`. To retry a release that failed without
+                a response, pass the `request_id` and `seen` from the error's `metadata`.
+            wait_for_decision: Whether to wait until the proposal is decided or has expired. By default, the method
+                returns when the proposal is committed.
+            timeout_seconds: The time limit of the whole call. Defaults to the client's time limit or, with
+                `wait_for_decision`, to the end of voting.
+            node: The ID of the voter that should propose. By default, any node may.
 
-        `seen` applies to a release, which ends the holds on `target` that are numbered up to it (7 for prop-0007). The
-        default covers every hold that is on `target` now. To repeat a release that failed without an answer, pass the
-        `request_id` and the `seen` from the error's `metadata`.
+        Returns:
+            The proposal and its current state.
 
-        The record holds a digest of the evidence and `salt` (32 hex digits), so a repetition needs the same salt. By
-        default it is derived from the request id and this client's private key: another process with that key repeats
-        the request by its id alone. With a random one, not even that key can confirm a guess at erased evidence.
-
-        Raises `InvalidArgumentError`, `ConflictError` (the request id stands for other content),
-        `ResourceExhaustedError` (too many open proposals), or another `RemoteError`.
+        Raises:
+            InvalidArgumentError: The cluster does not allow the action or the target.
+            ConflictError: The request ID was used for different content.
+            ResourceExhaustedError: Too many proposals are open.
+            UndecidedError: The proposal was committed, but the wait for its decision timed out.
         """
         try:
-            known = None if evidence is None else copy_evidence(dict(evidence))
+            evidence_copy = None if evidence is None else copy_evidence(dict(evidence))
         except (InvalidRequestError, TypeError) as error:
             raise UsageError(f"The evidence is not a JSON object: {error}.") from error
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         default_seen = None
         if action == RELEASE and seen is None and is_family(target):
-            # Chosen once, so that every attempt at every node is the same request.
-            began = time.monotonic()
+            # Choose the value once, so that every attempt at every node sends the same request.
+            started_at = time.monotonic()
             holds = await self.holds(target, timeout_seconds=seconds, node=node)
-            seconds = max(round(seconds - (time.monotonic() - began), 1), min(seconds, 0.1))
-            newest = max((number_of(hold.proposal_id) for hold in holds if hold.target == target), default=0)
+            seconds = max(round(seconds - (time.monotonic() - started_at), 1), min(seconds, 0.1))
+            newest = max((parse_proposal_id(hold.proposal_id) for hold in holds if hold.target == target), default=0)
             # A request with the caller's own id may have been committed by an earlier call, with another value.
             seen, default_seen = (None, newest) if request_id else (newest, None)
         request_id = request_id or new_request_id()
-        salt = salt or hmac.digest(self.handle.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
+        salt = salt or hmac.digest(self.config.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
         request = messages.ProposeRequest(
-            request_id, action, target, known, window_ms, expiry_ms, wait_for_decision, salt, seen, default_seen
+            request_id, action, target, evidence_copy, window_ms, expiry_ms, wait_for_decision, salt, seen, default_seen
         )
-        look = msgspec.structs.replace(request, wait_for_decision=False)
+        no_wait_request = msgspec.structs.replace(request, wait_for_decision=False)
         if not wait_for_decision or timeout_seconds is None:
-            proposal = await self._propose(look, seconds, node)
-            return await self._decision(proposal, request, node) if wait_for_decision else proposal
+            proposal = await self._propose(no_wait_request, seconds, node)
+            return await self._wait_for_decision(proposal, request, node) if wait_for_decision else proposal
         try:
             return await self._propose(request, seconds, node)
         except DeadlineExceededError as error:
-            # Look it up once more, so that the error can name the proposal and its deadline.
+            # Query once more, so that the error can name the proposal and its deadline.
             try:
-                proposal = await self._propose(look, LOOK_SECONDS, node)
+                proposal = await self._propose(no_wait_request, FINAL_QUERY_SECONDS, node)
             except RemoteError:
                 raise error from None
             if proposal.decided:
                 return proposal
             raise UndecidedError(proposal.id, proposal.ends_ms) from error
 
-    async def _decision(
+    async def _wait_for_decision(
         self, proposal: ProposalInfo, request: messages.ProposeRequest, node: str | None
     ) -> ProposalInfo:
-        """Wait for the decision, retrying through outages. Raises `UndecidedError` after the deadline plus
-        `GRACE_MS`.
+        """Wait for a proposal's decision, retrying through outages.
+
+        Raises:
+            UndecidedError: There is no decision `GRACE_MS` after the proposal's deadline.
         """
-        if proposal.action == RELEASE:  # a node that is behind would not know the committed value
+        if proposal.action == RELEASE:  # A lagging node would not have the committed value.
             request = msgspec.structs.replace(request, seen=proposal.seen, default_seen=None)
         while not proposal.decided:
             try:
@@ -245,49 +328,49 @@ class AsyncClient:
             except (DeadlineExceededError, UnavailableError) as error:
                 if proposal.ends_ms < time.time() * 1000 - GRACE_MS:
                     raise UndecidedError(proposal.id, proposal.ends_ms) from error
-                await asyncio.sleep(ASK_AGAIN_SECONDS)
+                await asyncio.sleep(RETRY_SECONDS)
         return proposal
 
     async def _propose(self, request: messages.ProposeRequest, seconds: float, node: str | None) -> ProposalInfo:
-        """Send a proposal and check that the response matches it. A timeout's message names the id to retry with."""
+        """Send a proposal, and check that the response matches it. A timeout error explains how to retry."""
         try:
-            found = await self._ask(request, seconds, node)
+            proposal = await self._call(request, seconds, node)
         except (DeadlineExceededError, UnavailableError) as error:
-            is_late = type(error) is DeadlineExceededError
-            text = f"No answer came within {seconds:g} s" if is_late else str(error).rstrip(".")
-            repeat = f"request id {request.request_id} (--request-id)"
+            is_timeout = type(error) is DeadlineExceededError
+            text = f"The call timed out after {seconds:g} s" if is_timeout else str(error).rstrip(".")
+            retry_options = f"request ID {request.request_id} (--request-id)"
             if (seen := request.default_seen if request.seen is None else request.seen) is not None:
-                repeat += f" and seen {seen} (--seen)"
+                retry_options += f" and seen {seen} (--seen)"
                 error.metadata["seen"] = str(seen)
             error.args = (
-                f"{text}. It may have been committed anyway. Repeat it with {repeat}: that does nothing twice.",
+                (f"{text}. The proposal may still have been committed. You can safely retry with {retry_options}."),
             )
             error.metadata["request_id"] = request.request_id
             raise
-        evidence = parse_canonical(canonical_json(request.evidence or {}))  # as a record has it
-        if found.evidence is None:  # a repetition, whose evidence this node does not hold
-            found = msgspec.structs.replace(found, evidence=evidence)
-        is_same = content(found) == content(msgspec.structs.replace(request, evidence=evidence))
-        if not is_same or request.seen not in (None, found.seen):
+        evidence = parse_canonical(canonical_json(request.evidence or {}))  # Normalized as in the audit log.
+        if proposal.evidence is None:  # A retry, at a node that does not have the evidence.
+            proposal = msgspec.structs.replace(proposal, evidence=evidence)
+        is_same = content(proposal) == content(msgspec.structs.replace(request, evidence=evidence))
+        if not is_same or request.seen not in (None, proposal.seen):
             raise ResponseError(
-                f"the node answered with {found.id}, which is not what was proposed. Repeat it at another one with "
-                f"request id {request.request_id} (--request-id): that does nothing twice."
+                f"the node returned {proposal.id}, which differs from the requested proposal. You can safely "
+                f"retry at another node with request ID {request.request_id} (--request-id)."
             )
-        return found
+        return proposal
 
-    async def _ask_about(
+    async def _call_for_proposal(
         self,
         request: messages.CastVoteRequest
         | messages.CloseProposalRequest
         | messages.RecordExecutionRequest
         | messages.GetProposalRequest,
-        **how: Unpack[CallOptions],
+        **options: Unpack[CallOptions],
     ) -> ProposalInfo:
-        """Send a request about one proposal. Raises `ResponseError` if the response is about another."""
-        found = await self._ask(request, **how)
-        if found.id != request.proposal_id:
-            raise ResponseError(f"the node answered with {found.id}, not {request.proposal_id}")
-        return found
+        """Send a request about one proposal, and raise `ResponseError` if the response is about another proposal."""
+        proposal = await self._call(request, **options)
+        if proposal.id != request.proposal_id:
+            raise ResponseError(f"the node returned {proposal.id} instead of {request.proposal_id}")
+        return proposal
 
     async def vote(
         self,
@@ -296,26 +379,53 @@ class AsyncClient:
         reason: str = "",
         *,
         request_id: str | None = None,
-        **how: Unpack[CallOptions],
+        **options: Unpack[CallOptions],
     ) -> ProposalInfo:
-        """Cast the vote of the voter `node`, which may be left out if the handle has one only. No other node is ever
-        tried.
+        """Cast a voter's vote on a proposal.
 
-        Raises `NotFoundError`, `ConflictError` (voted or decided already), or another `RemoteError`.
+        The `node` option selects the voter, and is required unless the client has only one endpoint. The call never
+        fails over to another node.
+
+        Args:
+            proposal_id: The ID of the proposal.
+            value: `approve`, `reject` or `abstain`.
+            reason: The reason for the vote, in at most 1,024 characters.
+            request_id: The idempotency key. Defaults to a random ID.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The proposal after the vote was committed.
+
+        Raises:
+            NotFoundError: The proposal does not exist.
+            ConflictError: The voter has already voted, or the proposal is already decided.
         """
         request = _checked(messages.CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason))  # type: ignore[arg-type]
-        how["node"] = how.get("node") or self.handle.single().voter_id
-        return await self._ask_about(request, **how)
+        options["node"] = options.get("node") or self.config.single().voter_id
+        return await self._call_for_proposal(request, **options)
 
-    async def close(self, proposal_id: str, **how: Unpack[CallOptions]) -> ProposalInfo:
-        """End the vote early. Only its proposer can: without `node`, that voter is looked up and asked.
+    async def close_proposal(self, proposal_id: str, **options: Unpack[CallOptions]) -> ProposalInfo:
+        """End voting on a proposal early.
 
-        A voter withdraws only its own. If the vote was unsettled and the same request has reached another voter too,
-        as by a retry, that voter now proposes it under a new id, which has to be closed as well.
+        Only the proposer can close a proposal. Without the `node` option, the client looks up the proposer and calls
+        its node.
+
+        If the outcome was not yet certain and a retry had also delivered the same request to another voter, that voter
+        then proposes it under a new ID. Close that proposal too.
+
+        Args:
+            proposal_id: The ID of the proposal.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The closed proposal.
+
+        Raises:
+            NotFoundError: The proposal does not exist.
         """
-        if how.get("node") is None:
-            how["node"] = (await self.get_proposal(proposal_id, **how)).proposer_id
-        return await self._ask_about(messages.CloseProposalRequest(proposal_id), **how)
+        if options.get("node") is None:
+            options["node"] = (await self.get_proposal(proposal_id, **options)).proposer_id
+        return await self._call_for_proposal(messages.CloseProposalRequest(proposal_id), **options)
 
     async def record_execution(
         self,
@@ -324,63 +434,112 @@ class AsyncClient:
         detail: str = "",
         *,
         request_id: str | None = None,
-        **how: Unpack[CallOptions],
+        **options: Unpack[CallOptions],
     ) -> ProposalInfo:
-        """Record how an approved proposal was carried out; carries nothing out. Only where the cluster has no
-        executors. Without `node`, the first voter that answers is asked to sign it, and no other.
+        """Record the result of executing an approved proposal, in a cluster that has no executors.
 
-        Raises `ConflictError` when it is not approved, or was carried out with success already.
+        This method executes nothing. Without the `node` option, the first node that responds signs the receipt.
+
+        Args:
+            proposal_id: The ID of the approved proposal.
+            outcome: `succeeded`, `failed` or `partial`.
+            detail: A description of the result, in at most 1,024 characters.
+            request_id: The idempotency key. Defaults to a random ID.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The proposal with the new receipt.
+
+        Raises:
+            ConflictError: The proposal is not approved, or was already executed successfully.
         """
         request = _checked(
             messages.RecordExecutionRequest(request_id or new_request_id(), proposal_id, outcome, detail)  # type: ignore[arg-type]
         )
-        if how.get("node") is None:
-            how["node"] = (await self.status(**how)).node_id
-        return await self._ask_about(request, **how)
+        if options.get("node") is None:
+            options["node"] = (await self.status(**options)).node_id
+        return await self._call_for_proposal(request, **options)
 
-    async def report_execution(self, receipt: Signed, **how: Unpack[CallOptions]) -> ProposalInfo:
-        """Submit a receipt signed by an executor. It is idempotent, so any node may take it.
+    async def report_execution(self, receipt: Signed, **options: Unpack[CallOptions]) -> ProposalInfo:
+        """Submit a receipt that an executor has signed. The call is idempotent, so any node can accept it.
 
-        Raises `ConflictError` when the epoch is over (sign again), the proposal is not approved, or it was carried out
-        already.
+        Args:
+            receipt: The signed receipt.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The proposal with the new receipt.
+
+        Raises:
+            ConflictError: The receipt's epoch has ended (sign it again), the proposal is not approved, or the proposal
+                was already executed.
         """
-        return await self._ask(messages.ReportExecutionRequest(encode(receipt)), **how)
+        return await self._call(messages.ReportExecutionRequest(encode(receipt)), **options)
 
-    async def submit_statement(self, statement: bytes, **how: Unpack[CallOptions]) -> messages.StatementInfo:
-        """Submit what an approver's device has signed (`records.Statement` as canonical JSON). It is idempotent, so any
-        node may take it, and a viewer's certificate is enough.
+    async def submit_statement(self, statement: bytes, **options: Unpack[CallOptions]) -> messages.StatementInfo:
+        """Submit an approval or a device change that an approver's device has signed.
 
-        Raises `NotFoundError` for an unknown device or proposal, `ConflictError` when the rules refuse it.
+        The call is idempotent, so any node can accept it. The `viewer` role is sufficient.
+
+        Args:
+            statement: The signed statement, in canonical JSON.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The location of the statement in the audit log.
+
+        Raises:
+            NotFoundError: The device or the proposal is unknown.
+            ConflictError: The voting rules do not allow the statement.
         """
-        return await self._ask(messages.SubmitStatementRequest(statement), **how)
+        return await self._call(messages.SubmitStatementRequest(statement), **options)
 
-    async def get_proposal(self, proposal_id: str, **how: Unpack[CallOptions]) -> ProposalInfo:
-        """One proposal with votes, tally and receipts. Raises `NotFoundError`."""
-        return await self._ask_about(messages.GetProposalRequest(proposal_id), **how)
+    async def get_proposal(self, proposal_id: str, **options: Unpack[CallOptions]) -> ProposalInfo:
+        """Return a proposal with its votes, tally and receipts.
+
+        Args:
+            proposal_id: The ID of the proposal, such as `prop-0001`.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The proposal and its current state.
+
+        Raises:
+            NotFoundError: The proposal does not exist.
+        """
+        return await self._call_for_proposal(messages.GetProposalRequest(proposal_id), **options)
 
     def list_proposals(
         self,
-        status: ProposalStatus | str = "",
+        status: ProposalStatus | str | None = None,
         *,
         unconfirmed: bool = False,
         page_size: int = DEFAULT_PAGE_SIZE,
-        **how: Unpack[CallOptions],
+        **options: Unpack[CallOptions],
     ) -> AsyncIterator[ProposalInfo]:
-        """All proposals, oldest first, fetched page by page; `timeout_seconds` is for each page.
+        """Iterate over proposals, oldest first.
 
-        `unconfirmed`: only what is to be carried out now: approved, not executed with success, and not overtaken by a
-        later decision about the target.
+        Args:
+            status: The status to filter by: `open`, `decided`, `executed` or `expired`. Defaults to all proposals.
+            unconfirmed: Whether to list only proposals that await execution: approved, not yet executed successfully,
+                and not superseded by a later decision about the same target.
+            page_size: The number of proposals to fetch per call, up to 500.
+            **options: The call options `timeout_seconds` (per page) and `node`.
+
+        Returns:
+            An iterator that fetches pages on demand. The proposals omit some details; see `ProposalInfo`.
         """
-        first = messages.ListProposalsRequest(status, page_size, unconfirmed=unconfirmed)
-        return self._items(first, **how)
+        request = messages.ListProposalsRequest(status or None, page_size, unconfirmed=unconfirmed)  # type: ignore[arg-type]
+        return self._items(request, **options)
 
-    async def holds(self, target: str, **how: Unpack[CallOptions]) -> tuple[messages.HoldInfo, ...]:
+    async def holds(self, target: str, **options: Unpack[CallOptions]) -> tuple[messages.HoldInfo, ...]:
         """List the holds on an agent and on its parents, including those that are still being voted on.
 
         This is one node's report. To enforce an agent's status, use a gate, which verifies the signed status list.
 
         Args:
             target: An agent's name, or `*`.
+            **options: The call options `timeout_seconds` and `node`.
 
         Returns:
             The holds, the nearest name first, and for each name the oldest proposal first.
@@ -388,118 +547,209 @@ class AsyncClient:
         Raises:
             InvalidArgumentError: `target` is not a valid name.
         """
-        return (await self._ask(messages.ListHoldsRequest(target), **how)).items
+        return (await self._call(messages.ListHoldsRequest(target), **options)).items
 
     async def watch(
         self, from_sequence: int = 0, *, timeout_seconds: float | None = None, node: str | None = None
     ) -> AsyncGenerator[EntryInfo, None]:
-        """Audit entries as they are committed, from a sequence number on, without end.
+        """Stream audit entries as they are committed.
 
-        When a node goes away the stream goes on at the next one where it stopped; entries come once and in order.
+        If a node becomes unavailable, the stream resumes at another node. Each entry arrives once and in order.
+
+        Args:
+            from_sequence: The sequence number of the first entry.
+            timeout_seconds: The time limit of each connection. By default, the stream never ends.
+            node: The ID of the only voter to call.
+
+        Yields:
+            The audit entries.
         """
-        upcoming = from_sequence
+        next_sequence = from_sequence
         while True:
-            progress = False
+            has_progressed = False
             try:
                 async for entry in self._transport.stream(
-                    _checked(messages.WatchRequest(upcoming)), timeout_seconds, node
+                    _checked(messages.WatchRequest(next_sequence)), timeout_seconds, node
                 ):
-                    if entry.sequence != upcoming:
-                        raise ResponseError(f"the node sent entry {entry.sequence} where {upcoming} comes next")
-                    upcoming = upcoming + 1
-                    progress = True
+                    if entry.sequence != next_sequence:
+                        raise ResponseError(f"the node sent audit entry {entry.sequence} instead of {next_sequence}")
+                    next_sequence = next_sequence + 1
+                    has_progressed = True
                     yield entry
                 return
             except UnavailableError:
-                if not progress:
+                if not has_progressed:
                     raise
 
     def history(
-        self, voter_id: str, *, page_size: int = DEFAULT_PAGE_SIZE, **how: Unpack[CallOptions]
+        self, voter_id: str, *, page_size: int = DEFAULT_PAGE_SIZE, **options: Unpack[CallOptions]
     ) -> AsyncIterator[PastVote]:
-        """The votes of one voter, oldest first, fetched page by page. Raises `NotFoundError` for an unknown voter."""
-        return self._items(messages.GetHistoryRequest(voter_id, page_size), **how)
+        """Iterate over a voter's votes, oldest first.
 
-    async def agreement(self, **how: Unpack[CallOptions]) -> messages.Agreement:
-        """How often each pair of voters agreed."""
-        return await self._ask(messages.GetAgreementRequest(), **how)
+        Args:
+            voter_id: The ID of the voter.
+            page_size: The number of votes to fetch per call, up to 500.
+            **options: The call options `timeout_seconds` and `node`.
 
-    async def blocs(self, threshold: float = 0.9, **how: Unpack[CallOptions]) -> messages.Blocs:
-        """Groups of voters that agree pairwise at least as often as `threshold`, above 0 and at most 1."""
+        Returns:
+            An iterator that fetches pages on demand. Each item has a `proposal_id` and a `vote`.
+
+        Raises:
+            NotFoundError: The voter is unknown.
+        """
+        return self._items(messages.GetHistoryRequest(voter_id, page_size), **options)
+
+    async def agreement(self, **options: Unpack[CallOptions]) -> messages.Agreement:
+        """Return how often each pair of voters voted the same way.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The matrix of agreement rates, as `voter_ids` and one of `rows` for each voter.
+        """
+        return await self._call(messages.GetAgreementRequest(), **options)
+
+    async def blocs(self, threshold: float = 0.9, **options: Unpack[CallOptions]) -> messages.Blocs:
+        """Return the groups of voters that usually vote the same way.
+
+        Args:
+            threshold: The minimum agreement rate of every pair in a group, above 0 and at most 1.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The groups, largest first, and whether the search was complete.
+        """
         if not 0 < threshold <= 1:
-            raise UsageError(f"A threshold of {threshold} is not possible. Give more than 0 and at most 1.")
-        return await self._ask(messages.GetBlocsRequest(threshold), **how)
+            raise UsageError(f"Invalid threshold {threshold}. Use a value above 0 and at most 1.")
+        return await self._call(messages.GetBlocsRequest(threshold), **options)
 
-    async def summary(self, **how: Unpack[CallOptions]) -> messages.Summary:
-        """Counts of voters, proposals and entries."""
-        return await self._ask(messages.GetSummaryRequest(), **how)
+    async def summary(self, **options: Unpack[CallOptions]) -> messages.Summary:
+        """Return the number of voters, proposals and audit entries.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The counts, with proposals broken down by status and decision.
+        """
+        return await self._call(messages.GetSummaryRequest(), **options)
 
     # --------------------------------------------------------------------------------------------------------- proofs
 
     async def certificate(
-        self, proposal_id: str, *, known: EpochChain | None = None, **how: Unpack[CallOptions]
+        self, proposal_id: str, *, known: EpochChain | None = None, **options: Unpack[CallOptions]
     ) -> Certificate:
-        """Fetch a decision's certificate, and verify it if the handle has a genesis file. It is checked against the
-        epochs in `known` (default: all that this client has verified), and extends them.
+        """Fetch the decision certificate of a proposal, and verify it if the client has a genesis file.
 
-        Raises `NotFoundError`, `ConflictError` (not decided yet), or, if the node lied, the verifier's error or
-        `ResponseError` (a proof of something else).
+        Args:
+            proposal_id: The ID of the decided proposal.
+            known: The verified epochs to check against, which the call extends. Defaults to all epochs that this client
+                has verified.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The decision certificate, with the facts that it proves.
+
+        Raises:
+            NotFoundError: The proposal does not exist.
+            ConflictError: The proposal is not decided yet.
+            VerificationError: The decision certificate is invalid.
+            ResponseError: The decision certificate is for a different proposal.
         """
-        text = (await self._ask(messages.GetCertificateRequest(proposal_id), **how)).text
-        if self.handle.genesis is None:
+        text = (await self._call(messages.GetCertificateRequest(proposal_id), **options)).text
+        if self.config.genesis is None:
             return Certificate(text)
-        report = verify_certificate(text, self.handle.genesis, known or self.succession())
+        report = verify_certificate(text, self.config.genesis, known or self.epoch_chain())
         if report.proposal_id != proposal_id:
-            raise ResponseError(f"the node answered with the certificate of {report.proposal_id}, not {proposal_id}")
+            raise ResponseError(
+                f"the node returned the decision certificate of {report.proposal_id} instead of {proposal_id}"
+            )
         return Certificate(text, report)
 
-    async def epoch(self, **how: Unpack[CallOptions]) -> Epoch:
-        """The current voters, executors and rules, verified from the genesis file. Raises `UsageError` without that
-        file, and `VerificationError` if the node lied.
-        """
-        known = self.succession()
-        await self.follow_epochs(known, **how)
-        return known.latest
+    async def epoch(self, **options: Unpack[CallOptions]) -> Epoch:
+        """Return the current epoch, verified against the genesis file.
 
-    async def epochs_for(self, *proposals: ProposalInfo, **how: Unpack[CallOptions]) -> EpochChain | None:
-        """The verified epochs to compare changes with (`matter.matter_of`); None if no proposal is a change, or there
-        is no genesis file.
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The epoch, with its voters, executors and voting rules.
+
+        Raises:
+            UsageError: The client has no genesis file.
+            VerificationError: The node sent an invalid epoch proof.
         """
-        if self.handle.genesis is None or all(one.action != GOVERNANCE for one in proposals):
+        epochs = self.epoch_chain()
+        await self.follow_epochs(epochs, **options)
+        return epochs.latest
+
+    async def epochs_for(self, *proposals: ProposalInfo, **options: Unpack[CallOptions]) -> EpochChain | None:
+        """Return the verified epochs that are needed to describe governance proposals.
+
+        Args:
+            *proposals: The proposals to describe.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The up-to-date epochs, or None if there is no governance proposal or the client has no genesis file.
+        """
+        if self.config.genesis is None or all(proposal.action != GOVERNANCE for proposal in proposals):
             return None
-        await self.epoch(**how)
-        return self._known
+        await self.epoch(**options)
+        return self._epochs
 
-    async def followers(self, proposal: ProposalInfo, **how: Unpack[CallOptions]) -> str:
-        """Whose approvals the node that answers waits for, if it follows approvers; in words, and by its word alone."""
-        if proposal.decided or (status := await self.status(**how)).follows is None:
-            return ""
-        return followers(proposal, {status.node_id: status.follows}, await self.approvers(**how), status.f)
+    def epoch_chain(self) -> EpochChain:
+        """Return the epochs that this client has verified so far. Later calls extend the same object.
 
-    def succession(self) -> EpochChain:
-        """The epochs verified so far; later calls extend them. Raises `UsageError` without a genesis file."""
-        if self.handle.genesis is None:
-            raise UsageError(
-                "Only with the genesis file can this be proven. Give the cluster's directory with --dir DIR."
-            )
-        self._known = self._known or EpochChain(self.handle.genesis)
-        return self._known
+        Returns:
+            The chain of verified epochs.
 
-    async def follow_epochs(self, known: EpochChain, **how: Unpack[CallOptions]) -> None:
-        """Fetch and verify the epoch changes that `known` lacks, and add them to it. Raises `VerificationError`."""
-        while True:
-            first = known.latest.number
-            answer = await self._ask(messages.ListEpochsRequest(first), **how)
-            if not answer.links:
-                return self._transport.roster.know(known.latest)
-            if known.latest.number == first:  # no concurrent call has extended it meanwhile
-                known.follow(read_links(answer.links))
-
-    async def list_file(self, name: str, unless: str = "", wait_ms: int = 0, **how: Unpack[CallOptions]) -> bytes:
-        """A file of the signed list (`verify.listing`), unverified. A head whose SHA-256 is `unless` is held back until
-        it changes, for `wait_ms` at most. Raises `NotFoundError`.
+        Raises:
+            UsageError: The client has no genesis file.
         """
-        return (await self._ask(messages.GetStatusListFileRequest(name, unless, wait_ms), **how)).content
+        if self.config.genesis is None:
+            raise UsageError("Verification requires the genesis file. Specify the cluster directory with --dir DIR.")
+        self._epochs = self._epochs or EpochChain(self.config.genesis)
+        return self._epochs
+
+    async def follow_epochs(self, known: EpochChain, **options: Unpack[CallOptions]) -> None:
+        """Bring a chain of verified epochs up to date.
+
+        Args:
+            known: The chain to extend with the epoch changes that it lacks.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Raises:
+            VerificationError: The node sent an invalid epoch proof.
+        """
+        while True:
+            from_epoch = known.latest.number
+            page = await self._call(messages.ListEpochsRequest(from_epoch), **options)
+            if not page.proofs:
+                return self._transport.endpoint_list.know(known.latest)
+            if known.latest.number == from_epoch:  # No concurrent call has extended the chain.
+                known.follow(read_epoch_proofs(page.proofs))
+
+    async def get_status_list_file(
+        self, name: str, if_none_match: str = "", wait_ms: int = 0, **options: Unpack[CallOptions]
+    ) -> bytes:
+        """Fetch a file of the status list, without verifying it.
+
+        Args:
+            name: The name of the file, such as `head.json`.
+            if_none_match: The SHA-256 digest of the head file that the caller already has. The node delays its response
+                until the head file changes.
+            wait_ms: The maximum delay of the response.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The content of the file.
+
+        Raises:
+            NotFoundError: No recent head file refers to the file.
+        """
+        return (await self._call(messages.GetStatusListFileRequest(name, if_none_match, wait_ms), **options)).content
 
     async def audit_entries(
         self,
@@ -507,185 +757,303 @@ class AsyncClient:
         page_size: int = DEFAULT_PAGE_SIZE,
         *,
         event_type: str = "",
-        **how: Unpack[CallOptions],
+        **options: Unpack[CallOptions],
     ) -> messages.EntryPage:
-        """One page of audit entries in order, from a sequence number on; with `event_type`, only such. The page after
-        the last one is empty.
+        """Return one page of audit entries, in order.
+
+        Args:
+            from_sequence: The sequence number at which the page starts.
+            page_size: The maximum number of entries, up to 500.
+            event_type: The event type to filter by, such as `vote`. Defaults to all types.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The page. Its `items` are empty after the last entry.
         """
-        page = await self._ask(messages.ListEntriesRequest(from_sequence, page_size, event_type), **how)
-        places = [entry.sequence for entry in page.items]
-        if places != sorted(set(places)) or (places and places[0] < from_sequence):
-            raise ResponseError("the node sent entries that were not asked for, or not in order")
+        page = await self._call(messages.ListEntriesRequest(from_sequence, page_size, event_type), **options)
+        sequences = [entry.sequence for entry in page.items]
+        if sequences != sorted(set(sequences)) or (sequences and sequences[0] < from_sequence):
+            raise ResponseError("the node sent audit entries that were not requested or are out of order")
         return page
 
     async def list_verdicts(
-        self, query: messages.ListVerdictsRequest, **how: Unpack[CallOptions]
+        self, query: messages.ListVerdictsRequest, **options: Unpack[CallOptions]
     ) -> messages.VerdictPage:
-        """One page of one voter's answers to requests for permits. `client.permits.audit_permits` verifies them."""
-        return await self._ask(query, **how)
+        """Return one page of a voter's verdicts on permit requests, without verifying them.
 
-    async def audit_head(self, **how: Unpack[CallOptions]) -> messages.AuditHead:
-        """Length and last hash of one node's chain."""
-        return await self._ask(messages.GetHeadRequest(), **how)
+        To search and verify the verdicts of all voters, use `acp permits`.
 
-    async def verify_chain(self, **how: Unpack[CallOptions]) -> messages.ChainCheck:
-        """Have a node check its own record, within 600 s: that of `node`, or else of the first that answers. To trust
-        nobody, export the chain and verify that.
+        Args:
+            query: The filters and the position of the page.
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            Signed excerpts of the voter's verdict log, newest first.
         """
-        if how.get("node") is None:  # hedging would start this long check on every node
-            how["node"] = (await self.status()).node_id
-        how.setdefault("timeout_seconds", EXPORT_TIMEOUT_SECONDS)
-        return await self._ask(messages.VerifyChainRequest(), **how)
+        return await self._call(query, **options)
 
-    async def export_chain(self, **how: Unpack[CallOptions]) -> AsyncIterator[str]:
-        """The lines of the export file, each without its line feed, within 600 s, or more if the client has as much.
-        Nothing is verified here.
+    async def audit_head(self, **options: Unpack[CallOptions]) -> messages.AuditHead:
+        """Return the length and the latest hash of one node's audit log.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The number of entries and the latest hash, with the height and hash of the latest block.
         """
-        seconds = how.get("timeout_seconds") or max(self._timeout_seconds, EXPORT_TIMEOUT_SECONDS)
-        async for part in self._transport.stream(messages.ExportChainRequest(), seconds, how.get("node")):
-            for line in part.lines:
+        return await self._call(messages.GetHeadRequest(), **options)
+
+    async def verify_chain(self, **options: Unpack[CallOptions]) -> messages.ChainVerification:
+        """Make one node check its own audit log for corruption.
+
+        This does not detect a compromised node. For that, pass the output of `export_chain` to
+        `replication.verify.verify_export`.
+
+        Args:
+            **options: The call options `timeout_seconds` (default: 600) and `node` (default: the first node that
+                responds).
+
+        Returns:
+            Whether the audit log is `valid`, and otherwise the `problem`.
+        """
+        if options.get("node") is None:  # A hedged read would start this long check on every node.
+            options["node"] = (await self.status()).node_id
+        options.setdefault("timeout_seconds", EXPORT_TIMEOUT_SECONDS)
+        return await self._call(messages.VerifyChainRequest(), **options)
+
+    async def export_chain(self, **options: Unpack[CallOptions]) -> AsyncIterator[str]:
+        """Stream the whole audit log with its signatures, without verifying it.
+
+        Args:
+            **options: The call options `timeout_seconds` (default: 600, or the client's time limit if that is longer)
+                and `node`.
+
+        Yields:
+            The lines of the export file, without line feeds.
+        """
+        seconds = options.get("timeout_seconds") or max(self._timeout_seconds, EXPORT_TIMEOUT_SECONDS)
+        async for chunk in self._transport.stream(messages.ExportChainRequest(), seconds, options.get("node")):
+            for line in chunk.lines:
                 yield line
 
     # ---------------------------------------------------------------------------------------------------------- nodes
 
-    async def voters(self, **how: Unpack[CallOptions]) -> messages.Membership:
-        """The voters of the current epoch, with their keys, and who is proven faulty."""
-        return await self._ask(messages.ListVotersRequest(), **how)
+    async def voters(self, **options: Unpack[CallOptions]) -> messages.Membership:
+        """Return the voters and executors of the current epoch, as one node reports them.
 
-    async def approvers(self, **how: Unpack[CallOptions]) -> tuple[messages.ApproverInfo, ...]:
-        """The enrolled approvers with their devices, by name, as one node tells them."""
-        return (await self._ask(messages.ListApproversRequest(), **how)).items
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
 
-    async def agreed(
+        Returns:
+            The membership, with each voter's key and whether an equivocation proof marks the voter as faulty.
+        """
+        return await self._call(messages.ListVotersRequest(), **options)
+
+    async def approvers(self, **options: Unpack[CallOptions]) -> tuple[messages.ApproverInfo, ...]:
+        """Return the enrolled approvers, as one node reports them.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The approvers with their devices, sorted by name.
+        """
+        return (await self._call(messages.ListApproversRequest(), **options)).items
+
+    async def call_confirmed(
         self, request: messages.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
     ) -> Any:
-        """The answer to an idempotent request that f + 1 voters give alike: one is correct, though perhaps behind.
+        """Send an idempotent low-level request to all voters, and return a response on which f + 1 of them agree.
 
-        Asks all voters again and again until such an answer `is_wanted`. Raises `UnavailableError` after `seconds`,
-        and a refusal as soon as a commit quorum refuses, f + 1 of them for that reason.
+        At least one of those voters is honest, although it may lag behind. The voters are polled until such a response
+        is acceptable.
+
+        Args:
+            request: A request from `replication.api.messages`, which is internal.
+            is_wanted: A predicate that the response must satisfy.
+            seconds: The time limit.
+
+        Returns:
+            The confirmed response.
+
+        Raises:
+            UnavailableError: No acceptable response was confirmed in time.
+            CallerError: A commit quorum rejected the request, f + 1 of them with this error. Also raised if the client
+                has no genesis file or can call only one node.
         """
-        known = self.succession()
+        epochs = self.epoch_chain()
         request = _checked(request)
-        epoch = known.latest
-        if epoch.max_faulty and not self.handle.may_learn:
-            raise UsageError("Several voters have to confirm this. Use a client's certificate, and leave out --node.")
-        answers: dict[str, bytes] = {}  # encoded, since in Python 1 == True
-        refusals: dict[str, str] = {}
+        epoch = epochs.latest
+        if epoch.max_faulty and not self.config.discover_voters:
+            raise UsageError(
+                "This request must be confirmed by several voters. Use a client TLS certificate, and omit --node."
+            )
+        responses: dict[str, bytes] = {}  # Compared in encoded form, because 1 == True in Python.
+        rejections: dict[str, str] = {}
         problems: dict[str, str] = {}
 
-        async def keep_asking(node: str) -> Any:
+        async def poll_node(node: str) -> Any:
             while True:
                 try:
-                    # Each witness tells its epochs first, so that no single one decides who the witnesses are.
-                    await self.follow_epochs(known, node=node)
-                    if known.latest is not epoch:
+                    # Fetch each voter's epochs first, so that no single voter decides who the current voters are.
+                    await self.follow_epochs(epochs, node=node)
+                    if epochs.latest is not epoch:
                         return None
-                    found = await self._ask(request, seconds, node)
-                    answers[node] = encode(found)
-                    if list(answers.values()).count(answers[node]) > epoch.max_faulty and is_wanted(found):
-                        return found
+                    response = await self._call(request, seconds, node)
+                    responses[node] = encode(response)
+                    if list(responses.values()).count(responses[node]) > epoch.max_faulty and is_wanted(response):
+                        return response
                 except (ConflictError, InvalidArgumentError, NotFoundError) as error:
-                    refusals[node] = error.reason
-                    if len(refusals) >= epoch.quorum and list(refusals.values()).count(error.reason) > epoch.max_faulty:
+                    rejections[node] = error.reason
+                    if (
+                        len(rejections) >= epoch.quorum
+                        and list(rejections.values()).count(error.reason) > epoch.max_faulty
+                    ):
                         raise
                 except (RemoteError, ResponseError, UsageError, VerificationError) as error:
                     problems[node] = f" {node}: {error}"
                 await asyncio.sleep(0.1)
 
-        tasks = [asyncio.create_task(keep_asking(node)) for node in epoch.ids]
+        tasks = [asyncio.create_task(poll_node(node)) for node in epoch.ids]
         try:
             done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        if not done:  # all voters that are known may have left; the handle can name others
+        if not done:  # All known voters may have left, but a configured endpoint may report newer ones.
             with suppress(RemoteError, ResponseError, VerificationError):
-                await self.follow_epochs(known, timeout_seconds=LOOK_SECONDS)
-        if known.latest is not epoch:
-            return await self.agreed(request, is_wanted, seconds)
+                await self.follow_epochs(epochs, timeout_seconds=FINAL_QUERY_SECONDS)
+        if epochs.latest is not epoch:
+            return await self.call_confirmed(request, is_wanted, seconds)
         if not done:
             raise UnavailableError(
-                f"Fewer than {epoch.max_faulty + 1} voters confirm this. See acp status, and try again."
+                (f"Fewer than {epoch.max_faulty + 1} voters confirmed the response. Check acp status, and try again.")
                 + min(problems.values(), default="")
             )
         return done.pop().result()
 
-    async def status(self, **how: Unpack[CallOptions]) -> ClusterStatus:
-        """The cluster as one node sees it."""
-        return await self._ask(messages.GetStatusRequest(), **how)
+    async def status(self, **options: Unpack[CallOptions]) -> ClusterStatus:
+        """Return the status of the cluster from one node's point of view.
+
+        Args:
+            **options: The call options `timeout_seconds` and `node`.
+
+        Returns:
+            The status, including the coordinator, the quorums and the reachability of each voter.
+        """
+        return await self._call(messages.GetStatusRequest(), **options)
 
     async def set_log_level(self, level: str, *, node: str, timeout_seconds: float | None = None) -> str:
-        """Have `node` log at `level` (debug, info, warning or error) until it restarts; returns the level before. Asks
-        for the role admin.
+        """Set a node's log level until the node restarts. This requires the `admin` role.
+
+        Args:
+            level: `debug`, `info`, `warning` or `error`.
+            node: The voter ID of the node.
+            timeout_seconds: The time limit of the call. Defaults to the client's time limit.
+
+        Returns:
+            The previous log level.
         """
-        request = messages.SetLogLevelRequest(level)  # type: ignore[arg-type]  # checked before it is sent
-        return (await self._ask(request, timeout_seconds, node)).previous
+        request = messages.SetLogLevelRequest(level)  # type: ignore[arg-type]  # Validated before it is sent.
+        return (await self._call(request, timeout_seconds, node)).previous
 
     async def endpoint_of(self, voter_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
-        """A voter's endpoint, looked up in the cluster if unknown. Raises `UnknownNodeError`."""
+        """Return a voter's endpoint, and look it up in the cluster if it is not configured.
+
+        Args:
+            voter_id: The ID of the voter.
+            timeout_seconds: The time limit of each lookup.
+
+        Returns:
+            The endpoint.
+
+        Raises:
+            UnknownNodeError: Neither the client nor the cluster has that voter.
+        """
         return (await self._transport.endpoints_of(voter_id, timeout_seconds))[0]
 
     async def survey(
         self, *, timeout_seconds: float = SURVEY_TIMEOUT_SECONDS, up_to_date: bool = False
     ) -> dict[str, ClusterStatus]:
-        """The status of every reachable node, by id: the known endpoints, then further voters that they name.
+        """Return the status that each reachable node reports.
 
-        Nodes that do not answer in time are omitted; `survey.merge` combines the rest. With `up_to_date`, nodes are
-        asked again, for up to `CONTACT_SECONDS` more, while they call a silent voter reachable on stale information.
-        Raises only `CertificateError`, for invalid local credentials.
+        The client calls its known endpoints, and then any other voters that those nodes report. Nodes that do not
+        respond in time are omitted.
+
+        Args:
+            timeout_seconds: The time limit for each node.
+            up_to_date: Whether to keep polling, for up to 2.5 more seconds, while nodes report an unresponsive voter as
+                reachable on the basis of stale information.
+
+        Returns:
+            The statuses, by voter ID.
+
+        Raises:
+            OperatorError: The client's own TLS credentials are invalid.
         """
-        began = time.monotonic()
-        self.handle.check()
-        known = self._transport.roster.endpoints
-        answers = await self._statuses(known, timeout_seconds)
-        since = 0.0  # how long after the first question those who answered were asked
-        while up_to_date and since < timeout_seconds + CONTACT_SECONDS and rests_on_old_news(answers, 1000 * since):
-            await asyncio.sleep(ASK_AGAIN_SECONDS)
-            since = time.monotonic() - began
-            answers |= await self._statuses((each for each in known if each.voter_id in answers), timeout_seconds)
-        named = {Endpoint(voter.address, voter.id) for answer in answers.values() for voter in answer.voters}
-        asked = {endpoint.address for endpoint in known}
-        later = (each for each in named if each.voter_id not in answers and each.address not in asked)
-        return {**answers, **await self._statuses(later, timeout_seconds)}
+        started_at = time.monotonic()
+        self.config.check()
+        known = self._transport.endpoint_list.endpoints
+        statuses = await self._statuses(known, timeout_seconds)
+        elapsed = 0.0  # The time from the first round of calls to the latest round.
+        while (
+            up_to_date
+            and elapsed < timeout_seconds + CONTACT_SECONDS
+            and has_stale_reachability(statuses, 1000 * elapsed)
+        ):
+            await asyncio.sleep(RETRY_SECONDS)
+            elapsed = time.monotonic() - started_at
+            statuses |= await self._statuses(
+                (candidate for candidate in known if candidate.voter_id in statuses), timeout_seconds
+            )
+        reported = {Endpoint(voter.address, voter.id) for status in statuses.values() for voter in status.voters}
+        called = {endpoint.address for endpoint in known}
+        discovered = (
+            candidate
+            for candidate in reported
+            if candidate.voter_id not in statuses and candidate.address not in called
+        )
+        return {**statuses, **await self._statuses(discovered, timeout_seconds)}
 
     async def _statuses(self, endpoints: Iterable[Endpoint], timeout_seconds: float) -> dict[str, ClusterStatus]:
-        found = await asyncio.gather(*(self._status_at(endpoint, timeout_seconds) for endpoint in endpoints))
-        return {status.node_id: status for status in found if status is not None}
+        statuses = await asyncio.gather(*(self._status_at(endpoint, timeout_seconds) for endpoint in endpoints))
+        return {status.node_id: status for status in statuses if status is not None}
 
     async def _status_at(self, endpoint: Endpoint, timeout_seconds: float) -> ClusterStatus | None:
-        began_ms = time.time_ns() // 1_000_000
+        started_ms = time.time_ns() // 1_000_000
         try:
-            status: ClusterStatus = await self._transport.ask_once(
+            status: ClusterStatus = await self._transport.call_once(
                 endpoint, messages.GetStatusRequest(), timeout_seconds
             )
         except (RemoteError, ResponseError):
             return None
         # Any time between request and response is consistent with zero skew.
-        nearest_ms = min(max(status.clock_ms, began_ms), time.time_ns() // 1_000_000)
+        nearest_ms = min(max(status.clock_ms, started_ms), time.time_ns() // 1_000_000)
         return msgspec.structs.replace(status, clock_skew_ms=status.clock_ms - nearest_ms)
 
 
-def content(about: messages.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
-    """A proposal's request id and content, comparable across requests, responses and certificates."""
-    return about.request_id, about.action, about.target, json.dumps(about.evidence, sort_keys=True)
+def content(proposal: messages.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
+    """Return a proposal's request ID and content, in a form that is equal for its request, response and certificate."""
+    return proposal.request_id, proposal.action, proposal.target, json.dumps(proposal.evidence, sort_keys=True)
 
 
 def _checked(request: T) -> T:
-    """Validate a request as the node will. Raises UsageError."""
+    """Validate a request with the same rules as a node, and raise `UsageError` if it is invalid."""
     try:
         return convert.checked(request)
     except convert.FieldError as error:
         raise UsageError(f"{error}, not {getattr(request, error.field, None)!r:.80}.") from error
 
 
-def rests_on_old_news(answers: Mapping[str, ClusterStatus], since_ms: float) -> bool:
-    """Whether a voter that did not answer is called reachable only by those who have not heard from it for
-    `since_ms`.
+def has_stale_reachability(statuses: Mapping[str, ClusterStatus], since_ms: float) -> bool:
+    """Return whether an unresponsive voter is reported as reachable only on the basis of stale information.
+
+    A report is stale if the reporting node has had no message from the voter for more than `since_ms`.
     """
     newest: dict[str, int] = {}
-    for answer in answers.values():
-        for state in answer.voters:
-            if state.reachable and state.id not in answers:
+    for status in statuses.values():
+        for state in status.voters:
+            if state.reachable and state.id not in statuses:
                 newest[state.id] = min(state.silent_ms, newest.get(state.id, state.silent_ms))
     return any(silent_ms > since_ms for silent_ms in newest.values())

@@ -1,14 +1,15 @@
-"""How to reach one cluster: endpoints, credentials, and the genesis file that says what to trust.
+"""The settings for connecting to a cluster: endpoints, TLS credentials and the genesis file.
 
-Two ways in, which may be mixed (what is given explicitly wins):
+The settings come from a cluster directory, from explicit arguments, or from both. Explicit arguments take precedence. A
+cluster directory, as created by `acp init`, provides:
 
-* a cluster directory as `acp init` makes it: addresses and voter ids from ``genesis.json``, the certificate of a role
-  from ``clients/<role>.crt`` and ``.key``, the authority from ``ca/ca.crt``;
-* explicit endpoints, certificate, key and authority.
+* the voter IDs and addresses, in `genesis.json`;
+* the TLS certificate and key of each role, in `clients/<role>.crt` and `clients/<role>.key`;
+* the certificate of the certificate authority (CA), in `ca/ca.crt`.
 
-Everything that can be wrong locally is found here, before a connection is opened, because gRPC reports a refused
-certificate only as a closed socket: files that are missing, a key that is readable by others or belongs to another
-certificate, a certificate that expired or was issued by another cluster's authority.
+gRPC reports a rejected TLS certificate only as a closed socket. This module therefore detects local problems before a
+connection is opened: a missing file, a key that other users can read or that does not match the certificate, and a
+certificate that has expired or belongs to another cluster.
 """
 
 from __future__ import annotations
@@ -20,24 +21,27 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import is_address
-from replication._util.escape import quoted
+from replication._util.escape import shell_quote
 from replication._util.files import MAX_PEM_BYTES, read_file, read_private
 from replication._util.names import is_voter_id
-from replication.client.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.crypto.pki import check_certificate, require_key_pair
 from replication.crypto.roles import CertificateError, CertificateExpiredError, Role
-from replication.schema.genesis import Genesis, load_genesis
+from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
+from replication.schema.genesis import Genesis
+from replication.verify.genesis_file import load_genesis
 
 ROLES: Final = (Role.ADMIN, Role.OPERATOR, Role.VIEWER, Role.EXECUTOR, Role.ENFORCER)
-"""Client roles, in the order in which a directory's certificates are chosen when no role is named."""
+"""The client roles, in the order of preference when the caller does not name one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One node's address, ``host:port``, and the voter that the node there has to prove to be."""
+    """The address of a node, with the voter identity that the node must prove."""
 
     address: str
+    """The node's address, as `HOST:PORT`."""
     voter_id: str
+    """The voter ID that the node's TLS certificate must contain."""
 
     def __str__(self) -> str:
         return f"{self.voter_id} at {self.address}"
@@ -45,85 +49,157 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """Everything needed to open connections to one cluster. The private key never shows in `repr`.
+    """The settings for connecting to one cluster.
 
-    `endpoints` are tried in order, and after them, if it `may_learn`, those of voters that came later.
-    `certificate_name` says in messages where the certificate came from. With a `genesis`, decision certificates are
-    verified as they are fetched.
+    Example:
+        ```python
+        from replication import Client, ClientConfig
+
+        config = ClientConfig.from_directory("demo", role="viewer")
+        with Client(config.only("node-2")) as client:
+            print(client.status().coordinator)
+        ```
+
+    Raises:
+        UsageError: `endpoints` is empty.
     """
 
     endpoints: tuple[Endpoint, ...]
+    """The nodes to call, in the order in which they are tried."""
     certificate: bytes
+    """The client's TLS certificate, in PEM format."""
     private_key: bytes = field(repr=False)
-    authority: bytes
+    """The private key of the client's TLS certificate, in PEM format. It is excluded from `repr`."""
+    ca_certificate: bytes
+    """The certificate of the cluster's certificate authority (CA), in PEM format."""
     genesis: Genesis | None = field(default=None, repr=False)
+    """The cluster's genesis file. If it is set, the client verifies every decision certificate that it fetches."""
     certificate_name: str = "the client certificate"
-    may_learn: bool = True
+    """The name of the TLS certificate in error messages, usually its path."""
+    discover_voters: bool = True
+    """Whether the client also calls voters that it discovers from the cluster, after the configured endpoints."""
 
     def __post_init__(self) -> None:
         if not self.endpoints:
-            raise UsageError("There is no endpoint to ask. Give --endpoint HOST:PORT or a cluster directory (--dir).")
+            raise UsageError(
+                "No endpoint is configured. Specify --endpoint ID=HOST:PORT or a cluster directory (--dir)."
+            )
+
+    @classmethod
+    def from_directory(cls, directory: str | Path, role: str = "") -> ClientConfig:
+        """Load the connection settings from a cluster directory.
+
+        Args:
+            directory: The cluster directory, as created by `acp init` or `acp up`.
+            role: The role whose TLS certificate to use: `admin`, `operator`, `viewer`, `executor` or `enforcer`.
+                Defaults to the first of these that the directory contains.
+
+        Returns:
+            The settings. No connection is opened.
+
+        Raises:
+            UsageError: The role is unknown.
+            OperatorError: A file is missing, unreadable or invalid.
+        """
+        return resolve(directory=directory, role=role)
 
     def check(self) -> None:
-        """Refuse credentials that no node can accept: a certificate that is malformed, not valid now or not of this
-        cluster, or whose key is another. Raises `CertificateError`.
+        """Check the TLS credentials locally, without opening a connection.
+
+        Raises:
+            OperatorError: The TLS certificate is malformed, is not currently valid, belongs to another cluster, or does
+                not match the private key.
         """
         cluster = None if self.genesis is None else self.genesis.cluster
         try:
-            check_certificate(self.certificate, self.authority, dt.datetime.now(dt.UTC), cluster=cluster)
+            check_certificate(self.certificate, self.ca_certificate, dt.datetime.now(dt.UTC), cluster=cluster)
             require_key_pair(self.certificate, self.private_key)
         except CertificateError as error:
-            named = type(error)(f"{self.certificate_name}: {error}")
+            named_error = type(error)(f"{self.certificate_name}: {error}")
             if isinstance(error, CertificateExpiredError) and (file := Path(self.certificate_name)).is_file():
                 node_dir = file.parents[1] if file.parent.name in ("clients", "tls") else file.parent
-                named.add_note(f"acp certs renew {quoted(node_dir)}")
-            raise named from error
+                named_error.add_note(f"acp admin certs renew {shell_quote(node_dir)}")
+            raise named_error from error
 
     def endpoint_of(self, voter_id: str) -> Endpoint:
-        """The endpoint of a voter. Raises `UnknownNodeError` with the voters that are known."""
+        """Return the configured endpoint of a voter.
+
+        Args:
+            voter_id: The ID of the voter.
+
+        Returns:
+            The first endpoint with that voter ID.
+
+        Raises:
+            UnknownNodeError: No configured endpoint has that voter ID.
+        """
         for endpoint in self.endpoints:
             if endpoint.voter_id == voter_id:
                 return endpoint
         known = ", ".join(endpoint.voter_id for endpoint in self.endpoints)
         raise UnknownNodeError(
-            f"There is no voter {voter_id!r:.80} to ask. Known voters: {known}. Give the address of "
-            "another with --endpoint ID=HOST:PORT."
+            f"Unknown voter {voter_id!r:.80}. Known voters: {known}. To call another voter, specify its "
+            "address with --endpoint ID=HOST:PORT."
         )
 
     def only(self, voter_id: str) -> ClientConfig:
-        """The same cluster, but asking one voter and no other."""
-        return replace(self, endpoints=(self.endpoint_of(voter_id),), may_learn=False)
+        """Return a copy of the settings that calls only one voter.
+
+        Args:
+            voter_id: The ID of the voter.
+
+        Returns:
+            The settings with a single endpoint, and with voter discovery disabled.
+
+        Raises:
+            UnknownNodeError: No configured endpoint has that voter ID.
+        """
+        return replace(self, endpoints=(self.endpoint_of(voter_id),), discover_voters=False)
 
     def single(self) -> Endpoint:
-        """The only endpoint. Raises `UsageError` if there are several, so that no vote goes to an arbitrary voter."""
+        """Return the only endpoint, so that a vote is never cast by an arbitrary voter.
+
+        Returns:
+            The endpoint.
+
+        Raises:
+            UsageError: Several endpoints are configured.
+        """
         if len(self.endpoints) > 1:
             names = ", ".join(endpoint.voter_id for endpoint in self.endpoints)
             raise UsageError(
-                f"Whose vote is it? It could be that of {names}. Name one with --node ID, or with --node-dir on its host."
+                f"Cannot determine which voter should vote: {names}. Select one with --node ID, or use "
+                "--node-dir on its host."
             )
         return self.endpoints[0]
 
     def starting_at(self, index: int) -> ClientConfig:
-        """The same cluster with the endpoints rotated, to spread clients over nodes."""
-        turn = index % len(self.endpoints)
-        return replace(self, endpoints=self.endpoints[turn:] + self.endpoints[:turn])
+        """Return a copy of the settings with the endpoints rotated, to spread clients across nodes.
+
+        Args:
+            index: The position of the endpoint to try first, modulo the number of endpoints.
+
+        Returns:
+            The settings with the rotated endpoints.
+        """
+        offset = index % len(self.endpoints)
+        return replace(self, endpoints=self.endpoints[offset:] + self.endpoints[:offset])
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """``VOTER-ID=HOST:PORT``, with ``[...]`` around an IPv6 address. Raises `UsageError`."""
+    """Parse an endpoint of the form `VOTER-ID=HOST:PORT`, with square brackets around an IPv6 address.
+
+    Raises:
+        UsageError: The text is malformed.
+    """
     voter_id, _, address = text.rpartition("=")
     if not is_voter_id(voter_id) or not is_address(address):
         raise UsageError(
-            f"{text!r:.200} is not an endpoint. Write ID=HOST:PORT, such as node-1=127.0.0.1:7001: the node "
-            "there has to prove that it is that voter. Only with a cluster directory, which knows the voters, "
-            "may the ID be left out."
+            f"{text!r:.200} is not a valid endpoint. Use ID=HOST:PORT, such as node-1=127.0.0.1:7001, where "
+            "ID is the voter that the node must prove to be. You can omit the ID only if the cluster "
+            "directory lists the address."
         )
     return Endpoint(address, voter_id)
-
-
-def open_directory(directory: str | Path, role: str = "") -> ClientConfig:
-    """The cluster whose directory `acp init` made, with the client certificate of `role`, or the one that is there."""
-    return resolve(directory=directory, role=role)
 
 
 def resolve(
@@ -133,64 +209,71 @@ def resolve(
     endpoints: Sequence[str] = (),
     certificate: str | Path | None = None,
     key: str | Path | None = None,
-    authority: str | Path | None = None,
+    ca_certificate: str | Path | None = None,
     genesis: str | Path | None = None,
 ) -> ClientConfig:
-    """Work out the connection from a cluster directory, from explicit parts, or from both. Nothing is dialled.
+    """Build connection settings from a cluster directory, explicit arguments, or both, without connecting.
 
     Raises:
-        UsageError: too little is given, or something malformed.
-        ConnectionSettingsError, OperatorError: a file is missing, unreadable or not what it should be.
+        UsageError: An argument is missing or malformed.
+        OperatorError: A file is missing, unreadable or invalid.
     """
     if (certificate is None) != (key is None):
-        raise UsageError("--cert and --key belong together. Give both, or neither.")
+        raise UsageError("--cert and --key must be used together. Specify both or neither.")
     if directory is not None:
         directory = Path(directory)
-        genesis = genesis or _genesis_of(directory)
-        authority = authority or directory / "ca" / "ca.crt"
-        certificate = certificate or _of_role(directory / "clients", role)
+        genesis = genesis or _genesis_path(directory)
+        ca_certificate = ca_certificate or directory / "ca" / "ca.crt"
+        certificate = certificate or _certificate_path(directory / "clients", role)
         key = key or Path(certificate).with_suffix(".key")
-    if certificate is None or key is None or authority is None or not (endpoints or genesis):
-        given = {"--endpoint": endpoints or genesis, "--cert": certificate, "--key": key, "--ca": authority}
+    if certificate is None or key is None or ca_certificate is None or not (endpoints or genesis):
+        options = {"--endpoint": endpoints or genesis, "--cert": certificate, "--key": key, "--ca": ca_certificate}
         raise UsageError(
-            "No cluster is named. Give its directory (--dir DIR, or export ACP_DIR=DIR), the node directory of a node on this host "
-            f"(--node-dir DIR), or what is missing of an address: {', '.join(name for name in given if not given[name])}."
+            "No cluster is specified. Specify a cluster directory (--dir DIR, or export ACP_DIR=DIR), a node "
+            "directory on this host (--node-dir DIR), or the missing connection options: "
+            f"{', '.join(name for name in options if not options[name])}."
         )
-    known = None if genesis is None else load_genesis(genesis)
+    loaded_genesis = None if genesis is None else load_genesis(genesis)
     return ClientConfig(
-        endpoints=_endpoints(endpoints, known),
+        endpoints=_endpoints(endpoints, loaded_genesis),
         certificate=_read(certificate, "--cert"),
         private_key=read_private(key),
-        authority=_read(authority, "--ca"),
-        genesis=known,
+        ca_certificate=_read(ca_certificate, "--ca"),
+        genesis=loaded_genesis,
         certificate_name=str(certificate),
     )
 
 
-def _genesis_of(directory: Path) -> Path:
+def _genesis_path(directory: Path) -> Path:
     path = directory / "genesis.json"
     if not path.is_file():
         raise ConnectionSettingsError(
-            f"{directory} is not a cluster directory: it has no genesis.json. Give the directory that acp init made."
+            (
+                f"{directory} is not a cluster directory: it has no genesis.json. Specify the directory that acp "
+                "init created."
+            )
             if directory.is_dir()
-            else f"{directory} is not a cluster directory: it does not exist. Make one with: acp init {quoted(directory)}"
+            else (
+                f"{directory} is not a cluster directory: it does not exist. Create it with: acp init "
+                f"{shell_quote(directory)}"
+            )
         )
     return path
 
 
-def _of_role(clients: Path, role: str) -> Path:
-    """The client certificate of this role in a cluster directory, or of the first role that is there."""
+def _certificate_path(clients: Path, role: str) -> Path:
+    """Return the path of a role's TLS certificate, or of the first available role if `role` is empty."""
     if role and role not in ROLES:
         raise UsageError(f"{role!r:.80} is not a client role. Choose one of: {', '.join(ROLES)}.")
-    found = [known for known in ROLES if (clients / f"{known}.crt").is_file()]
-    if (role or None) not in (None, *found) or not found:
-        wanted = f"{clients} has no certificate{f' for {role}' if role else ''}"
+    available = [candidate for candidate in ROLES if (clients / f"{candidate}.crt").is_file()]
+    if (role or None) not in (None, *available) or not available:
+        problem = f"{clients} has no certificate{f' for {role}' if role else ''}"
         raise ConnectionSettingsError(
-            f"{wanted}, but for {', '.join(found)}. Leave --role out, or name one of these."
-            if found
-            else f"{wanted}. Give one with --cert and --key, or the node directory of a node on this host with --node-dir."
+            f"{problem}. Omit --role, or choose one of the available roles: {', '.join(available)}."
+            if available
+            else f"{problem}. Specify one with --cert and --key, or a node directory on this host with --node-dir."
         )
-    return clients / f"{role or found[0]}.crt"
+    return clients / f"{role or available[0]}.crt"
 
 
 def _endpoints(texts: Sequence[str], genesis: Genesis | None) -> tuple[Endpoint, ...]:
@@ -201,4 +284,4 @@ def _endpoints(texts: Sequence[str], genesis: Genesis | None) -> tuple[Endpoint,
 
 
 def _read(path: str | Path, option: str) -> bytes:
-    return read_file(path, MAX_PEM_BYTES, ConnectionSettingsError, f"Give another file with {option}.")
+    return read_file(path, MAX_PEM_BYTES, ConnectionSettingsError, f"Specify another file with {option}.")

@@ -1,21 +1,4 @@
-"""A cluster in the place of `ConsensusProtocol`: the same methods, types and errors.
-
-    from replication.client import connect
-
-    session = connect("demo")  # before: ConsensusProtocol(["anna", "ben", "cleo", "dan"])
-
-A program that outgrows one process changes this line. What it will notice is that the voters are no longer its own:
-
-* **A vote ends by itself**, as soon as no missing vote could change the outcome, or when its time is over. Until then
-  `tally` says PENDING; from then on `vote` raises `ProposalNotOpenError`.
-* **Voters and proposers sign for themselves.** Their nodes do so for whoever has the right to ask them. For others,
-  `propose` and `vote` raise `PermissionDeniedError`, which names the node.
-* **Executors act.** Where the cluster has some, `execute` waits for the receipt of one.
-* **A decision is proven.** `tally` verifies its certificate with the genesis file. All else is the word of one node.
-
-Records are as of now: a `Proposal` changes only when it is fetched again. What the cluster cannot do at the moment is a
-`RemoteError`, as with `Client`, which is there as `client` for everything else.
-"""
+"""`ClusterSession`, which gives a cluster the methods, types and errors of `ConsensusProtocol`."""
 
 from __future__ import annotations
 
@@ -30,39 +13,41 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
+from replication import errors
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api import convert, messages
 from replication.client.async_client import content
-from replication.client.config import ClientConfig, open_directory
-from replication.client.errors import (
+from replication.client.config import ClientConfig
+from replication.client.sync_client import Client
+from replication.consensus import AuditEntry, Decision, Proposal, ProposalStatus, TallyResult, Vote, VoteValue
+from replication.consensus.chain import verify_entries
+from replication.consensus.config import require_seconds
+from replication.consensus.session import VotingSession
+from replication.errors import (
     ConflictError,
     InvalidArgumentError,
     NotFoundError,
     RemoteError,
     ResponseError,
     UsageError,
+    VerificationError,
 )
-from replication.client.sync_client import Client
-from replication.consensus import AuditEntry, Decision, Proposal, ProposalStatus, TallyResult, Vote, VoteValue, errors
-from replication.consensus.chain import verify_entries
-from replication.consensus.config import require_seconds
-from replication.consensus.session import VotingSession
 from replication.schema.records import seconds
-from replication.verify import CertificateReport, VerificationError, verify_export
+from replication.verify import CertificateReport, verify_export
 
 T = TypeVar("T")
 
-SPREAD_SECONDS: Final = 10.0
-"""How long a voter's node may take to learn of a proposal that another one has."""
+PROPAGATION_SECONDS: Final = 10.0
+"""The time to wait for a voter's node to receive a proposal that another node has already committed."""
 
 EXECUTION_SECONDS: Final = 60.0
-"""How long `execute` waits for an executor."""
+"""The time for which `ClusterSession.execute` waits for an executor's receipt."""
 
 _POLL_SECONDS: Final = 0.05
 
-_REFUSALS: Final = {
-    kind.reason: kind
-    for kind in (
+_ERROR_BY_REASON: Final = {
+    error_class.reason: error_class
+    for error_class in (
         errors.AlreadyVotedError,
         errors.ProposalExpiredError,
         errors.ProposalLimitError,
@@ -74,53 +59,96 @@ _REFUSALS: Final = {
 
 
 def connect(directory: str | Path, role: str = "") -> ClusterSession:
-    """The cluster in a directory, as `acp up` makes it, as a voting session.
+    """Open a cluster as a voting session with the interface of `ConsensusProtocol`.
 
-    `role` names the client certificate; without, it is the one that is there. No node is asked yet. Raises `UsageError`
-    and `OperatorError` for a directory without what is needed.
+    Args:
+        directory: The cluster directory, as created by `acp init` or `acp up`.
+        role: The role whose TLS certificate to use. Defaults to the most privileged role in the directory.
+
+    Returns:
+        The session. It connects on first use.
+
+    Raises:
+        UsageError: The role is unknown.
+        OperatorError: A file is missing, unreadable or invalid.
     """
-    return ClusterSession(open_directory(directory, role))
+    return ClusterSession(ClientConfig.from_directory(directory, role))
 
 
 class ClusterSession(VotingSession):
-    """A cluster with the interface of `ConsensusProtocol`, whose docstrings apply here too.
+    """A voting session that runs on a cluster and has the interface of `ConsensusProtocol`.
 
-    `handle` is a connection as `client.resolve` makes it; on a monitor's own host, with the certificate of its node.
-    Use it as a context manager, or end it with `disconnect`.
+    To move a program from one process to a cluster, replace `ConsensusProtocol(...)` with `connect(...)`. The session
+    behaves differently in these ways:
+
+    * **Voting ends automatically**, as soon as the outcome is certain or the time is up. Until then, `tally` returns
+      `PENDING`. Afterward, `vote` raises `ProposalNotOpenError`.
+    * **Each voter signs for itself.** A node proposes and votes only for clients that it authorizes. For other clients,
+      `propose` and `vote` raise `PermissionDeniedError`.
+    * **Executors execute decisions.** If the cluster has executors, `execute` waits for a receipt.
+    * **Decisions are verified.** `tally` verifies the decision certificate against the genesis file. Most other results
+      are the report of a single node.
+    * **Results are snapshots.** Fetch a `Proposal` again to see changes.
+
+    Any call can raise a `RemoteError` if the cluster is unavailable. Call `close` when you are done, or use the session
+    as a context manager.
+
+    Example:
+        ```python
+        from replication import connect
+
+        with connect("demo") as session:
+            proposal_id = session.propose("node-1", "quarantine", target="agent-7", evidence={"score": 0.97})
+            print(session.tally(proposal_id).decision)
+        ```
+
+    Attributes:
+        client: The underlying `Client`, for calls that `ConsensusProtocol` does not have.
     """
 
-    def __init__(self, handle: ClientConfig) -> None:
-        if handle.genesis is None:
-            raise UsageError("A session verifies decisions. Give the genesis file of the cluster too.")
-        self.client = Client(handle)
-        self._genesis = handle.genesis
+    def __init__(self, config: ClientConfig) -> None:
+        """Create a session. Connections are opened on first use.
+
+        Args:
+            config: The connection settings. On a voter's own host, they can contain the node's TLS certificate.
+
+        Raises:
+            UsageError: The settings have no genesis file.
+        """
+        if config.genesis is None:
+            raise UsageError(
+                "A session requires the cluster's genesis file to verify decisions. Set genesis in the ClientConfig."
+            )
+        self.client = Client(config)
+        self._genesis = config.genesis
         self._log: list[AuditEntry] = []
         self._decided: dict[str, Proposal] = {}
         self._contents: dict[str, tuple[str, ...]] = {}
-        """The content first seen for each id, to detect a node that later claims another."""
+        """The content first seen for each proposal ID, to detect a node that later reports different content."""
 
     def __enter__(self) -> ClusterSession:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.disconnect()
+        self.close()
 
-    def disconnect(self) -> None:
-        self.client.disconnect()
+    def close(self) -> None:
+        """Close the connections to the cluster."""
+        self.client.close()
 
     @property
     def voter_ids(self) -> list[str]:
-        """The current voters, in coordinator order."""
+        """The IDs of the current voters, in the order in which they become coordinator."""
         return list(self.client.epoch().ids)
 
     @property
     def audit_log(self) -> list[AuditEntry]:
-        """The audit entries, oldest first. Each is fetched once."""
+        """The audit entries, oldest first. Each entry is fetched only once."""
         while items := self.client.audit_entries(len(self._log), MAX_PAGE_SIZE).items:
-            self._log += [_like(AuditEntry, item, timestamp=seconds(item.time_ms)) for item in items]
+            self._log += [_convert(AuditEntry, item, timestamp=seconds(item.time_ms)) for item in items]
         return list(self._log)
 
-    # -- the life of a proposal
+    # Proposing, voting and executing
 
     def propose(
         self,
@@ -130,14 +158,30 @@ class ClusterSession(VotingSession):
         evidence: dict[str, Any] | None = None,
         expiry_seconds: float | None = None,
     ) -> str:
-        """Have a voter propose, and return the id. `expiry_seconds` None: as the rules of the cluster say."""
+        """Create a proposal on behalf of a voter.
+
+        Args:
+            proposer_id: The ID of the voter whose node signs the proposal.
+            action: The proposed action.
+            target: The agent that the action applies to.
+            evidence: A JSON object for the voters to evaluate.
+            expiry_seconds: The lifetime of the proposal. Defaults to the cluster's voting rules.
+
+        Returns:
+            The ID of the proposal.
+
+        Raises:
+            InvalidRequestError: The voter is unknown, or an argument is invalid.
+            ProposalLimitError: Too many proposals are open.
+        """
         self._require_voter(proposer_id)
-        window_ms = expiry_ms = None
+        window_ms = None
+        expiry_ms = None
         if expiry_seconds is not None:
             require_seconds("expiry_seconds", expiry_seconds)
             window_ms = 0
             expiry_ms = math.ceil(expiry_seconds * 1000)
-        with _refusals():
+        with _consensus_errors():
             proposal = self.client.propose(
                 action, target or "", evidence, window_ms=window_ms, expiry_ms=expiry_ms, node=proposer_id
             )
@@ -145,20 +189,48 @@ class ClusterSession(VotingSession):
         return proposal.id
 
     def vote(self, proposal_id: str, voter_id: str, value: VoteValue | str, reason: str | None = None) -> Vote:
-        """Have a voter cast its vote, and return its record."""
+        """Cast a vote on behalf of a voter.
+
+        Args:
+            proposal_id: The ID of the proposal.
+            voter_id: The ID of the voter whose node signs the vote.
+            value: `approve`, `reject` or `abstain`.
+            reason: The reason for the vote.
+
+        Returns:
+            The committed vote.
+
+        Raises:
+            UnknownProposalError: The proposal does not exist.
+            InvalidRequestError: The voter is unknown, or an argument is invalid.
+            ProposalNotOpenError: Voting has ended.
+            AlreadyVotedError: The voter has already voted.
+        """
         self._require_proposal(proposal_id)
         self._require_voter(voter_id)
-        _soon(lambda: self._find(proposal_id, voter_id), SPREAD_SECONDS)
-        with _refusals():
+        _wait_until(lambda: self._find(proposal_id, voter_id), PROPAGATION_SECONDS)
+        with _consensus_errors():
             proposal = self.client.vote(proposal_id, value, reason or "", node=voter_id)
-        cast = proposal.vote_of(voter_id)
-        if cast is None:
-            raise ResponseError(f"{voter_id} has voted on {proposal_id}, and does not say what")
-        return _vote(cast)
+        committed = proposal.vote_of(voter_id)
+        if committed is None:
+            raise ResponseError(
+                f"{voter_id} accepted the vote on {proposal_id}, but its response does not contain the vote"
+            )
+        return _vote(committed)
 
     def tally(self, proposal_id: str) -> TallyResult:
-        """The decision, proven by its certificate; PENDING, with the votes so far, as long as a missing vote could
-        change it. Raises `VerificationError` or `ResponseError` if the node lied.
+        """Return the decision on a proposal, verified with its decision certificate.
+
+        Args:
+            proposal_id: The ID of the proposal.
+
+        Returns:
+            The final result or, while the proposal is open, the current count with the decision `PENDING`.
+
+        Raises:
+            UnknownProposalError: The proposal does not exist.
+            VerificationError: The decision certificate is invalid.
+            ResponseError: The decision certificate contradicts the node's report.
         """
         proposal = self._require_proposal(proposal_id)
         if proposal.tally is None:
@@ -168,21 +240,34 @@ class ClusterSession(VotingSession):
             return poll.result(proposal_id, decision=Decision.PENDING)
         report = self.client.certificate(proposal_id).report
         if report is None or report.decision != proposal.decision:
-            raise ResponseError(f"{proposal_id} is not {proposal.decision.value}, as the node says")
+            raise ResponseError(
+                f"the node reports {proposal_id} as {proposal.decision.value}, but the decision certificate does "
+                "not prove that"
+            )
         self._require_same(proposal_id, report)
         return _result(proposal_id, proposal.tally)
 
     def execute(self, proposal_id: str) -> bool:
-        """Record that an approved proposal was carried out, and return whether this call did so.
+        """Record that an approved proposal was executed, or wait for an executor to execute it.
 
-        Where the cluster has executors, wait until one has done it; False if none has within `EXECUTION_SECONDS`.
-        Quarantine, restrict and release are carried out by being decided.
+        If the cluster has executors, this method waits for up to 60 seconds for a receipt. Quarantine, restrict and
+        release take effect as soon as they are approved.
+
+        Args:
+            proposal_id: The ID of the proposal.
+
+        Returns:
+            True if this call recorded the execution, or if an executor has executed the proposal. False if the proposal
+            is not approved, an earlier call recorded the execution, or the wait timed out.
+
+        Raises:
+            UnknownProposalError: The proposal does not exist.
         """
         proposal = self._require_proposal(proposal_id)
         if not proposal.approved:
             return False
         if self.client.epoch().executors:
-            return _soon(lambda: self._require_proposal(proposal_id).status == "executed", EXECUTION_SECONDS)
+            return _wait_until(lambda: self._require_proposal(proposal_id).status == "executed", EXECUTION_SECONDS)
         try:
             self.client.record_execution(proposal_id, messages.ExecutionOutcome.SUCCEEDED)
         except ConflictError as error:
@@ -194,38 +279,77 @@ class ClusterSession(VotingSession):
     # ---------------------------------------------------------------------------------------------------------- queries
 
     def get_proposal(self, proposal_id: str) -> Proposal | None:
-        found = self._find(proposal_id)
-        return None if found is None else _proposal(found)
+        """Return a proposal.
+
+        Args:
+            proposal_id: The ID of the proposal.
+
+        Returns:
+            A snapshot of the proposal, or None if it does not exist.
+        """
+        info = self._find(proposal_id)
+        return None if info is None else _proposal(info)
 
     def list_proposals(self, status: ProposalStatus | str | None = None) -> list[Proposal]:
-        """The proposals, oldest first; with `status`, only those. Costs a call for each that was not decided before."""
-        with _refusals():
-            return [self._listed(item) for item in self.client.list_proposals(status or "")]
+        """Return the proposals, oldest first.
+
+        This makes one call for each proposal that the session has not already seen decided.
+
+        Args:
+            status: The status to filter by. Defaults to all proposals.
+
+        Returns:
+            Snapshots of the proposals.
+
+        Raises:
+            InvalidRequestError: The status is invalid.
+        """
+        with _consensus_errors():
+            return [self._listed(item) for item in self.client.list_proposals(status)]
 
     def get_voter_history(self, voter_id: str) -> list[tuple[str, Vote]]:
+        """Return a voter's latest vote on each proposal.
+
+        Args:
+            voter_id: The ID of the voter.
+
+        Returns:
+            Pairs of proposal ID and vote, oldest proposal first.
+
+        Raises:
+            UnknownVoterError: The voter is unknown.
+        """
         self._require_voter(voter_id)
-        last = {item.proposal_id: _vote(item.vote) for item in self.client.history(voter_id)}
-        return sorted(last.items(), key=lambda item: (len(item[0]), item[0]))
+        latest_votes = {item.proposal_id: _vote(item.vote) for item in self.client.history(voter_id)}
+        return sorted(latest_votes.items(), key=lambda item: (len(item[0]), item[0]))
 
     def voter_agreement_matrix(self) -> dict[str, dict[str, float]]:
-        """Return {a: {b: rate}}, over the proposals that are decided."""
-        found = self.client.agreement()
-        rows = zip(found.voter_ids, found.rows, strict=True)
-        return {voter: dict(zip(found.voter_ids, row.rates, strict=True)) for voter, row in rows}
+        """Return how often each pair of voters voted the same way on decided proposals.
+
+        Returns:
+            The agreement rates from 0 to 1, as `{voter_a: {voter_b: rate}}`.
+        """
+        agreement = self.client.agreement()
+        rows = zip(agreement.voter_ids, agreement.rows, strict=True)
+        return {voter: dict(zip(agreement.voter_ids, row.rates, strict=True)) for voter, row in rows}
 
     def verify_audit_chain(self) -> bool:
-        """Whether the audit log is what the voters have signed. Reads the whole record, and trusts no node."""
+        """Download the whole audit log and verify it against the genesis file, without trusting any node.
+
+        Returns:
+            Whether `audit_log` matches the audit log that the voters have signed.
+        """
         try:
-            proven = verify_export((f"{line}\n".encode() for line in self.client.export_chain()), self._genesis)
+            report = verify_export((f"{line}\n".encode() for line in self.client.export_chain()), self._genesis)
         except VerificationError:
             return False
         log = self.audit_log
-        return verify_entries(log) and len(log) >= proven.size and log[proven.size - 1].hash == proven.head
+        return verify_entries(log) and len(log) >= report.size and log[report.size - 1].hash == report.head
 
     def _counts(self) -> dict[str, int]:
-        found = self.client.summary()
+        summary = self.client.summary()
         names = ("total_proposals", "open", "approved", "rejected", "executed", "expired", "audit_entries")
-        return {name: getattr(found, name) for name in names}
+        return {name: getattr(summary, name) for name in names}
 
     # ---------------------------------------------------------------------------------------------------------- helpers
 
@@ -234,61 +358,63 @@ class ClusterSession(VotingSession):
             raise errors.UnknownVoterError(voter_id)
 
     def _require_proposal(self, proposal_id: str) -> messages.ProposalInfo:
-        found = self._find(proposal_id)
-        if found is None:
+        proposal = self._find(proposal_id)
+        if proposal is None:
             raise errors.UnknownProposalError(proposal_id)
-        return found
+        return proposal
 
     def _find(self, proposal_id: str, node: str | None = None) -> messages.ProposalInfo | None:
         try:
             convert.checked(messages.GetProposalRequest(proposal_id))
-            found = self.client.get_proposal(proposal_id, node=node)
+            proposal = self.client.get_proposal(proposal_id, node=node)
         except (convert.FieldError, NotFoundError):
             return None
-        self._require_same(proposal_id, found)
-        return found
+        self._require_same(proposal_id, proposal)
+        return proposal
 
-    def _require_same(self, proposal_id: str, about: messages.ProposalInfo | CertificateReport) -> None:
-        """Raise ResponseError if an id stands for something else than before."""
-        said = content(about)
-        first = self._contents.setdefault(proposal_id, said)
-        if first != said and about.evidence is None and first[:-1] == said[:-1]:
-            if isinstance(about, CertificateReport):
+    def _require_same(self, proposal_id: str, proposal: messages.ProposalInfo | CertificateReport) -> None:
+        """Raise `ResponseError` if a proposal ID now refers to different content than before."""
+        current = content(proposal)
+        first = self._contents.setdefault(proposal_id, current)
+        if first != current and proposal.evidence is None and first[:-1] == current[:-1]:
+            if isinstance(proposal, CertificateReport):
                 raise ResponseError(
-                    f"the certificate of {proposal_id} comes without the evidence, so it does not prove that this is "
-                    "what was proposed. Unless the evidence is older than the rule evidence_days, ask another node."
+                    f"the decision certificate of {proposal_id} lacks the evidence, so it does not prove what "
+                    "was proposed. Unless the evidence is older than evidence_retention_days, try another "
+                    "node."
                 )
-        elif first != said:
+        elif first != current:
             raise ResponseError(
-                f"{proposal_id} is now said to be to {about.action} {about.target}, and was something else before: a "
-                f"node lies. Its certificate proves what it is: acp certificate {proposal_id}"
+                f"a node now reports {proposal_id} as {proposal.action} {proposal.target}, which differs from "
+                "an earlier report, so a node is faulty. Get the verified content with: acp proposal "
+                f"certificate {proposal_id}"
             )
 
     def _listed(self, item: messages.ProposalInfo) -> Proposal:
-        """The full proposal for a list item; cached once it is decided."""
-        known = self._decided.get(item.id)
-        if known is not None:
-            known.status = item.status
-            return known
-        found = _proposal(self._require_proposal(item.id))
-        if found.result is not None:
-            self._decided[item.id] = found
-        return found
+        """Return the full proposal for a list item, and cache it once it is decided."""
+        cached = self._decided.get(item.id)
+        if cached is not None:
+            cached.status = item.status
+            return cached
+        proposal = _proposal(self._require_proposal(item.id))
+        if proposal.result is not None:
+            self._decided[item.id] = proposal
+        return proposal
 
 
-def _soon(is_so: Callable[[], object], limit_seconds: float) -> bool:
-    """Poll `is_so` for up to `limit_seconds`; return whether it became true."""
-    give_up = time.monotonic() + limit_seconds
-    while not is_so():
-        if time.monotonic() > give_up:
+def _wait_until(condition: Callable[[], object], limit_seconds: float) -> bool:
+    """Poll a condition for up to `limit_seconds`, and return whether it became true."""
+    deadline = time.monotonic() + limit_seconds
+    while not condition():
+        if time.monotonic() > deadline:
             return False
         time.sleep(_POLL_SECONDS)
     return True
 
 
 @contextmanager
-def _refusals() -> Iterator[None]:
-    """Translate the cluster's refusals into the exceptions of `replication.consensus`."""
+def _consensus_errors() -> Iterator[None]:
+    """Translate the cluster's errors into the exceptions that `ConsensusProtocol` raises."""
     try:
         yield
     except UsageError as error:
@@ -296,37 +422,37 @@ def _refusals() -> Iterator[None]:
             raise error.__cause__ from error
         raise errors.InvalidRequestError(str(error)) from error
     except RemoteError as error:
-        if error.reason in _REFUSALS:
-            raise _REFUSALS[error.reason](str(error)) from error
+        if error.reason in _ERROR_BY_REASON:
+            raise _ERROR_BY_REASON[error.reason](str(error)) from error
         if isinstance(error, InvalidArgumentError):
             raise errors.InvalidRequestError(str(error)) from error
         raise
 
 
-def _proposal(found: messages.ProposalInfo) -> Proposal:
+def _proposal(info: messages.ProposalInfo) -> Proposal:
     return Proposal(
-        id=found.id,
-        proposer_id=found.proposer_id,
-        action=found.action,
-        target=found.target or None,
-        evidence=found.evidence or None,
-        status=found.status,
-        created_at=seconds(found.created_ms),
-        decided_at=seconds(found.decided_ms) if found.decided_ms else None,
-        expires_at=seconds(found.ends_ms),
-        votes={vote.voter_id: _vote(vote) for vote in found.votes},
-        result=None if found.tally is None else _result(found.id, found.tally),
+        id=info.id,
+        proposer_id=info.proposer_id,
+        action=info.action,
+        target=info.target or None,
+        evidence=info.evidence or None,
+        status=info.status,
+        created_at=seconds(info.created_ms),
+        decided_at=seconds(info.decided_ms) if info.decided_ms else None,
+        expires_at=seconds(info.ends_ms),
+        votes={vote.voter_id: _vote(vote) for vote in info.votes},
+        result=None if info.tally is None else _result(info.id, info.tally),
     )
 
 
-def _vote(found: messages.VoteInfo) -> Vote:
-    return Vote(found.voter_id, found.value, seconds(found.voted_ms), found.reason or None)
+def _vote(info: messages.VoteInfo) -> Vote:
+    return Vote(info.voter_id, info.value, seconds(info.voted_ms), info.reason or None)
 
 
 def _result(proposal_id: str, tally: messages.TallyInfo) -> TallyResult:
-    return _like(TallyResult, tally, proposal_id=proposal_id, threshold_used=float(Fraction(tally.threshold_used)))
+    return _convert(TallyResult, tally, proposal_id=proposal_id, threshold_used=float(Fraction(tally.threshold_used)))
 
 
-def _like(kind: type[T], found: Struct, **others: object) -> T:
-    """A value of the library, from one with fields of the same names."""
-    return msgspec.convert({**convert.plain(found), **others}, kind)
+def _convert(result_class: type[T], source: Struct, **overrides: object) -> T:
+    """Build a `replication.consensus` value from an API struct that has the same field names."""
+    return msgspec.convert({**convert.plain(source), **overrides}, result_class)

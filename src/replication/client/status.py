@@ -1,7 +1,7 @@
-"""Combines the status of all voters into one picture, and waits for a cluster to be ready or settled.
+"""Combines the status of all nodes into one overview, and waits for a cluster to become ready or consistent.
 
-A node knows the others' heights only from heartbeats. So each voter's own values are used if it answers, and otherwise
-the newest that another node has heard from it.
+A node learns its peers' heights only from heartbeats. The overview therefore uses each node's own report if the node
+responds, and otherwise the newest report from a peer.
 """
 
 from __future__ import annotations
@@ -20,38 +20,41 @@ from replication.errors import OperatorError
 
 START_SECONDS: Final = 60.0
 SIGNING_SECONDS: Final = 5.0
-"""How long to wait for connected nodes to start signing. Their start-up check against peers takes less."""
+"""The time to wait for connected nodes to start signing. Their start-up check against their peers takes less."""
 
 _POLL_SECONDS: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterOverview:
-    """The cluster as seen by all who answered. `answered` are the voters that spoke for themselves; `signing_disabled_reason` says
-    of some why they sign nothing, `suspected` why they suspect the coordinator, `unheard` of some whom they do not
-    hear.
-    """
+    """The state of the cluster, combined from the reports of all nodes that responded."""
 
     status: ClusterStatus
+    """The report from which the epoch, view and coordinator are taken."""
     voters: tuple[VoterState, ...]
+    """The best available state of each voter."""
     answered: frozenset[str]
+    """The IDs of the voters whose own nodes responded."""
     signing_disabled_reason: Mapping[str, str] = field(default_factory=dict)
+    """For each node that does not sign, the reason that it reported."""
     suspected: Mapping[str, str] = field(default_factory=dict)
+    """For each node that suspects the coordinator, the reason that it reported."""
     unheard: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """For each node that cannot reach all its peers, the IDs of the unreachable peers."""
 
     @property
     def signing(self) -> int:
-        """How many voters are reachable and sign, as far as those who answered know."""
+        """The number of voters that are reachable and signing, according to the nodes that responded."""
         return sum(voter.reachable and voter.id not in self.signing_disabled_reason for voter in self.voters)
 
     @property
     def can_decide(self) -> bool:
-        """Whether those who sign are a commit quorum."""
+        """Whether the signing voters form a commit quorum."""
         return self.signing >= self.status.commit_quorum
 
     @property
     def settled(self) -> bool:
-        """Whether all voters that answered have one and the same record."""
+        """Whether all nodes that responded have the same audit log."""
         heads = {
             (voter.height, voter.audit_size, voter.audit_head) for voter in self.voters if voter.id in self.answered
         }
@@ -59,84 +62,93 @@ class ClusterOverview:
 
     @property
     def all_connected(self) -> bool:
-        """Whether every voter answered for itself and hears from all."""
+        """Whether every node responded and can reach all its peers."""
         return len(self.answered) == self.status.n and not self.unheard
 
 
-def merge(answers: Mapping[str, ClusterStatus], *, preferred: str | None = None) -> ClusterOverview:
-    """One picture from at least one answer, by the id of the voter that gave it.
+def merge(statuses: Mapping[str, ClusterStatus], *, preferred: str | None = None) -> ClusterOverview:
+    """Combine the statuses of one or more nodes, keyed by voter ID, into an overview.
 
-    View and coordinator are taken from the answer with the highest epoch and view, of the coordinator itself if it
-    answered. Nodes that are no voters in that epoch are left out.
+    The view and the coordinator come from the `preferred` node, or else from the status with the highest epoch and
+    view, preferably the coordinator's own. Nodes that are not voters in that epoch are omitted.
     """
-    if not answers:
-        raise ValueError("a picture needs at least one answer")
-    status = answers.get(preferred or "") or max(
-        answers.values(),
-        key=lambda answer: (answer.epoch, answer.view, answer.node_id == answer.coordinator),
+    if not statuses:
+        raise ValueError("a cluster overview requires the status of at least one node")
+    status = statuses.get(preferred or "") or max(
+        statuses.values(),
+        key=lambda report: (report.epoch, report.view, report.node_id == report.coordinator),
     )
-    voters = tuple(_state_of(voter, answers) for voter in status.voters)
-    answered = {voter.id: answers[voter.id] for voter in voters if voter.id in answers}
+    voters = tuple(_state_of(voter, statuses) for voter in status.voters)
+    answered = {voter.id: statuses[voter.id] for voter in voters if voter.id in statuses}
     unheard = {
-        voter: tuple(state.id for state in answer.voters if not state.reachable) for voter, answer in answered.items()
+        voter: tuple(state.id for state in report.voters if not state.reachable) for voter, report in answered.items()
     }
     return ClusterOverview(
         status,
         voters,
         frozenset(answered),
-        {voter: answer.signing_disabled_reason for voter, answer in answered.items() if answer.signing_disabled_reason},
-        {voter: answer.suspected for voter, answer in answered.items() if answer.suspected},
+        {voter: report.signing_disabled_reason for voter, report in answered.items() if report.signing_disabled_reason},
+        {voter: report.suspected for voter, report in answered.items() if report.suspected},
         {voter: peers for voter, peers in unheard.items() if peers},
     )
 
 
-def _state_of(voter: VoterState, answers: Mapping[str, ClusterStatus]) -> VoterState:
-    """A voter's own report if it answered, else the newest that another node has of it."""
-    own = answers.get(voter.id)
+def _state_of(voter: VoterState, statuses: Mapping[str, ClusterStatus]) -> VoterState:
+    """Return a voter's own report of its state, or else the newest report from a peer."""
+    own = statuses.get(voter.id)
     if own is not None:
         return own.voter(voter.id) or voter
-    heard = [state for state in (answer.voter(voter.id) for answer in answers.values()) if state is not None]
-    return max(heard, key=lambda state: (state.reachable, state.height), default=voter)
+    reports = [state for state in (report.voter(voter.id) for report in statuses.values()) if state is not None]
+    return max(reports, key=lambda state: (state.reachable, state.height), default=voter)
 
 
 async def wait_until_ready(
-    handle: ClientConfig, require_alive: Callable[[], None] | None = None, seconds: float = START_SECONDS
+    config: ClientConfig, require_alive: Callable[[], None] | None = None, seconds: float = START_SECONDS
 ) -> ClusterOverview:
-    """Wait until every node answers, hears from all others, and signs (for that, `SIGNING_SECONDS` at most).
+    """Wait until every node responds, reaches all its peers and signs.
 
-    `require_alive` is called while waiting; it raises when there is nothing to wait for any more. Raises
-    `OperatorError` when the time is up, with what is missing.
+    The wait for signing lasts for `SIGNING_SECONDS` at most.
+
+    Args:
+        config: The connection settings.
+        require_alive: A function that is called while waiting, and that raises to abort the wait.
+        seconds: The time limit.
+
+    Raises:
+        OperatorError: The cluster is not ready in time. The message names the problem.
     """
-    signing_by = math.inf
-    picture = None
-    async with AsyncClient(handle) as client:
-        async for picture in _looks(client, seconds):
+    signing_deadline = math.inf
+    overview = None
+    async with AsyncClient(config) as client:
+        async for overview in _poll_overviews(client, seconds):
             if require_alive is not None:
                 require_alive()
-            if picture is not None and picture.all_connected:
-                signing_by = min(signing_by, time.monotonic() + SIGNING_SECONDS)
-                if not picture.signing_disabled_reason or time.monotonic() >= signing_by:
-                    return picture
-    answered = frozenset[str]() if picture is None else picture.answered
-    silent = [str(endpoint) for endpoint in handle.endpoints if endpoint.voter_id not in answered]
-    problem = f"these do not answer: {', '.join(silent)}" if silent else "not all voters are connected to each other"
-    raise OperatorError(f"The cluster is not ready after {seconds:g} s: {problem}. Look in the node.log of each node.")
+            if overview is not None and overview.all_connected:
+                signing_deadline = min(signing_deadline, time.monotonic() + SIGNING_SECONDS)
+                if not overview.signing_disabled_reason or time.monotonic() >= signing_deadline:
+                    return overview
+    answered = frozenset[str]() if overview is None else overview.answered
+    unresponsive = [str(endpoint) for endpoint in config.endpoints if endpoint.voter_id not in answered]
+    problem = (
+        f"these nodes do not respond: {', '.join(unresponsive)}"
+        if unresponsive
+        else "not all voters are connected to each other"
+    )
+    raise OperatorError(f"The cluster is not ready after {seconds:g} s: {problem}. Check each node's node.log.")
 
 
 async def wait_until_settled(client: AsyncClient, seconds: float, answering: int = 1) -> ClusterOverview | None:
-    """Wait until all voters that answer, at least `answering`, have one and the same record; None when the time is up
-    before.
-    """
-    async for picture in _looks(client, seconds):
-        if picture is not None and picture.settled and len(picture.answered) >= answering:
-            return picture
+    """Wait until at least `answering` nodes respond and all have the same audit log. Return None on timeout."""
+    async for overview in _poll_overviews(client, seconds):
+        if overview is not None and overview.settled and len(overview.answered) >= answering:
+            return overview
     return None
 
 
-async def _looks(client: AsyncClient, seconds: float) -> AsyncIterator[ClusterOverview | None]:
-    """Survey the cluster repeatedly for `seconds`; yields None when no node answers."""
-    give_up = time.monotonic() + seconds
-    while time.monotonic() < give_up:
-        answers = await client.survey(timeout_seconds=1.0)
-        yield merge(answers) if answers else None
+async def _poll_overviews(client: AsyncClient, seconds: float) -> AsyncIterator[ClusterOverview | None]:
+    """Yield an overview of the cluster repeatedly for `seconds`, or None whenever no node responds."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        statuses = await client.survey(timeout_seconds=1.0)
+        yield merge(statuses) if statuses else None
         await asyncio.sleep(_POLL_SECONDS)

@@ -1,11 +1,4 @@
-"""The blocking client: the methods of `AsyncClient` for code without an event loop.
-
-    with Client(open_directory("cluster")) as client:
-        proposal = client.propose("restrict", "agent-3", wait_for_decision=True)
-
-The work is done by one `AsyncClient` on an event loop in a thread of its own, so that a `Client` may be used by many
-threads at once. Iterators fetch as they are read. Do not call it from a coroutine: it would block the loop there.
-"""
+"""The blocking client, which offers the methods of `AsyncClient` to code without an event loop."""
 
 from __future__ import annotations
 
@@ -15,77 +8,132 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from pathlib import Path
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from replication.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient
 from replication.client.config import ClientConfig
-from replication.client.errors import UsageError
 from replication.client.transport import require_own_process
+from replication.errors import UsageError
 from replication.verify import EpochChain
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 STOP_SECONDS: Final = 5.0
-"""How long the loop's thread may take to end."""
+"""The time to wait for the background thread to exit when the client is closed."""
 
 
 def _blocking(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    """Make a blocking method from a coroutine method."""
+    """Wrap a coroutine method of `AsyncClient` as a blocking method of `Client`."""
 
     @functools.wraps(method)
     def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> T:
         return client._run(method(client._client, *args, **kwargs))
 
-    return call  # type: ignore[return-value]  # the names of its first argument differ
+    return call  # type: ignore[return-value]  # Only the name of the first parameter differs.
 
 
 def _iterating(
     method: Callable[Concatenate[AsyncClient, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Client, P], Iterator[T]]:
-    """Make a blocking iterator from an asynchronous one."""
+    """Wrap an asynchronous iterator method of `AsyncClient` as a blocking iterator method of `Client`."""
 
     @functools.wraps(method)
     def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return client._iterate(method(client._client, *args, **kwargs))
 
-    return call  # type: ignore[return-value]  # the names of its first argument differ
+    return call  # type: ignore[return-value]  # Only the name of the first parameter differs.
 
 
 class Client:
-    """A connection to one cluster for blocking code. See `AsyncClient` for what each method does, takes and raises."""
+    """A blocking client for a cluster.
+
+    `Client` has the same methods as `AsyncClient`, with the same arguments, results and exceptions. It runs an
+    `AsyncClient` in a background thread, so any number of threads can share it. Iterators fetch items as you read them.
+    In a coroutine, use `AsyncClient` instead, because `Client` blocks the event loop.
+
+    Call `close` when you are done, or use the client as a context manager.
+
+    Example:
+        ```python
+        from replication import Client
+
+        with Client.from_directory("demo") as client:
+            proposal = client.propose("quarantine", "agent-7", {"score": 0.97}, wait_for_decision=True)
+            print(proposal.id, proposal.decision)
+        ```
+
+    Attributes:
+        config: The connection settings.
+    """
 
     def __init__(
-        self, handle: ClientConfig, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+        self, config: ClientConfig, *, rounds: int | None = None, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
     ) -> None:
-        self.handle = handle
-        self._client = AsyncClient(handle, rounds=rounds, timeout_seconds=timeout_seconds)
+        """Create a client and start its background thread. Connections are opened on first use.
+
+        Args:
+            config: The connection settings.
+            rounds: The maximum number of times to try all nodes when none is available. By default, the client retries
+                until the call times out.
+            timeout_seconds: The default time limit of a call, including all retries.
+        """
+        self.config = config
+        self._client = AsyncClient(config, rounds=rounds, timeout_seconds=timeout_seconds)
         self._process_id = os.getpid()
         self._lock = threading.Lock()
         self._closed = False
         self._closing = asyncio.Event()
         loop: Future[asyncio.AbstractEventLoop] = Future()
         self._thread = threading.Thread(
-            target=lambda: asyncio.run(self._work(loop)), name="replication-client", daemon=True
+            target=lambda: asyncio.run(self._run_loop(loop)), name="replication-client", daemon=True
         )
         self._thread.start()
         self._loop = loop.result()
 
-    def succession(self) -> EpochChain:
-        """As `AsyncClient.succession`."""
-        return self._client.succession()
+    @classmethod
+    def from_directory(
+        cls, directory: str | Path, role: str = "", *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
+    ) -> Self:
+        """Create a client from a cluster directory.
+
+        Args:
+            directory: The cluster directory, as created by `acp init` or `acp up`.
+            role: The role whose TLS certificate to use. Defaults to the most privileged role in the directory.
+            timeout_seconds: The default time limit of a call, including all retries.
+
+        Returns:
+            The client. It connects on first use.
+
+        Raises:
+            UsageError: The role is unknown.
+            OperatorError: A file is missing, unreadable or invalid.
+        """
+        return cls(ClientConfig.from_directory(directory, role), timeout_seconds=timeout_seconds)
+
+    def epoch_chain(self) -> EpochChain:
+        """Return the epochs that this client has verified so far. Later calls extend the same object.
+
+        Returns:
+            The chain of verified epochs.
+
+        Raises:
+            UsageError: The client has no genesis file.
+        """
+        return self._client.epoch_chain()
 
     def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.disconnect()
+        self.close()
 
     propose = _blocking(AsyncClient.propose)
     vote = _blocking(AsyncClient.vote)
-    close = _blocking(AsyncClient.close)
+    close_proposal = _blocking(AsyncClient.close_proposal)
     record_execution = _blocking(AsyncClient.record_execution)
     report_execution = _blocking(AsyncClient.report_execution)
     get_proposal = _blocking(AsyncClient.get_proposal)
@@ -99,9 +147,8 @@ class Client:
     certificate = _blocking(AsyncClient.certificate)
     epoch = _blocking(AsyncClient.epoch)
     epochs_for = _blocking(AsyncClient.epochs_for)
-    followers = _blocking(AsyncClient.followers)
-    ask = _blocking(AsyncClient.ask)
-    list_file = _blocking(AsyncClient.list_file)
+    call = _blocking(AsyncClient.call)
+    get_status_list_file = _blocking(AsyncClient.get_status_list_file)
     follow_epochs = _blocking(AsyncClient.follow_epochs)
     audit_entries = _blocking(AsyncClient.audit_entries)
     list_verdicts = _blocking(AsyncClient.list_verdicts)
@@ -109,7 +156,7 @@ class Client:
     verify_chain = _blocking(AsyncClient.verify_chain)
     export_chain = _iterating(AsyncClient.export_chain)
     voters = _blocking(AsyncClient.voters)
-    agreed = _blocking(AsyncClient.agreed)
+    call_confirmed = _blocking(AsyncClient.call_confirmed)
     approvers = _blocking(AsyncClient.approvers)
     submit_statement = _blocking(AsyncClient.submit_statement)
     status = _blocking(AsyncClient.status)
@@ -117,8 +164,8 @@ class Client:
     endpoint_of = _blocking(AsyncClient.endpoint_of)
     survey = _blocking(AsyncClient.survey)
 
-    def disconnect(self) -> None:
-        """Close the connections and end the thread. May be called twice."""
+    def close(self) -> None:
+        """Close the connections and stop the background thread. Calling this method again has no effect."""
         with self._lock:
             if self._closed:
                 return
@@ -126,7 +173,7 @@ class Client:
         self._loop.call_soon_threadsafe(self._closing.set)
         self._thread.join(STOP_SECONDS)
 
-    async def _work(self, loop: Future[asyncio.AbstractEventLoop]) -> None:
+    async def _run_loop(self, loop: Future[asyncio.AbstractEventLoop]) -> None:
         """Keep the event loop running until the client is closed."""
         async with self._client:
             loop.set_result(asyncio.get_running_loop())
@@ -137,7 +184,7 @@ class Client:
             require_own_process(self._process_id)
             with self._lock:
                 if self._closed:
-                    raise UsageError("The client is closed. Make a new one.")
+                    raise UsageError("The client is closed. Create a new client.")
                 future = asyncio.run_coroutine_threadsafe(work, self._loop)
         except UsageError:
             work.close()
@@ -145,11 +192,11 @@ class Client:
         try:
             return future.result()
         except BaseException:
-            future.cancel()  # Ctrl-C must not leave the call running
+            future.cancel()  # Do not leave the call running after Ctrl-C.
             raise
 
     def _iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
-        """The items of an asynchronous iterator, each fetched when it is asked for."""
+        """Yield the items of an asynchronous iterator, fetching each item on demand."""
         while True:
             try:
                 item = self._run(_next(items))

@@ -1,1 +1,9 @@
-"""TODO: describe this package."""
+"""The gate, which checks an agent's status on the local host, and the services around it.
+
+* `gate`: `Gate`, which reads and verifies the cached status list.
+* `cache`: the directory that holds the status list on a host, and the clock that measures its age.
+* `sync`: downloads the status list from several sources, and keeps the newest version that verifies.
+* `sources`: the web servers, nodes and directories from which status list files are fetched.
+* `supervisor`: runs an agent's process, and stops it when a hold blocks the agent.
+* `process_tree`: suspends, resumes and terminates a process with all its descendants.
+"""

@@ -1,4 +1,7 @@
-"""The list on a host: the directory that a follower writes and gates read, and the clock by which both judge its age."""
+"""The status list cache on a host, and the clock that measures the age of a status list.
+
+`acp service follow` writes the cache directory, and gates read it.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +20,27 @@ from replication.errors import OperatorError
 from replication.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, StatusListReport, check_file, max_bytes
 
 KEEP_SECONDS: Final = 3600
-"""How long a file stays after no head names it: readers and caches may still have an older head."""
+"""The time for which a file is kept after the head file stops referring to it.
+
+Readers and HTTP caches may still use an older head file.
+"""
 
 MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
-"""Beyond this the oldest of such files go sooner, so that a storm of decisions cannot fill the disk."""
+"""The total size of unreferenced files above which the oldest are deleted early, so that they cannot fill the disk."""
 
 CLOCK_FILE: Final = ".clock"
-"""The follower's `StatusListClock`, for gates in processes that have just started. It means nothing on another host."""
+"""The file in which the writer saves its `StatusListClock` for newly started gates. It is valid on this host only."""
 
-_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # the first counts suspended time too
+# CLOCK_BOOTTIME includes time spent suspended.
+_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-class StatusListUnusableError(OperatorError, reason="LIST_UNUSABLE"):
-    """The list closes every gate of this host. `cause` is one of `CAUSES`."""
+class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
+    """The status list on this host is missing, too old, dated in the future or unwritable, so gates block all agents.
+
+    Check that `acp service follow` (or `acp up`) is running and can write to its directory, and that the host's clock
+    is correct. `cause` is one of `CAUSES`.
+    """
 
     CAUSES: Final = ("missing", "stale", "ahead", "unwritable")
 
@@ -39,118 +50,152 @@ class StatusListUnusableError(OperatorError, reason="LIST_UNUSABLE"):
 
 
 def wall_ms() -> float:
+    """Return the host's wall-clock time in milliseconds since the Unix epoch."""
     return time.time() * 1000
 
 
 def steady_ms() -> float:
-    """A clock that nobody sets. Slowed by 0.1 %, more than any drift, so that it never gains on the cluster's."""
+    """Return the time of a monotonic clock in milliseconds.
+
+    The clock is slowed by 0.1%, which exceeds any realistic drift, so that it never runs ahead of the cluster's time.
+    """
     return time.clock_gettime(_STEADY_CLOCK) * 999
 
 
 class StatusListClock:
-    """Measures the age of a list by the host's clock or by the time that has provably passed, whichever says more.
+    """A clock that measures the age of a status list and cannot be fooled by setting the host's clock back.
 
-    Each list proves that its time has come, and a steady clock says how much has passed since. So setting the host's
-    clock back helps neither a mirror that stands still nor one that replays old lists in order. A reboot forgets this.
+    Each verified status list proves that its timestamp has passed, and a monotonic clock measures the time since then.
+    The age is the greater of this estimate and the age by the wall clock. Setting the host's clock back therefore helps
+    neither a mirror that stops updating nor one that replays old status lists in order. A reboot resets the estimate.
     """
 
     def __init__(self) -> None:
         self._offset_ms = -math.inf
-        """By how much the cluster's time is at least ahead of `steady_ms`."""
+        """A lower bound on how far the cluster's time is ahead of `steady_ms`."""
 
-    def witness(self, report: StatusListReport) -> None:
-        """Take note of the time of a verified list."""
+    def observe(self, report: StatusListReport) -> None:
+        """Advance the clock to the timestamp of a verified status list."""
         self._offset_ms = max(self._offset_ms, report.time_ms - steady_ms())
 
     def age_seconds(self, report: StatusListReport) -> float:
+        """Return the age of a verified status list in seconds."""
         return (max(wall_ms(), steady_ms() + self._offset_ms) - report.time_ms) / 1000
 
     def require_fresh(self, report: StatusListReport) -> None:
-        """Raise StatusListUnusableError if a list is older than the rules allow, or ahead of the host's clock."""
+        """Check that a status list is neither older than the voting rules allow nor dated in the future.
+
+        Raises:
+            StatusListUnusableError: The status list is too old, or too far ahead of the host's clock.
+        """
         rules = report.epoch.rules
         age = self.age_seconds(report)
         ahead_ms = report.time_ms - wall_ms()
-        # A faulty coordinator may date a block one bound ahead of the voters, and this host may be one behind them.
-        if ahead_ms > 2 * rules.clock_bound_ms:
+        # A faulty coordinator can date a block one clock bound ahead of the voters, and this host can be one bound
+        # behind them.
+        if ahead_ms > 2 * rules.max_clock_skew_ms:
             raise StatusListUnusableError(
-                "ahead", f"the list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Set it"
+                "ahead",
+                (f"the status list is {ahead_ms / 1000:.0f} s ahead of this host's clock. Correct the host's clock"),
             )
         if age * 1000 > rules.max_status_list_age_ms:
             raise StatusListUnusableError(
                 "stale",
-                f"the list is {age:.0f} s old, and may be {rules.max_status_list_age_ms / 1000:g} s. Look at the log of "
-                "acp status-list, at acp doctor, and at this host's clock",
+                (
+                    f"the status list is {age:.0f} s old, and the limit is "
+                    f"{rules.max_status_list_age_ms / 1000:g} s. Check the log of acp service follow, the output "
+                    "of acp doctor, and this host's clock"
+                ),
             )
 
     def load(self, directory: StatusListCache) -> None:
-        """Take over what the follower has witnessed since the host booted. That can only make a list older."""
+        """Load the clock that the cache's writer saved since the host booted. This can only increase a measured age."""
         with suppress(OSError, ValueError):
             boot, offset_ms = (directory.path / CLOCK_FILE).read_text("ascii").split()
-            if boot == _boot():
+            if boot == _boot_id():
                 self._offset_ms = max(self._offset_ms, float(offset_ms))
 
     @property
     def text(self) -> bytes:
-        """What `load` reads."""
-        return f"{_boot()} {self._offset_ms}".encode()
+        """The content of `CLOCK_FILE`, which `load` reads."""
+        return f"{_boot_id()} {self._offset_ms}".encode()
 
 
 @cache
-def _boot() -> str:
-    """Names this boot of this host; empty where the system does not tell, and then no `CLOCK_FILE` is believed."""
+def _boot_id() -> str:
+    """Return an ID of the host's current boot, or an empty string if there is none. `CLOCK_FILE` is then ignored."""
     with suppress(OSError):
         return sha256(Path("/proc/sys/kernel/random/boot_id").read_bytes()).hexdigest()
     return ""
 
 
 def file_version(path: str) -> tuple[int, int, int] | None:
-    """What tells a file from the one that was there before it; None if there is none."""
+    """Return a value that changes whenever a file is replaced or modified, or None if the file does not exist."""
     try:
-        found = os.stat(path)  # noqa: PTH116  # agents ask before each step, and Path.stat takes twice as long
+        metadata = os.stat(path)  # noqa: PTH116  # Runs before every agent step, and Path.stat is twice as slow.
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_ctime_ns
+    return metadata.st_ino, metadata.st_size, metadata.st_ctime_ns
 
 
 class StatusListCache:
-    """A directory with the files of `verify.listing`, readable by every user whatever the umask."""
+    """A directory of status list files that every user can read, regardless of the umask."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._written: dict[str, object] = {}
-        """The version of each file that the head names."""
+        """The version of each file that the head file refers to."""
         self._retired: dict[str, tuple[float, int]] = {}
-        """Since when no head names a file, and its size; the oldest first."""
+        """The time at which each unreferenced file was retired, and its size, oldest first."""
         self._retired_bytes = 0
 
     def read(self, name: str) -> bytes:
-        """A file, checked against its digest if its name has one. Raises StatusListUnusableError, VerificationError."""
+        """Return the content of a cached file, checked against the digest in its name if it has one.
+
+        Raises:
+            StatusListUnusableError: The file is missing or unreadable.
+            VerificationError: The content does not match the digest.
+        """
         try:
             with (self.path / name).open("rb") as file:
                 raw = file.read(min(os.fstat(file.fileno()).st_size, max_bytes(name)))
         except OSError as error:
-            advice = "Look whether acp status-list (or acp up) runs for this directory, and at its log"
-            raise StatusListUnusableError("missing", f"{self.path / name}: {error.strerror}. {advice}") from error
+            advice = "Check that acp service follow (or acp up) is running for this directory, and read its log"
+            raise StatusListUnusableError(
+                "missing", f"cannot read {self.path / name}: {error.strerror}. {advice}"
+            ) from error
         return raw if name == HEAD_FILE else check_file(name, raw)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Make the directory if need be, and be its only writer. Raises OperatorError, OSError."""
+        """Create the directory if necessary, and hold its writer lock.
+
+        Raises:
+            OperatorError: Another process holds the lock.
+            OSError: The directory cannot be created or locked.
+        """
         for directory in reversed((self.path, *self.path.parents)):
             if not directory.exists():
                 directory.mkdir(exist_ok=True)
                 directory.chmod(0o755)
-        # Not the directory itself: any agent could open that, and keep the follower from starting.
+        # Lock a private file. Any agent could lock the directory itself, and so prevent the writer from starting.
         with os.fdopen(os.open(self.path / ".lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise OperatorError(f"Another process keeps {self.path}. Give all addresses to one of them.") from None
+                raise OperatorError(
+                    f"Another process is already writing the status list to {self.path}. Run one process, and "
+                    "give it all the source addresses."
+                ) from None
             self._written = {path.name: () for path in self.path.iterdir() if IMMUTABLE_FILE.fullmatch(path.name)}
             yield
 
     def write(self, head: bytes, files: Mapping[str, bytes], clock: StatusListClock) -> None:
-        """Write what is missing or was changed of `files`, then the head that names them. Raises StatusListUnusableError."""
+        """Write the files that are missing or modified, and then the head file that refers to them.
+
+        Raises:
+            StatusListUnusableError: A write failed. The head file is then removed, so that gates block all agents.
+        """
         try:
             for name, raw in files.items():
                 if self._written.get(name, ()) != file_version(f"{self.path}/{name}"):
@@ -160,28 +205,31 @@ class StatusListCache:
             self._replace(HEAD_FILE, head)
             self._retire(files, KEEP_SECONDS)
         except OSError as error:
-            with suppress(OSError):  # the list that could not be written may close a gate that the old one leaves open
+            with suppress(OSError):  # The new status list may block an agent that the old one allows.
                 (self.path / HEAD_FILE).unlink(missing_ok=True)
                 self._retire({*files, *(name for name in self._written if name.startswith("epochs"))}, 0)
-            raise StatusListUnusableError("unwritable", f"{self.path} cannot be written: {error.strerror}") from error
+            raise StatusListUnusableError(
+                "unwritable", f"cannot write the status list to {self.path}: {error.strerror}"
+            ) from error
 
     def _replace(self, name: str, raw: bytes) -> None:
         draft = self.path / ".draft"
-        draft.unlink(missing_ok=True)  # never written through: it may be a link that somebody put there beforehand
+        draft.unlink(missing_ok=True)  # An attacker may have left a symbolic link here.
         with draft.open("xb") as file:
             os.fchmod(file.fileno(), 0o644)
             file.write(raw)
-            # Which keys are retired must outlast a power cut. All else is verified when read, and fetched again.
+            # The record of retired keys must survive a power failure. All other files are verified when they are read,
+            # and can be fetched again.
             if name.startswith("epochs"):
                 file.flush()
                 os.fsync(file.fileno())
         draft.replace(self.path / name)
 
-    def _retire(self, named: Collection[str], keep_seconds: float) -> None:
+    def _retire(self, referenced: Collection[str], keep_seconds: float) -> None:
         now_ms = steady_ms()
         for name in self._written:
             self._retired_bytes -= self._retired.pop(name, (0, 0))[1]
-        for name in self._written.keys() - named:
+        for name in self._written.keys() - referenced:
             del self._written[name]
             if version := file_version(f"{self.path}/{name}"):
                 self._retired[name] = now_ms, version[1]

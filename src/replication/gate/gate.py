@@ -1,14 +1,4 @@
-"""May this agent run? Answered from a directory on this host, without asking any node.
-
-    gate = Gate(load_genesis("genesis.json"), "/var/lib/acp-gate")
-    gate.require("crew-7/researcher")     # raises GateClosedError with the reason
-
-`acp status-list follow` keeps the list in the directory (`verify.listing`), and the gate verifies what it reads there. An
-agent's status is the strictest hold on it or on any of its parents. All restrictions apply together, and the caller has
-to enforce them.
-
-The gate fails closed: when a file is missing or does not verify, and when the list is too old (`StatusListClock`).
-"""
+"""The gate: a local check of whether an agent may run, based on the cached status list."""
 
 from __future__ import annotations
 
@@ -23,13 +13,14 @@ from typing import Any, Final
 from replication._util.codec import decode
 from replication.consensus.families import AGENT_FORM, is_agent, lineage
 from replication.consensus.model import EVERY_TARGET
-from replication.errors import CallerError, ReplicationError
+from replication.errors import AgentBlockedError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, file_version
 from replication.schema.epochs import Epoch
-from replication.schema.genesis import Genesis, load_genesis
+from replication.schema.genesis import Genesis
 from replication.schema.records import Disclosure, SaltedDigest
 from replication.schema.status_list import Hold, Item, Split, branch_of, bucket_of, strictest_first
 from replication.verify import EpochChain
+from replication.verify.genesis_file import load_genesis
 from replication.verify.status_list import (
     HEAD_FILE,
     StatusListReport,
@@ -40,139 +31,221 @@ from replication.verify.status_list import (
     verify_head,
 )
 
-MAX_REMEMBERED: Final = 10_000
-"""Answers that are kept while the list is unchanged. Bounded, since agents may choose the names."""
+MAX_CACHED_RESULTS: Final = 10_000
+"""The maximum number of results that are cached per status list. The cache is bounded because agents choose names."""
 
 MAX_NAMED_HOLDS: Final = 16
-"""Holds that a message or an HTTP header names. An agent can have hundreds of restrictions."""
+"""The maximum number of holds that a message or an HTTP header lists. An agent can have hundreds of restrictions."""
 
 
-class GateState(StrEnum):
-    """What is known about an agent. Only FREE and RESTRICTED let it run."""
+class AgentStatus(StrEnum):
+    """The combined effect of all holds on an agent. Only an active or restricted agent may run."""
 
-    FREE = "free"
+    ACTIVE = "active"
+    """No hold applies to the agent."""
     RESTRICTED = "restricted"
+    """The agent may run within its restrictions, which the caller must enforce."""
     QUARANTINED = "quarantined"
+    """A quarantine blocks the agent."""
     TERMINATED = "terminated"
+    """A termination blocks the agent."""
     UNVERIFIABLE = "unverifiable"
+    """The agent is blocked because its name is invalid, or the status list is missing, invalid or too old."""
 
 
-_STATE_OF_HOLD: Final = {
-    "restrict": GateState.RESTRICTED,
-    "quarantine": GateState.QUARANTINED,
-    "terminate": GateState.TERMINATED,
+_STATUS_BY_ACTION: Final = {
+    "restrict": AgentStatus.RESTRICTED,
+    "quarantine": AgentStatus.QUARANTINED,
+    "terminate": AgentStatus.TERMINATED,
 }
 
 
 @dataclass(frozen=True, slots=True)
-class GateStatus:
-    """What the gate says about an agent. `holds` are all holds on the agent and its parents, the strictest first and
-    then the nearest. `restrictions` has the evidence of each restrict if the state is RESTRICTED.
-    """
+class GateResult:
+    """The result of checking an agent at a `Gate`."""
 
-    target: str
-    state: GateState
-    why: str
+    agent: str
+    """The name of the agent that was checked."""
+    status: AgentStatus
+    """The agent's status."""
+    reason: str
+    """A human-readable explanation of the status."""
     holds: tuple[Hold, ...] = ()
+    """The holds on the agent and on its parents, ordered by strictness and then by the nearest name.
+
+    Each hold has a `proposal_id`, an `action`, a `target` and the `time_ms` of its decision.
+    """
     restrictions: tuple[Mapping[str, Any], ...] = ()
+    """The evidence of each `restrict` decision if the agent is restricted, and otherwise empty."""
 
     @property
-    def is_open(self) -> bool:
-        """Whether the agent may run, within its restrictions."""
-        return self.state is GateState.FREE or self.state is GateState.RESTRICTED
-
-
-class GateClosedError(CallerError, reason="GATE_CLOSED"):
-    """The agent may not run. `answer` says why."""
-
-    def __init__(self, answer: GateStatus) -> None:
-        super().__init__(f"{answer.target} may not run: {answer.why}")
-        self.answer = answer
+    def allowed(self) -> bool:
+        """Whether the agent may run. A restricted agent may run within its `restrictions`."""
+        return self.status is AgentStatus.ACTIVE or self.status is AgentStatus.RESTRICTED
 
 
 @dataclass(slots=True)
 class _Contents:
-    """What has been read and answered under one root."""
+    """The parsed files and the cached results of one version of the status list."""
 
     root: str
     digests: tuple[str, ...]
     buckets: dict[str, dict[str, list[Hold]] | Split]
-    answers: dict[str, GateStatus] = field(default_factory=dict)
+    results: dict[str, GateResult] = field(default_factory=dict)
 
 
 class Gate:
-    """Answers from the list in `directory`, trusting nothing but `genesis`. Threads may share one."""
+    """A local check of whether an agent may run.
+
+    The gate reads the status list from a directory that `acp service follow` (or `acp up`) keeps up to date, and
+    verifies it against the genesis file. It makes no network calls, and threads can share one instance.
+
+    An agent's status is determined by the strictest hold on the agent or on any of its parents. All restrictions apply
+    together, and the caller must enforce them.
+
+    The gate fails closed: it blocks every agent if the status list is missing, invalid or too old.
+
+    Example:
+        ```python
+        from replication import Gate
+        from replication.errors import AgentBlockedError
+
+        gate = Gate.from_directory("demo")
+        try:
+            gate.require("crew-7/researcher")
+        except AgentBlockedError as error:
+            print(error.result.status, error.result.reason)
+        ```
+
+    Attributes:
+        genesis: The genesis file that the gate trusts.
+    """
 
     def __init__(self, genesis: Genesis, directory: str | Path) -> None:
+        """Create a gate that reads the status list from a directory.
+
+        Args:
+            genesis: The cluster's genesis file, from `replication.verify.load_genesis`.
+            directory: The directory to which `acp service follow` writes the status list.
+        """
         self.genesis = genesis
         self._directory = StatusListCache(Path(directory))
         self._head_path = os.fspath(self._directory.path / HEAD_FILE)
         self._clock = StatusListClock()
-        # Each of these is replaced as a whole, so that no thread sees half of an update.
+        # Each of these attributes is replaced as a whole, so that no thread sees a partial update.
         self._epochs = "", EpochChain(genesis)
         self._head: tuple[object, StatusListReport] | None = None
         self._contents = _Contents("", (), {})
 
     @classmethod
-    def of(cls, cluster: str | Path) -> Gate:
-        """The gate of a cluster on this machine, as `acp up` keeps it in the cluster's directory."""
-        return cls(load_genesis(Path(cluster) / "genesis.json"), Path(cluster) / "gate")
+    def from_directory(cls, directory: str | Path) -> Gate:
+        """Create a gate from a cluster directory, such as the one that `acp up` maintains.
 
-    def check(self, target: str) -> GateStatus:
-        """What is decided about an agent. Never raises: what cannot be verified is an answer, and a closed one."""
-        if not is_agent(target):
-            return GateStatus(target, GateState.UNVERIFIABLE, f"the name of an agent is {AGENT_FORM}")
-        return self._answer(target)
+        Args:
+            directory: A directory that contains `genesis.json` and the status list cache `gate/`.
 
-    def check_all(self) -> GateStatus:
-        """What is decided about `*`, as `check` says it."""
-        return self._answer(EVERY_TARGET)
+        Returns:
+            The gate.
 
-    def require(self, target: str) -> GateStatus:
-        """The answer if it is an open one. Raises GateClosedError otherwise."""
-        answer = self.check(target)
-        if not answer.is_open:
-            raise GateClosedError(answer)
-        return answer
+        Raises:
+            OperatorError: The genesis file is missing or invalid.
+        """
+        return cls(load_genesis(Path(directory) / "genesis.json"), Path(directory) / "gate")
+
+    def check(self, agent: str) -> GateResult:
+        """Return the status of an agent.
+
+        This method does not raise. If the status cannot be verified, the result blocks the agent.
+
+        Args:
+            agent: The name of the agent, such as `agent-7` or `crew-7/researcher`.
+
+        Returns:
+            The agent's status, with the holds that cause it.
+        """
+        if not is_agent(agent):
+            return GateResult(agent, AgentStatus.UNVERIFIABLE, f"the agent name is invalid: it must be {AGENT_FORM}")
+        return self._check(agent)
+
+    def check_all(self) -> GateResult:
+        """Return the status that results from the holds on `*`, which apply to every agent.
+
+        Returns:
+            The result for the name `*`. Its status is unverifiable if the status list is unusable.
+        """
+        return self._check(EVERY_TARGET)
+
+    def require(self, agent: str) -> GateResult:
+        """Check that an agent may run.
+
+        Args:
+            agent: The name of the agent.
+
+        Returns:
+            The result of the check. Enforce its `restrictions` if there are any.
+
+        Raises:
+            AgentBlockedError: The agent is quarantined or terminated, or its status cannot be verified.
+        """
+        result = self.check(agent)
+        if not result.allowed:
+            raise AgentBlockedError(result)
+        return result
 
     def voters(self) -> Epoch:
-        """The voters and rules of now. Raises a ReplicationError if the list is too old or does not verify."""
+        """Return the current epoch, according to the verified status list.
+
+        Returns:
+            The epoch, with its voters and voting rules.
+
+        Raises:
+            OperatorError: The status list is missing or too old.
+            VerificationError: The status list is invalid.
+        """
         return self._fresh_report().epoch
 
     def age_seconds(self) -> float | None:
-        """The age of the list by which the last answer was given; None if no list has verified yet."""
+        """Return the age of the status list that the last check used.
+
+        Returns:
+            The age in seconds, or None if the gate has not verified a status list yet.
+        """
         return None if self._head is None else self._clock.age_seconds(self._head[1])
 
-    def _answer(self, name: str) -> GateStatus:
+    def _check(self, name: str) -> GateResult:
         try:
             contents = self._contents_of(self._fresh_report().root)
-            answer = contents.answers.get(name)
-            if answer is None:
-                if len(contents.answers) >= MAX_REMEMBERED:
-                    contents.answers.clear()
-                answer = contents.answers[name] = self._judge(contents, name)
+            result = contents.results.get(name)
+            if result is None:
+                if len(contents.results) >= MAX_CACHED_RESULTS:
+                    contents.results.clear()
+                result = self._evaluate(contents, name)
+                contents.results[name] = result
         except ReplicationError as error:
-            return GateStatus(name, GateState.UNVERIFIABLE, f"what is decided cannot be verified: {error}")
-        return answer
+            return GateResult(name, AgentStatus.UNVERIFIABLE, f"the agent's status cannot be verified: {error}")
+        return result
 
     def _fresh_report(self) -> StatusListReport:
-        version, head = file_version(self._head_path), self._head  # before reading: a later change is seen next time
+        # Take the version before reading the file, so that the next check notices a concurrent update.
+        version = file_version(self._head_path)
+        head = self._head
         if head is None or version is None or version != head[0]:
             report = self._read_head()
-            head = self._head = version, report if head is None or report.rank > head[1].rank else head[1]
+            head = version, report if head is None or report.rank > head[1].rank else head[1]
+            self._head = head
         self._clock.require_fresh(head[1])
         return head[1]
 
     def _read_head(self) -> StatusListReport:
         head = read_head(self._directory.read(HEAD_FILE))
-        (digest, known) = self._epochs
+        (digest, epochs) = self._epochs
         if head.epochs != digest:
-            known = known.copy()
-            known.learn(EpochChain.read(self._directory.read(file_name("epochs", head.epochs)), self.genesis))
-            self._epochs = head.epochs, known
-        report = verify_head(head, known)
+            epochs = epochs.copy()
+            epochs.learn(EpochChain.read(self._directory.read(file_name("epochs", head.epochs)), self.genesis))
+            self._epochs = head.epochs, epochs
+        report = verify_head(head, epochs)
         self._clock.load(self._directory)
-        self._clock.witness(report)
+        self._clock.observe(report)
         return report
 
     def _contents_of(self, root: str) -> _Contents:
@@ -180,7 +253,8 @@ class Gate:
         if contents.root != root:
             digests = read_digests(self._directory.read(file_name("digests", root)))
             unchanged = {digest: contents.buckets[digest] for digest in digests if digest in contents.buckets}
-            contents = self._contents = _Contents(root, digests, unchanged)
+            contents = _Contents(root, digests, unchanged)
+            self._contents = contents
         return contents
 
     def _holds(self, contents: _Contents, name: str) -> list[Hold]:
@@ -193,21 +267,21 @@ class Gate:
 
     def _bucket(self, contents: _Contents, digest: str) -> dict[str, list[Hold]] | Split:
         if digest not in contents.buckets:
-            read = read_bucket(self._directory.read(file_name("bucket", digest)))
-            contents.buckets[digest] = read if isinstance(read, Split) else _by_target(read)
+            bucket = read_bucket(self._directory.read(file_name("bucket", digest)))
+            contents.buckets[digest] = bucket if isinstance(bucket, Split) else _by_target(bucket)
         return contents.buckets[digest]
 
-    def _judge(self, contents: _Contents, name: str) -> GateStatus:
+    def _evaluate(self, contents: _Contents, name: str) -> GateResult:
         holds = strictest_first(hold for target in lineage(name) for hold in self._holds(contents, target))
         if not holds:
-            return GateStatus(name, GateState.FREE, "no decision holds against it")
-        state = _STATE_OF_HOLD[holds[0].action]
-        restrictions = tuple(map(self._restriction, holds)) if state is GateState.RESTRICTED else ()
-        return GateStatus(name, state, _why(name, holds), holds, restrictions)
+            return GateResult(name, AgentStatus.ACTIVE, "no hold applies to the agent")
+        status = _STATUS_BY_ACTION[holds[0].action]
+        restrictions = tuple(map(self._restriction, holds)) if status is AgentStatus.RESTRICTED else ()
+        return GateResult(name, status, _describe_holds(name, holds), holds, restrictions)
 
     def _restriction(self, hold: Hold) -> Any:
         if not isinstance(hold.restriction, SaltedDigest):
-            return {}  # a restrict without evidence
+            return {}  # The restrict proposal had no evidence.
         raw = self._directory.read(file_name("restriction", hold.restriction.digest))
         return json.loads(bytes(decode(raw, Disclosure).evidence))
 
@@ -220,9 +294,9 @@ def _by_target(items: tuple[Item, ...]) -> dict[str, list[Hold]]:
     return holds
 
 
-def _why(name: str, holds: tuple[Hold, ...]) -> str:
-    whom = {name: "it", EVERY_TARGET: "every agent"}
-    named = holds[:MAX_NAMED_HOLDS]
-    others = len(holds[MAX_NAMED_HOLDS:])
-    parts = [f"{hold.proposal_id} decided to {hold.action} {whom.get(hold.target, hold.target)}" for hold in named]
-    return " and ".join(parts) + (f" ({others} more not shown)" if others else "")
+def _describe_holds(name: str, holds: tuple[Hold, ...]) -> str:
+    labels = {name: "it", EVERY_TARGET: "every agent"}
+    listed = holds[:MAX_NAMED_HOLDS]
+    omitted = len(holds) - len(listed)
+    parts = [f"{hold.proposal_id} decided to {hold.action} {labels.get(hold.target, hold.target)}" for hold in listed]
+    return " and ".join(parts) + (f" ({omitted} more not shown)" if omitted else "")

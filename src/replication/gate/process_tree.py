@@ -1,18 +1,18 @@
-"""A program and every process that came of it, wherever it went: `ProcessTree`.
+"""Control over a process and all its descendants, including those that detach from it.
 
-Two processes stand above the program, so that it outlives neither:
+Two processes run above the program, and the program outlives neither:
 
-    supervisor    the process that was started: passes signals down and the exit code up
-      keeper      its fork, in a session of its own: suspends, resumes and ends the tree
+    supervisor    the original process: forwards signals down and the exit code up
+      keeper      a fork in its own session: suspends, resumes and terminates the tree
         program
 
-Each kills the tree if the other dies. Where the kernel allows it (CAP_SYS_ADMIN), the keeper is the first process of a
-PID namespace: then nothing in the tree can signal either of them, and the kernel kills the tree even if both die at
-once (pid_namespaces(7)).
+Each of the two kills the tree if the other dies. With CAP_SYS_ADMIN, the keeper is the init process of a PID namespace.
+No process in the tree can then signal the keeper or the supervisor, and the kernel kills the tree even if both die at
+once (see pid_namespaces(7)).
 
-Orphans go to the keeper (PR_SET_CHILD_SUBREAPER), so nobody leaves the tree by forking twice or by a session of its
-own, and it is empty exactly when there is no child left to wait for. Out of reach are processes that somebody else
-starts for the program (a service manager, a container engine), and those of another user, unless the keeper is root.
+The keeper adopts orphans (PR_SET_CHILD_SUBREAPER), so a process cannot escape with a double fork or a new session. The
+tree is empty exactly when the keeper has no children left. Two kinds of processes are out of reach: those that a
+service manager or container engine starts on the program's behalf, and those of other users, unless the keeper is root.
 """
 
 from __future__ import annotations
@@ -28,13 +28,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NoReturn
 
-LAST_SECONDS: Final = 2.0
-"""Between SIGTERM and SIGKILL: enough to close files, and little to do harm."""
+TERMINATION_GRACE_SECONDS: Final = 2.0
+"""The time between SIGTERM and SIGKILL. It is long enough to close files, and short enough to limit harm."""
 
-ROUNDS: Final = 20
+MAX_SCANS: Final = 20
+"""The maximum number of times that the process table is scanned for new descendants while sending one signal."""
 
 PAUSE_SECONDS: Final = 0.1
-"""Between two rounds, unless a process ends before."""
+"""The maximum time to wait for a child to exit before checking the process tree again."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -44,43 +45,49 @@ _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
 _MS_REC_SLAVE: Final = 0x84000
 
 _TO_GROUP: Final = 0x80
-"""Added to a signal's number in the pipe to the keeper: it is meant for the program's process group."""
+"""The flag on a signal number in the keeper's pipe that directs the signal to the program's process group."""
 
 _SENT_BY_KERNEL: Final = 0x80
-"""`si_code` of what a terminal sends: to the whole foreground group, and not to one process."""
+"""The `si_code` of a signal from a terminal, which is meant for the whole foreground process group."""
 
-_ENDING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
-_FORWARDED: Final = _ENDING | {signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
-_HELD: Final = _FORWARDED | {signal.SIGCHLD, signal.SIGCONT, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
-"""Taken by `wait`. Those that would stop this process have no effect: the program would go on without it."""
+_TERMINATING: Final = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM})
+_FORWARDED: Final = _TERMINATING | {signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH}
+_BLOCKED: Final = _FORWARDED | {signal.SIGCHLD, signal.SIGCONT, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
+"""The signals that are blocked and then received by `wait`.
+
+Stop signals are among them, because the program would continue unsupervised if this process stopped.
+"""
 
 logger = logging.getLogger(__name__)
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class ProcessTree:
-    """Starts a program in a session of its own, with the standard streams of this process. Raises OSError.
+    """A program that runs in its own session with this process's standard streams, together with its descendants.
 
-    Forks as daemon(3) does: the constructor returns in the keeper, and the calling process exits with the keeper's exit
-    code. So make only one, in a process without other threads.
+    The constructor forks like daemon(3): it returns in the keeper, and the calling process later exits with the
+    keeper's exit code. Create only one instance, in a single-threaded process.
+
+    Raises:
+        OSError: The program cannot be started.
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._is_suspended = False
         self._is_init = False
-        """Whether this is the first process of a PID namespace that holds the tree and nothing else."""
+        """Whether this process is the init process of a PID namespace that contains only the tree."""
         self._out_of_reach: set[int] = set()
         self.exit_code: int | None = None
-        """That of the program, as a shell has it, once it has ended."""
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it was inherited as ignored, no exit code would arrive
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, _HELD)
+        """The program's exit code as a shell reports it, or None while the program runs."""
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If SIGCHLD stayed ignored, exit codes would be lost.
+        original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED)
         self._become_keeper()
 
         def prepare() -> None:
             _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, original_mask)
 
-        self._program = subprocess.Popen(  # noqa: S603  # what to run is for the caller to say
+        self._program = subprocess.Popen(  # noqa: S603  # The caller chooses the command.
             command, env=environment, start_new_session=True, close_fds=False, preexec_fn=prepare
         )
         self._child = self._program.pid
@@ -93,53 +100,56 @@ class ProcessTree:
         if self._child:
             self._supervise(to_keeper)
         os.close(to_keeper)
-        os.setsid()  # a shell's `kill -9 %1` hits a whole process group, and must not hit both
-        _adopt_orphans()  # a fork does not inherit it
+        os.setsid()  # A shell's `kill -9 %1` signals a whole process group, and must not kill both processes.
+        _adopt_orphans()  # A fork does not inherit the subreaper setting.
         self._is_init = has_namespace
         if has_namespace and not _mount_proc():
-            raise OSError(ctypes.get_errno(), "/proc cannot be mounted in its PID namespace")
+            raise OSError(ctypes.get_errno(), "cannot mount /proc in the agent's PID namespace")
 
     def _supervise(self, to_keeper: int) -> NoReturn:
         while self._reap() and self.exit_code is None:
-            found = signal.sigwaitinfo(_HELD)
-            if found.si_signo in _FORWARDED:
+            received = signal.sigwaitinfo(_BLOCKED)
+            if received.si_signo in _FORWARDED:
                 with suppress(BlockingIOError):
-                    os.write(to_keeper, bytes([found.si_signo | _TO_GROUP * (found.si_code == _SENT_BY_KERNEL)]))
-            os.kill(self._child, signal.SIGCONT)  # wakes the keeper, also if somebody has stopped it
+                    os.write(to_keeper, bytes([received.si_signo | _TO_GROUP * (received.si_code == _SENT_BY_KERNEL)]))
+            os.kill(self._child, signal.SIGCONT)  # Wake the keeper, even if another process has stopped it.
         self._kill()
         os._exit(self.exit_code or 0)
 
     def wait(self, seconds: float) -> bool:
-        """Wait up to `seconds`, and pass on the signals that came. Whether the program still runs."""
-        signal.sigtimedwait(_HELD, seconds)
+        """Wait for up to `seconds`, forward any received signals, and return whether the program is still running."""
+        signal.sigtimedwait(_BLOCKED, seconds)
         with suppress(BlockingIOError):
-            if not (signals := os.read(self._from_supervisor, 64)):  # end of file: the supervisor is dead
+            if not (signals := os.read(self._from_supervisor, 64)):  # End of file means that the supervisor has died.
                 self._kill()
-            for each in signals:
-                number = each & ~_TO_GROUP
-                if self._is_suspended and number in _ENDING:
-                    number = signal.SIGKILL  # it could not follow any other
+            for message in signals:
+                number = message & ~_TO_GROUP
+                if self._is_suspended and number in _TERMINATING:
+                    number = signal.SIGKILL  # A stopped process cannot handle any other signal.
                 with suppress(PermissionError):
-                    (os.killpg if each & _TO_GROUP else os.kill)(self._child, number)
+                    (os.killpg if message & _TO_GROUP else os.kill)(self._child, number)
         self._reap()
         return self.exit_code is None
 
     def suspend(self) -> None:
-        """Stop all processes where they are. Repeat it: one that forked just then may have been missed."""
+        """Send SIGSTOP to every process in the tree.
+
+        Call this repeatedly, because a process that was forked at the same moment may be missed.
+        """
         self._is_suspended = True
         self._send(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Have them go on."""
+        """Send SIGCONT to every process in the tree."""
         self._is_suspended = False
         self._send(signal.SIGCONT)
 
     def end(self) -> None:
-        """End all processes, and return when the last one is gone."""
+        """Terminate every process in the tree, and wait until all have exited."""
         if self._reap():
-            self._send(signal.SIGTERM, signal.SIGCONT)  # who stands still would not notice the first
-        give_up = time.monotonic() + LAST_SECONDS
-        while self._reap() and time.monotonic() < give_up:
+            self._send(signal.SIGTERM, signal.SIGCONT)  # A stopped process handles SIGTERM only after SIGCONT.
+        deadline = time.monotonic() + TERMINATION_GRACE_SECONDS
+        while self._reap() and time.monotonic() < deadline:
             signal.sigtimedwait({signal.SIGCHLD}, PAUSE_SECONDS)
         self._kill()
 
@@ -149,7 +159,7 @@ class ProcessTree:
             signal.sigtimedwait({signal.SIGCHLD}, PAUSE_SECONDS)
 
     def _reap(self) -> bool:
-        """Take note of those that have ended. Whether any is left."""
+        """Collect the children that have exited, and return whether any child remains."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -162,19 +172,19 @@ class ProcessTree:
                 self.exit_code = code if code >= 0 else 128 - code
 
     def _send(self, *numbers: signal.Signals) -> None:
-        """Send signals to each process of the tree, until no other turns up, or they come and go too fast."""
+        """Send signals to every process in the tree, rescanning for new processes up to `MAX_SCANS` times."""
         if self._is_init:
             with suppress(ProcessLookupError):
                 for number in numbers:
-                    os.kill(-1, number)  # all others in the namespace, in one step that no fork can overtake
+                    os.kill(-1, number)  # Signals the whole namespace atomically, so a fork cannot escape.
             return
-        told: set[int] = set()
-        for _ in range(ROUNDS):
-            self._reap()  # or those that have ended would make each round longer
-            if not (found := _descendants() - told):
+        signaled: set[int] = set()
+        for _ in range(MAX_SCANS):
+            self._reap()  # Zombie processes would make each scan slower.
+            if not (new_pids := _descendants() - signaled):
                 return
-            told |= found
-            for pid in found:
+            signaled |= new_pids
+            for pid in new_pids:
                 try:
                     for number in numbers:
                         os.kill(pid, number)
@@ -182,22 +192,27 @@ class ProcessTree:
                     continue
                 except PermissionError:
                     if pid not in self._out_of_reach:
-                        logger.error("process %d is another user's: only root can stop it", pid)
+                        logger.error(
+                            ("cannot signal process %d because it belongs to another user. Run the supervisor as root"),
+                            pid,
+                        )
                     self._out_of_reach.add(pid)
 
 
 def _adopt_orphans() -> None:
     if _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "orphans cannot be kept in the tree")
+        raise OSError(
+            ctypes.get_errno(), "cannot become a child subreaper, which is required to track orphaned processes"
+        )
 
 
 def _unshare_pids() -> bool:
-    """Make the next fork the first process of a new PID namespace. False if that is not allowed."""
+    """Make the next forked child the init process of a new PID namespace, and return whether that is permitted."""
     return bool(
         _libc.unshare(_CLONE_NEWNS) == 0
-        # The host's later mounts still show here; the new /proc must not show on the host.
+        # Later mounts on the host stay visible here, but the new /proc must not propagate to the host.
         and _libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC_SLAVE), None) == 0
-        # A trial, since the next step cannot be undone, and programs need a /proc that matches their ids.
+        # Test the mount first: the next step is irreversible, and programs need a /proc that matches their PIDs.
         and _mount_proc()
         and _libc.umount(b"/proc") == 0
         and _libc.unshare(_CLONE_NEWPID) == 0
@@ -209,20 +224,20 @@ def _mount_proc() -> bool:
 
 
 def _descendants() -> set[int]:
-    """The processes below this one."""
+    """Return the PIDs of all descendants of this process."""
     children = defaultdict[int, list[int]](list)
-    # Without pathlib, which takes five times as long: who forks in haste must not be faster.
+    # pathlib is five times slower, and the scan must keep up with a process that forks rapidly.
     for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
         try:
             with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123
-                facts = file.read(1024).rpartition(b") ")[2]  # the name before it can hold anything
+                fields = file.read(1024).rpartition(b") ")[2]  # Skip the process name, which can contain any byte.
         except OSError:
-            continue  # it has ended meanwhile
-        children[int(facts.split(b" ", 2)[1])].append(int(pid))
-    found = set[int]()
-    ahead = [os.getpid()]
-    while ahead:
-        below = children.pop(ahead.pop(), [])
-        found.update(below)
-        ahead += below
-    return found
+            continue  # The process has exited.
+        children[int(fields.split(b" ", 2)[1])].append(int(pid))
+    descendants = set[int]()
+    unvisited = [os.getpid()]
+    while unvisited:
+        child_pids = children.pop(unvisited.pop(), [])
+        descendants.update(child_pids)
+        unvisited += child_pids
+    return descendants

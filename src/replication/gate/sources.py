@@ -1,58 +1,69 @@
-"""Where a follower gets the files of the list: a web server, a node, or its own directory. None of them is trusted."""
+"""The sources of status list files: web servers, nodes and the local cache directory.
+
+No source is trusted. The caller verifies every file.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
-import ssl
 import time
 from hashlib import sha256
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-import h11
-
+from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
 from replication.errors import CallerError, PeerError
 from replication.gate.cache import StatusListCache
 from replication.schema.epochs import Epoch
 from replication.verify.status_list import HEAD_FILE, max_bytes
 
 if TYPE_CHECKING:
+    import httpx2
+
     from replication.client import AsyncClient
 
 WAIT_SECONDS: Final = 15
-"""How long a node is asked to hold back a head that has not changed. Other web servers answer at once."""
+"""The time for which a node may delay a long-polling request for an unchanged head file."""
 
 REQUEST_SECONDS: Final = 10
-"""How long any request may take beyond that."""
+"""The time limit of a request, in addition to any long-polling delay. It covers the whole response."""
 
 ETAG_SECONDS: Final = 1.0
-"""Web servers make ETags of a file's size and its time in whole seconds, so two heads of one second may share one."""
+"""The resolution of a typical web server's ETags.
 
-_Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter, h11.Connection]
+Web servers derive an ETag from a file's size and its modification time in whole seconds. Two head files that are
+written in the same second can therefore have the same ETag.
+"""
 
 
-class SourceError(PeerError, reason="LIST_SOURCE_FAILED"):
-    """A source did not give a file."""
+class SourceError(PeerError, reason="STATUS_LIST_SOURCE_FAILED"):
+    """A web server or node did not return a requested status list file.
+
+    Check the source's address, and that `acp service publish` keeps the source up to date. The other sources are still
+    used.
+    """
 
 
 class StatusListSource:
-    """Gives files by name, unverified. `waits`: it answers a request for the head when that has changed."""
+    """A source of unverified status list files."""
 
     name: str
-    waits = False
+    """The name of the source in logs and metrics."""
+    long_polls = False
+    """Whether the source delays a request for the head file until that file changes."""
 
     async def get(self, name: str) -> bytes:
-        """A file. Raises a ReplicationError."""
+        """Return the content of a status list file, or raise a `ReplicationError`."""
         raise NotImplementedError
 
-    def reset(self) -> None:
-        """Close connections, and make the next request an unconditional one."""
+    async def reset(self) -> None:
+        """Close the source's connections, and make the next request unconditional."""
 
 
 class DirectorySource(StatusListSource):
-    """What an earlier run has left."""
+    """A source that reads the status list files that an earlier run left in the cache directory."""
 
     def __init__(self, directory: StatusListCache) -> None:
         self.name = str(directory.path)
@@ -63,9 +74,9 @@ class DirectorySource(StatusListSource):
 
 
 class NodeSource(StatusListSource):
-    """One voter, asked with a client certificate."""
+    """A source that fetches status list files from one node over gRPC."""
 
-    waits = True
+    long_polls = True
 
     def __init__(self, client: AsyncClient, voter: str) -> None:
         self.name = voter
@@ -73,118 +84,119 @@ class NodeSource(StatusListSource):
         self._head = b""
 
     async def get(self, name: str) -> bytes:
-        unless = sha256(self._head).hexdigest() if name == HEAD_FILE else ""
-        raw = await self._client.list_file(
-            name, unless, 1000 * WAIT_SECONDS, node=self.name or None, timeout_seconds=WAIT_SECONDS + REQUEST_SECONDS
+        digest = sha256(self._head).hexdigest() if name == HEAD_FILE else ""
+        raw = await self._client.get_status_list_file(
+            name, digest, 1000 * WAIT_SECONDS, node=self.name or None, timeout_seconds=WAIT_SECONDS + REQUEST_SECONDS
         )
-        if len(raw) > max_bytes(name):
-            raise SourceError(f"{name} is larger than {max_bytes(name)} bytes")
+        _require_size(name, raw)
         if name == HEAD_FILE:
             self._head = raw
         return raw
 
-    def reset(self) -> None:
+    async def reset(self) -> None:
         self._head = b""
 
 
-def nodes_of(client: AsyncClient, epoch: Epoch) -> list[StatusListSource]:
-    """The nodes that a client was given, and the voters of an epoch unless it is the client of one node."""
-    given = [endpoint.voter_id for endpoint in client.handle.endpoints]
-    voters = epoch.ids if client.handle.may_learn else ()
-    return [NodeSource(client, voter) for voter in dict.fromkeys((*given, *voters))]
+def node_sources(client: AsyncClient, epoch: Epoch) -> list[StatusListSource]:
+    """Return a source for each of a client's configured nodes and, if the client discovers voters, for each voter."""
+    configured = [endpoint.voter_id for endpoint in client.config.endpoints]
+    voters = epoch.ids if client.config.discover_voters else ()
+    return [NodeSource(client, voter) for voter in dict.fromkeys((*configured, *voters))]
 
 
 class WebSource(StatusListSource):
-    """A directory at an http or https address, asked by conditional requests over connections that are kept.
+    """A source that fetches status list files from a web server, with conditional requests and persistent connections.
 
-    Redirects are not followed: a mirror must not be able to aim a fleet at somebody else. Raises CallerError.
+    Redirects are not followed, so that a mirror cannot direct a fleet of hosts at a third party.
+
+    Raises:
+        CallerError: `url` is not the http or https URL of a directory.
     """
 
     def __init__(self, url: str) -> None:
-        try:
-            self._url = parts = urlsplit(url.removesuffix(HEAD_FILE).rstrip("/"))
-            self._port = parts.port or {"http": 80, "https": 443}.get(parts.scheme)
-            if (
-                parts.scheme not in ("http", "https")
-                or not parts.hostname
-                or set(url) & set("@?# ")
-                or not url.isascii()
-            ):
-                raise ValueError(url)
-        except ValueError:
-            example = "such as https://lists.example/acp, without a user or a query"
-            raise CallerError(f"{url!r:.200} is no address of a list. Give that of its directory, {example}.") from None
-        self.name = parts.geturl()
-        self._tls = ssl.create_default_context() if parts.scheme == "https" else None
-        self._idle: list[_Connection] = []
-        self.reset()
+        # Imported here because it takes about 0.1 s, and many users of this module fetch only from nodes.
+        import httpx2
 
-    def reset(self) -> None:
-        self._head = self._etag = b""
-        self._etag_since = math.inf
-        self._is_settled = False
-        while self._idle:
-            self._idle.pop()[1].transport.abort()
+        try:
+            parts = urlsplit(url.removesuffix(HEAD_FILE).rstrip("/"))
+            parts.port  # noqa: B018  # Raises ValueError for an invalid port.
+            has_host = parts.scheme in ("http", "https") and parts.hostname
+            if not has_host or set(url) & set("@?# ") or not url.isascii():
+                raise ValueError(url)
+            httpx2.URL(parts.geturl())
+        except (ValueError, httpx2.InvalidURL):
+            raise CallerError(
+                f"{url!r:.200} is not a valid status list URL. Use the URL of its directory, such as "
+                "https://lists.example/acp, without a user name or a query."
+            ) from None
+        self.name = parts.geturl()
+        # Keep only one idle connection, because a mirror may serve thousands of hosts.
+        limits = httpx2.Limits(max_keepalive_connections=1, keepalive_expiry=None)
+        self._transport = httpx2.AsyncHTTPTransport(tls_context(uses_tls=parts.scheme == "https"), limits=limits)
+        self._forget_head()
+
+    async def reset(self) -> None:
+        self._forget_head()
+        await self._transport.aclose()
 
     async def get(self, name: str) -> bytes:
-        asked = time.monotonic()
-        is_conditional = name == HEAD_FILE and self._is_settled
+        import httpx2
+
+        requested_at = time.monotonic()
+        is_conditional = name == HEAD_FILE and self._is_etag_reliable
         conditions = [(b"If-None-Match", self._etag), (b"Prefer", b"wait=%d" % WAIT_SECONDS)] if is_conditional else []
         try:
-            async with asyncio.timeout(REQUEST_SECONDS + WAIT_SECONDS * (is_conditional and self.waits)):
+            async with asyncio.timeout(REQUEST_SECONDS + WAIT_SECONDS * (is_conditional and self.long_polls)):
                 response, body = await self._request(name, conditions)
-        except (OSError, UnicodeError, h11.ProtocolError) as error:
-            raise SourceError(f"{name}: {str(error) or 'no answer in time':.200}") from error
+        except (OSError, UnicodeError, httpx2.TransportError) as error:
+            problem = "the request timed out" if isinstance(error, TimeoutError) else str(error) or repr(error)
+            raise SourceError(f"cannot fetch {name}: {problem:.200}") from error
+        _require_size(name, body)
         if is_conditional and response.status_code == HTTPStatus.NOT_MODIFIED:
             return self._head
         if response.status_code != HTTPStatus.OK:
-            raise SourceError(f"{name}: HTTP {response.status_code}")
+            raise SourceError(f"cannot fetch {name}: HTTP {response.status_code}")
         if name == HEAD_FILE:
-            self._remember(body, dict(response.headers).get(b"etag", b""), asked)
+            headers = {key.lower(): value for key, value in response.headers.raw}
+            self._remember_head(body, headers.get(b"etag", b""), requested_at)
         return body
 
-    def _remember(self, head: bytes, etag: bytes, asked: float) -> None:
+    def _forget_head(self) -> None:
+        self._head = b""
+        self._etag = b""
+        self._etag_since = math.inf
+        self._is_etag_reliable = False
+
+    def _remember_head(self, head: bytes, etag: bytes, requested_at: float) -> None:
         if etag != self._etag:
             self._etag_since = time.monotonic()
         self._head = head
         self._etag = etag
-        self.waits = etag == b'"%b"' % sha256(head).hexdigest().encode()  # as nodes make it
-        # Any other ETag is relied on only for a head that was fetched after the second in which that tag appeared.
-        self._is_settled = self.waits or (bool(etag) and asked - self._etag_since >= ETAG_SECONDS)
+        # Nodes use the file's digest as its ETag, and they support long polling.
+        self.long_polls = etag == b'"%b"' % sha256(head).hexdigest().encode()
+        # Any other ETag is reliable only for a head file that was fetched after the second in which the ETag appeared.
+        self._is_etag_reliable = self.long_polls or (bool(etag) and requested_at - self._etag_since >= ETAG_SECONDS)
 
-    async def _request(self, name: str, headers: list[tuple[bytes, bytes]]) -> tuple[h11.Response, bytes]:
-        headers = [(b"Host", self._url.netloc.encode()), (b"User-Agent", b"acp"), *headers]
-        request = h11.Request(method="GET", target=f"{self._url.path}/{name}", headers=headers)
-        while name == HEAD_FILE and len(self._idle) > 1:  # between two lists a host holds one connection
-            self._idle.pop()[1].transport.abort()
-        if self._idle:
+    async def _request(self, name: str, conditions: list[tuple[bytes, bytes]]) -> tuple[httpx2.Response, bytes]:
+        """Request a file, and retry if a reused connection fails: the server may have closed it while it was idle."""
+        import httpx2
+
+        is_new_connection = False
+
+        async def trace(event: str, _details: object) -> None:
+            nonlocal is_new_connection
+            is_new_connection |= event == "connection.connect_tcp.started"
+
+        headers = [*((key.encode(), value.encode()) for key, value in REQUEST_HEADERS.items()), *conditions]
+        request = httpx2.Request("GET", f"{self.name}/{name}", headers=headers, extensions={"trace": trace})
+        while True:
             try:
-                return await self._exchange(self._idle.pop(), request, max_bytes(name))
-            except (OSError, h11.ProtocolError):
-                pass  # the server may have closed a connection that was idle
-        streams = await asyncio.open_connection(self._url.hostname, self._port, ssl=self._tls)
-        return await self._exchange((*streams, h11.Connection(h11.CLIENT)), request, max_bytes(name))
+                return await fetch(self._transport, request, max_bytes(name) + 1)
+            except (httpx2.NetworkError, httpx2.RemoteProtocolError):
+                if is_new_connection:
+                    raise
 
-    async def _exchange(self, connection: _Connection, request: h11.Request, limit: int) -> tuple[h11.Response, bytes]:
-        reader, writer, http = connection
-        response = None
-        body = bytearray()
-        try:
-            writer.write(http.send(request) + http.send(h11.EndOfMessage()))
-            while not isinstance(event := http.next_event(), h11.EndOfMessage) or response is None:
-                if event is h11.NEED_DATA:
-                    await asyncio.sleep(0)  # a server that floods tiny chunks must leave other sources their turn
-                    http.receive_data(await reader.read(8192))
-                elif isinstance(event, h11.Response):
-                    response = event
-                elif isinstance(event, h11.Data) and len(body) + len(event.data) <= limit:
-                    body += event.data
-                else:
-                    raise SourceError(f"{request.target.decode()}: the answer is no file of at most {limit} bytes")
-        finally:
-            if http.our_state is http.their_state is h11.DONE:
-                http.start_next_cycle()
-                self._idle.append(connection)
-            else:
-                writer.transport.abort()
-        return response, bytes(body)
+
+def _require_size(name: str, content: bytes) -> None:
+    if len(content) > max_bytes(name):
+        raise SourceError(f"{name} is larger than {max_bytes(name)} bytes")

@@ -1,9 +1,10 @@
-"""Runs an agent's program as long as the cluster lets the agent run.
+"""The supervisor: runs an agent's process for as long as the gate allows the agent.
 
-A decision against it, or against a name above it, ends the program with all that it has started. While the gate cannot
-tell what is decided, everything is suspended; if that lasts, it ends too. A restriction is for the program to apply.
+A quarantine or termination of the agent, or of a parent, terminates the process and all its descendants. While the
+agent's status cannot be verified, the processes are suspended, and they are terminated after a grace period. The
+process must enforce restrictions itself.
 
-The program finds its agent's name in `ACP_AGENT`, and names the agents that it starts after it.
+The process receives the agent's name in `ACP_AGENT`, and should use it as the prefix of its sub-agents' names.
 """
 
 from __future__ import annotations
@@ -15,69 +16,83 @@ from collections.abc import Sequence
 from typing import Final
 
 from replication.consensus.holds import BLOCKING_ACTIONS
-from replication.gate.gate import Gate, GateState, GateStatus
+from replication.gate.gate import AgentStatus, Gate, GateResult
 from replication.gate.process_tree import ProcessTree
 
 DECIDED: Final = 77
-"""Exit code when a decision has ended the program, or kept it from starting: EX_NOPERM of sysexits.h."""
+"""The exit code when a hold terminated the process or prevented its start (EX_NOPERM in sysexits.h)."""
 
 UNKNOWN: Final = 75
-"""Exit code when nobody knew what is decided: EX_TEMPFAIL. Starting it again later may work."""
+"""The exit code when the agent's status could not be verified (EX_TEMPFAIL in sysexits.h). A later start may succeed.
+"""
 
-LOOK_SECONDS: Final = 0.1
-SUSPENDED_SECONDS: Final = 0.5
-"""Between two looks at the gate, while the program runs and while it stands still."""
+POLL_SECONDS: Final = 0.1
+"""The interval between gate checks while the process runs."""
+SUSPENDED_POLL_SECONDS: Final = 0.5
+"""The interval between gate checks while the process is suspended."""
 
 logger = logging.getLogger(__name__)
 
 
-def guard(gate: Gate, agent: str, command: Sequence[str], grace_seconds: float) -> int:
-    """Run a program until it ends or has to end; the exit code. `grace_seconds` is how long it may stand still.
+def supervise(gate: Gate, agent: str, command: Sequence[str], grace_seconds: float) -> int:
+    """Run a command until it exits or the gate blocks the agent, and return the exit code.
 
-    What it has left running ends with it. Returns in a fork (`ProcessTree`). Raises OSError if it cannot be started.
+    Any descendants that the command leaves running are terminated too. This function returns in a forked process (see
+    `ProcessTree`).
+
+    Args:
+        gate: The gate that provides the agent's status.
+        agent: The name of the agent.
+        command: The program and its arguments.
+        grace_seconds: The time for which the processes may stay suspended while the status cannot be verified.
+
+    Raises:
+        OSError: The command cannot be started.
     """
-    answer = gate.check(agent)
-    if not answer.is_open:
-        logger.error("%s is not started: %s", agent, answer.why)
-        return _code(answer)
+    result = gate.check(agent)
+    if not result.allowed:
+        logger.error("not starting %s: %s", agent, result.reason)
+        return _exit_code(result)
     tree = ProcessTree(command, {**os.environ, "ACP_AGENT": agent})
     try:
         return _watch(tree, gate, agent, grace_seconds)
     finally:
-        tree.end()  # nothing runs without a guard, whatever went wrong
+        tree.end()  # Never leave a process unsupervised, even after an error.
 
 
 def _watch(tree: ProcessTree, gate: Gate, agent: str, grace_seconds: float) -> int:
-    doubtful_since: float | None = None
-    while tree.wait(LOOK_SECONDS if doubtful_since is None else SUSPENDED_SECONDS):
-        answer = gate.check(agent)
-        if answer.is_open:
-            if doubtful_since is not None:
+    suspended_since: float | None = None
+    while tree.wait(POLL_SECONDS if suspended_since is None else SUSPENDED_POLL_SECONDS):
+        result = gate.check(agent)
+        if result.allowed:
+            if suspended_since is not None:
                 tree.resume()
-                logger.warning("%s goes on", agent)
-            doubtful_since = None
+                logger.warning("resumed %s", agent)
+            suspended_since = None
             continue
-        if answer.state is GateState.UNVERIFIABLE:
+        if result.status is AgentStatus.UNVERIFIABLE:
             tree.suspend()
-            if doubtful_since is None:
-                doubtful_since = time.monotonic()
-                logger.warning("%s stands still, and ends in %g s: %s", agent, grace_seconds, answer.why)
-            if time.monotonic() - doubtful_since < grace_seconds:
+            if suspended_since is None:
+                suspended_since = time.monotonic()
+                logger.warning("suspended %s, and will terminate it in %g s: %s", agent, grace_seconds, result.reason)
+            if time.monotonic() - suspended_since < grace_seconds:
                 continue
         tree.end()
-        _say_ended(answer)
-        return _code(answer)
+        _log_termination(result)
+        return _exit_code(result)
     return tree.exit_code or 0
 
 
-def _say_ended(answer: GateStatus) -> None:
-    """Say why, and how long it took since the decision, by the clocks of the cluster and this host."""
-    since = ""
-    if answer.holds:
-        decided_ms = min(hold.time_ms for hold in answer.holds if hold.action in BLOCKING_ACTIONS)
-        since = f"; the last process was gone {max(0.0, time.time() - decided_ms / 1000):.2f} s after the decision"
-    logger.error("%s was ended: %s%s", answer.target, answer.why, since)
+def _log_termination(result: GateResult) -> None:
+    """Log why the agent's processes were terminated, and the delay since the decision by the cluster's and host's
+    clocks.
+    """
+    delay = ""
+    if result.holds:
+        decided_ms = min(hold.time_ms for hold in result.holds if hold.action in BLOCKING_ACTIONS)
+        delay = f"; the last process exited {max(0.0, time.time() - decided_ms / 1000):.2f} s after the decision"
+    logger.error("terminated %s: %s%s", result.agent, result.reason, delay)
 
 
-def _code(answer: GateStatus) -> int:
-    return UNKNOWN if answer.state is GateState.UNVERIFIABLE else DECIDED
+def _exit_code(result: GateResult) -> int:
+    return UNKNOWN if result.status is AgentStatus.UNVERIFIABLE else DECIDED

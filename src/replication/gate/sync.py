@@ -1,7 +1,8 @@
-"""Follows the list from several sources side by side, and keeps the newest that verifies.
+"""Downloads the status list from several sources concurrently, and keeps the newest version that verifies.
 
-Each source has a task of its own, and a list counts once all of its files are here. So a source that lags, lies or
-hangs delays no other. Publishers, the hosts of agents, executors and `acp doctor` all follow this way.
+Each source has its own task, and a version is used only when all its files have arrived. A source that is slow,
+outdated or compromised therefore delays no other source. Publishers, agent hosts, executors and `acp doctor` all use
+this module.
 """
 
 from __future__ import annotations
@@ -38,20 +39,28 @@ from replication.verify.status_list import (
 )
 
 POLL_SECONDS: Final = 2.0
-"""Between two requests to a source that does not wait for a change, or has failed; at most the interval of FRESH."""
+"""The interval between requests to a source that has failed or does not support long polling.
+
+If the cluster's attestation interval is shorter, that interval is used.
+"""
 
 HEADS_PER_SECOND: Final = 4
-HEADS_BURST: Final = 100
-"""Of a source that waits. Single decisions arrive at once; in a storm, many share one update."""
+"""The sustained rate of head file requests to a source that supports long polling.
 
-FILES_AT_ONCE: Final = 4
+Isolated decisions arrive immediately. During a burst of decisions, several decisions share one update.
+"""
+HEADS_BURST: Final = 100
+"""The number of head file requests to one source that may exceed the sustained rate."""
+
+MAX_CONCURRENT_FETCHES: Final = 4
+"""The maximum number of concurrent downloads from one source."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
 class Progress:
-    """What one source has given: its last verified list, and why its last attempt failed."""
+    """The download state of one source, including its last verified status list and its last error."""
 
     source: StatusListSource
     report: StatusListReport | None = None
@@ -60,42 +69,48 @@ class Progress:
     head: bytes = b""
     epochs: tuple[str, bytes, EpochChain] | None = None
     files: dict[str, bytes] = field(default_factory=dict)
-    """Verified files of a list that is not complete yet: the next attempt goes on from there."""
+    """The verified files of an incomplete status list. The next attempt fetches only the remaining files."""
 
 
 class StatusListSync:
-    """The newest list, in memory and in `directory` if one is given.
+    """The newest verified status list, kept in memory and optionally in a cache directory.
 
-    `pin` is NUMBER:DIGEST of an epoch, as `acp status` prints it: a list counts only if its links lead through that
-    epoch, so keys that were retired before it can forge nothing. Raises CallerError for a malformed one.
+    Args:
+        genesis: The genesis file of the cluster.
+        directory: The cache directory that gates read, or None to keep the status list in memory only.
+        pin: An epoch as NUMBER:DIGEST, as printed by `acp status`. A status list is accepted only if its epoch proofs
+            include this epoch, so keys that were retired earlier cannot forge one.
+
+    Raises:
+        CallerError: `pin` is malformed.
     """
 
     def __init__(self, genesis: Genesis, directory: Path | None = None, pin: str = "") -> None:
         if pin and not re.fullmatch(r"[0-9]{1,15}:[0-9a-f]{64}", pin):
-            raise CallerError(f"{pin!r:.100} names no epoch. Give NUMBER:DIGEST, as acp status prints it.")
+            raise CallerError(f"{pin!r:.100} is not a valid epoch. Use NUMBER:DIGEST, as printed by acp status.")
         self.known = EpochChain(genesis)
         self.report: StatusListReport | None = None
         self.clock = StatusListClock()
         self.sources: dict[str, Progress] = {}
         self.changed = asyncio.Event()
-        """Set whenever a source has given another list that verifies."""
+        """An event that is set whenever a source returns a new status list that verifies."""
         self._pin = pin or self.known.pins[0]
         self._directory = None if directory is None else StatusListCache(directory)
         self._head = b""
         self._files: dict[str, bytes] = {}
         self._items: dict[str, list[Item | Split]] = {}
-        """By bucket file: what a follower acts on, which is what is due, restrictions, and branches to be fetched."""
+        """The relevant items of each bucket file: pending actions, restrictions, and branches to fetch."""
         self._unwritten: StatusListUnusableError | None = None
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
     def due(self) -> Iterator[PendingAction]:
-        """The decisions that are due by the newest list, however old that is."""
+        """Return the pending actions in the newest status list, regardless of its age."""
         return (item for items in self._items.values() for item in items if isinstance(item, PendingAction))
 
     def problem(self) -> StatusListUnusableError | None:
-        """Why nobody may go by the list now."""
+        """Return the reason why the status list must not be used now, or None if it is usable."""
         if self.report is None:
-            return StatusListUnusableError("missing", "no source has given a list that verifies")
+            return StatusListUnusableError("missing", "no source has returned a valid status list")
         try:
             self.clock.require_fresh(self.report)
         except StatusListUnusableError as error:
@@ -103,8 +118,14 @@ class StatusListSync:
         return self._unwritten
 
     async def run(self, sources: Callable[[], Iterable[StatusListSource]]) -> None:
-        """Follow until cancelled. `sources` is asked again and again, since voters come and go. Raises OperatorError
-        or OSError if the directory cannot be had.
+        """Keep the status list up to date until the task is canceled.
+
+        Args:
+            sources: A function that returns the current sources. It is called periodically, because voters change.
+
+        Raises:
+            OperatorError: Another process is writing to the cache directory.
+            OSError: The cache directory cannot be created or locked.
         """
         tasks: dict[str, asyncio.Task[None]] = {}
         cause: str | None = None
@@ -123,18 +144,25 @@ class StatusListSync:
                     cause = self._log_change(cause)
 
     async def restore(self) -> None:
-        """Take up what the directory holds, so that no source can roll it back after a restart."""
+        """Load the status list from the cache directory, so that no source can roll it back after a restart."""
         if self._directory is None:
             return
         self.clock.load(self._directory)
-        for path in self._directory.path.glob(file_name("epochs", "*")):  # also where the head is lost
+        for path in self._directory.path.glob(file_name("epochs", "*")):  # Even if the head file is lost.
             with suppress(ReplicationError):
                 self.known.learn(self._read_epochs(self._directory.read(path.name)))
         with suppress(ReplicationError):
             await self.pull(Progress(DirectorySource(self._directory)))
 
     async def pull(self, progress: Progress) -> StatusListReport:
-        """Ask a source once; keep its list if that is the newest. Returns what it proves. Raises ReplicationError."""
+        """Fetch the status list from one source, and keep it if it is the newest.
+
+        Returns:
+            The verification report of the source's status list.
+
+        Raises:
+            ReplicationError: The source failed, or its status list is invalid.
+        """
         raw = await progress.source.get(HEAD_FILE)
         if progress.report is not None and raw == progress.head:
             return progress.report
@@ -143,45 +171,49 @@ class StatusListSync:
         if progress.epochs is None or progress.epochs[0] != name:
             text = check_file(name, await progress.source.get(name))
             progress.epochs = name, text, self._read_epochs(text)
-        _, text, links = progress.epochs
-        # By its own links, as a gate will that starts with nothing else.
-        report = verify_head(head, links)
-        self.known.learn(links)
+        _, text, epochs = progress.epochs
+        # Verify with the source's own epoch proofs, as a newly started gate will.
+        report = verify_head(head, epochs)
+        self.known.learn(epochs)
         if self._is_newest(report):
-            self.clock.witness(report)
+            self.clock.observe(report)
             items = await self._fetch_list(progress, report.root)
-            if self._is_newest(report):  # another source may have been quicker
+            if self._is_newest(report):  # Another source may have delivered a newer version meanwhile.
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
         if self.report is not report:
-            await self._complete(progress)
+            await self._fetch_withheld_restrictions(progress)
         progress.head = raw
         progress.report = report
         progress.files = {}
         self.changed.set()
         return report
 
-    async def _complete(self, progress: Progress) -> None:
-        """Ask a source that lags for the restrictions that the newest list lacks: its own source may withhold them."""
+    async def _fetch_withheld_restrictions(self, progress: Progress) -> None:
+        """Fetch restrictions from a source that lags, in case the source of the newest status list withheld them."""
         await self._fetch(progress, _restrictions(self._items) - self._files.keys(), optional=True)
-        found = (_restrictions(self._items) - self._files.keys()) & progress.files.keys()  # it may be another by now
-        if found and self.report is not None:
+        # The newest status list may have changed during the download.
+        fetched = (_restrictions(self._items) - self._files.keys()) & progress.files.keys()
+        if fetched and self.report is not None:
             self._keep(
-                self._head, self.report, self._files | {name: progress.files[name] for name in found}, self._items
+                self._head, self.report, self._files | {name: progress.files[name] for name in fetched}, self._items
             )
 
     def _read_epochs(self, raw: bytes) -> EpochChain:
-        links = EpochChain.read(raw, self.known.genesis)
-        require(links.text == raw, "the links of epochs are padded")
-        require(self._pin in links.pins, f"its links do not lead to --epoch {self._pin}")
-        return links
+        epochs = EpochChain.read(raw, self.known.genesis)
+        require(epochs.text == raw, "the epoch proofs file is not in canonical form")
+        require(self._pin in epochs.pins, f"the epoch proofs do not lead to --epoch {self._pin}")
+        return epochs
 
     def _is_newest(self, report: StatusListReport) -> bool:
-        """An equal list counts too: it may bring a restriction that another source has withheld."""
+        """Return whether a status list is at least as new as the current one.
+
+        An equally new status list counts, because it may include a restriction that another source withheld.
+        """
         is_current = report.epoch.number == self.known.latest.number
         return is_current and (self.report is None or report.rank >= self.report.rank)
 
     async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item | Split]]:
-        """Bring all files under a root into `progress.files`; returns what `_items` has to be for it."""
+        """Download all files under a root digest into `progress.files`, and return each bucket's relevant items."""
         index = file_name("digests", root)
         await self._fetch(progress, [index])
         digests = list(read_digests(progress.files[index]))
@@ -192,11 +224,12 @@ class StatusListSync:
             progress.files |= {name: earlier[name] for name in names if name in earlier}
             await self._fetch(progress, names)
             for name in names:
-                items[name] = self._items[name] if name in self._items else _notable(progress.files[name])
+                items[name] = self._items[name] if name in self._items else _relevant_items(progress.files[name])
             digests = [
                 digest for name in names for item in items[name] if isinstance(item, Split) for digest in item.branches
             ]
-        await self._fetch(progress, _restrictions(items), optional=True)  # one that is missing closes only its agents
+        # A missing restriction blocks only the agents that it applies to.
+        await self._fetch(progress, _restrictions(items), optional=True)
         return items
 
     async def _fetch(self, progress: Progress, names: Iterable[str], *, optional: bool = False) -> None:
@@ -211,7 +244,7 @@ class StatusListSync:
 
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in missing[:FILES_AT_ONCE]:
+                for _ in missing[:MAX_CONCURRENT_FETCHES]:
                     group.create_task(fetch_some())
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
@@ -239,53 +272,60 @@ class StatusListSync:
         source = progress.source
         try:
             while True:
-                began = time.monotonic()
-                before = progress.head
+                started_at = time.monotonic()
+                previous_head = progress.head
                 await self._attempt(progress)
-                poll_seconds = min(POLL_SECONDS, self.known.latest.rules.fresh_interval_ms / 1000)
-                if source.waits and progress.head != before:
+                poll_seconds = min(POLL_SECONDS, self.known.latest.rules.attestation_interval_ms / 1000)
+                if source.long_polls and progress.head != previous_head:
                     await asyncio.sleep(self._pacer.reserve(source.name, time.monotonic()))
                 else:
-                    await asyncio.sleep(poll_seconds - (0 if progress.problem else time.monotonic() - began))
+                    await asyncio.sleep(poll_seconds - (0 if progress.problem else time.monotonic() - started_at))
         finally:
-            source.reset()
+            await source.reset()
 
     async def _attempt(self, progress: Progress) -> None:
         try:
             await self.pull(progress)
-        except Exception as error:  # also what nobody foresaw: one source must not end the others
-            # Once for each kind, so that a mirror cannot fill the log, nor a first HTTP 404 hide a wrong --epoch.
+        except Exception as error:  # Includes unexpected errors: one source must not stop the others.
+            # Log each error class once: a mirror cannot flood the log, and an early HTTP 404 cannot hide a wrong
+            # --epoch.
             if type(error) not in progress.logged:
                 progress.logged.add(type(error))
-                _log.warning("%s gives no list: %.300s", progress.source.name, error)
+                _log.warning("cannot get the status list from %s: %.300s", progress.source.name, error)
             progress.problem = str(error) or repr(error)
-            progress.source.reset()
+            await progress.source.reset()
         else:
             if progress.problem:
-                _log.info("%s gives the list again", progress.source.name)
-            progress.problem, progress.logged = "", set()
+                _log.info("%s is serving the status list again", progress.source.name)
+            progress.problem = ""
+            progress.logged = set()
 
     def _log_change(self, before: str | None) -> str:
-        """Log when the list becomes usable or unusable; returns the cause of the latter."""
+        """Log when the status list becomes usable or unusable, and return the cause (empty if it is usable)."""
         problem = self.problem()
         names = ", ".join(sorted(self.sources))
         if problem is not None and problem.cause != before:
-            _log.error("the list from %s is unusable, and gates that read it are closed: %s", names, problem)
+            _log.error("the status list from %s is unusable, so gates block all agents: %s", names, problem)
         elif problem is None and before != "" and self.report is not None:
-            _log.info("the list from %s is fresh: %.0f s old", names, self.clock.age_seconds(self.report))
+            _log.info("the status list from %s is up to date (%.0f s old)", names, self.clock.age_seconds(self.report))
         return "" if problem is None else problem.cause
 
 
 def _restrictions(items: dict[str, list[Item | Split]]) -> set[str]:
-    """The names of the files that say what these restrict."""
+    """Return the names of the restriction files that the holds in these buckets refer to."""
     holds = (item for bucket in items.values() for item in bucket if isinstance(item, Hold))
     return {
-        file_name("restriction", one.restriction.digest) for one in holds if isinstance(one.restriction, SaltedDigest)
+        file_name("restriction", hold.restriction.digest)
+        for hold in holds
+        if isinstance(hold.restriction, SaltedDigest)
     }
 
 
-def _notable(bucket: bytes) -> list[Item | Split]:
-    read = read_bucket(bucket)
-    if isinstance(read, Split):
-        return [read]
-    return [item for item in read if isinstance(item, PendingAction) or (isinstance(item, Hold) and item.restriction)]
+def _relevant_items(bucket: bytes) -> list[Item | Split]:
+    """Return the pending actions, the holds with restrictions, and the branches in a bucket file."""
+    content = read_bucket(bucket)
+    if isinstance(content, Split):
+        return [content]
+    return [
+        item for item in content if isinstance(item, PendingAction) or (isinstance(item, Hold) and item.restriction)
+    ]

@@ -1,17 +1,12 @@
-"""Asking the monitors before a tool call, and taking the permit that comes with one.
+"""Requests permits for tool calls from the voters, and redeems permits that accompany tool calls.
 
-    monitors = PermitClient.of("demo")
-    permit = monitors.permit("agent-7", "transfer_funds", {"amount": 900})  # or PermitDeniedError, with the reasons
-    transfer_funds(**permit.arguments)
-
-`PermitClient` is for any thread and event loop. Behind it stands a `PermitEnforcer`, in this process or in the gateway service
-of the host; only that needs gRPC and a certificate.
+`PermitClient` can be used from any thread or event loop. It delegates to a `PermitEnforcer`, which runs in this process
+or in the host's sidecar. Only the enforcer needs gRPC and a TLS certificate.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import secrets
 import sqlite3
@@ -20,42 +15,40 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Self, TypedDict, Unpack
 
+import msgspec
 from msgspec import Raw, Struct, structs
 
-from replication._util.addresses import split_address
 from replication._util.codec import decode, digest_of
+from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
+from replication._util.limits import MAX_RESPONSE_BYTES
 from replication.consensus.canonical import canonical_json
 from replication.consensus.families import AGENT_FORM, is_agent
 from replication.crypto.pki import identity_from_certificate
-from replication.errors import CallerError, ReplicationError, StorageError
+from replication.errors import CallerError, PermitDeniedError, PermitPendingError, ReplicationError, StorageError
 from replication.gate.gate import Gate
 from replication.schema.epochs import Epoch
-from replication.schema.permits import (
-    Permit,
-    PermitDeniedError,
-    PermitPendingError,
-    PermitRequest,
-    read_request,
-    refusal,
-)
-from replication.schema.voting_rules import LONGEST_LIFE_MS, LONGEST_PERMIT_MS
+from replication.schema.permits import Permit, PermitRequest, VerdictValue, permit_denied, read_request
+from replication.schema.voting_rules import MAX_LIFETIME_MS, MAX_PERMIT_TTL_MS
 from replication.verify.errors import require
 from replication.verify.permits import verify_permit
 
-LOOK_SECONDS: Final = 1.0
-"""Between two looks at a call that waits for approvers."""
+POLL_SECONDS: Final = 1.0
+"""The polling interval for a tool call that is waiting for human approval."""
 
-MAX_REFERRED: Final = 1024
-"""Waiting calls that an enforcer remembers. One that it has forgotten is judged again, and then finds its proposal."""
+MAX_AWAITING_APPROVAL: Final = 1024
+"""The maximum number of tool calls awaiting approval that an enforcer remembers.
+
+A call that was evicted is evaluated again, and then finds its existing proposal.
+"""
 
 
 class ToolCall(Struct, frozen=True, forbid_unknown_fields=True):
-    """What an enforcer is asked: the body of a request to the gateway service. `permit` is the text of one that came with
-    the call; the other fields are those of `PermitClient.permit`.
+    """A tool call that is submitted to an enforcer, and the body of a permit request to the sidecar.
+
+    `permit` is the text of a permit to redeem. The other fields are the arguments of `PermitClient.permit`.
     """
 
     tool: str
@@ -67,94 +60,136 @@ class ToolCall(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PermitOptions(TypedDict, total=False):
-    """`context` is what the rules should know of the run. `call_id` names the call: with the same id, arguments and
-    context it finds again what approvers were asked, also after a restart. `audience` is the name of the enforcer that will
-    `take` the permit; without it, the permit is the caller's own and is taken at once.
-    """
+    """The optional keyword arguments of `PermitClient.permit` and `PermitClient.apermit`."""
 
     context: dict[str, Any]
+    """A JSON object with information about the agent's run, for the voters' policies."""
     call_id: str
+    """An ID for the tool call.
+
+    A request with the same ID, arguments and context resumes a pending human approval, even after a restart.
+    """
     audience: str
+    """The name of the enforcement point that will redeem the permit. By default, the permit is for immediate use."""
 
 
 class RedemptionStore:
-    """Takes each permit once, and notes that in the SQLite file `path` first. Processes with one `name` must share that
-    file. Raises StorageError.
+    """A durable record of redeemed permits, which ensures that each permit is used only once.
+
+    The record is the SQLite file `path`. All processes with the same enforcer `name` must share this file.
+
+    Raises:
+        StorageError: The file cannot be written.
     """
 
     def __init__(self, name: str, gate: Gate, path: Path) -> None:
+        """Open the store, and create its SQLite file if it does not exist."""
         self._name = name
         self._gate = gate
         self._path = path
-        with self._transaction() as file:
-            file.execute("CREATE TABLE IF NOT EXISTS taken (call TEXT PRIMARY KEY, kept_ms INTEGER) WITHOUT ROWID")
-            file.execute("CREATE INDEX IF NOT EXISTS ageing ON taken (kept_ms)")
-            file.execute("CREATE TABLE IF NOT EXISTS made AS SELECT ? AS time_ms", (_now_ms(),))
+        with self._transaction() as database:
+            database.execute("CREATE TABLE IF NOT EXISTS taken (call TEXT PRIMARY KEY, kept_ms INTEGER) WITHOUT ROWID")
+            database.execute("CREATE INDEX IF NOT EXISTS ageing ON taken (kept_ms)")
+            database.execute("CREATE TABLE IF NOT EXISTS made AS SELECT ? AS time_ms", (_now_ms(),))
 
-    def take(self, permit: Permit, *, is_own: bool = False) -> None:
-        """Check a permit and use it up; `is_own` if this enforcer has just asked for it. Blocks. Raises VerificationError,
-        GateClosedError, StorageError.
+    def redeem(self, permit: Permit, *, is_own: bool = False) -> None:
+        """Verify a permit and record its use. This method blocks.
+
+        Args:
+            permit: The permit to redeem.
+            is_own: Whether this enforcer has just requested the permit for itself, so that it has no audience.
+
+        Raises:
+            VerificationError: The permit is invalid, expired, already redeemed or meant for another audience.
+            AgentBlockedError: The gate blocks the agent.
+            StorageError: The redemption cannot be recorded.
         """
         request = permit.request
         voters = self._gate.voters()
-        require(is_own or request.audience == self._name, f"the permit is not for {self._name} to take")
-        given_ms, ends_ms = verify_permit(permit, self._gate.genesis, voters)
-        require(given_ms <= _now_ms() + voters.rules.clock_bound_ms, "the permit is from the future: check the clocks")
-        time.sleep(max(given_ms - _now_ms(), 0) / 1000)  # so that a file that is made after this is newer than it
+        require(is_own or request.audience == self._name, f"the permit's audience is not {self._name}")
+        issued_ms, expires_ms = verify_permit(permit, self._gate.genesis, voters)
+        require(
+            issued_ms <= _now_ms() + voters.rules.max_clock_skew_ms,
+            "the permit is dated in the future. Check the clocks of this host and the nodes",
+        )
+        # Wait until the issue time, so that any store that is created later is newer than the permit.
+        time.sleep(max(issued_ms - _now_ms(), 0) / 1000)
         self._gate.require(request.agent)
-        # What is used up is the call, not this proof of it: a voter could propose it, and so get a second one.
-        # It is noted for longer than that proposal can stay open and its approval can hold, under any rules.
+        # Record the call rather than this permit, because a voter could propose the call and so obtain a second permit.
+        # Under any voting rules, the row outlasts both that proposal and the validity of its approval.
         call = request.call
-        kept_ms = given_ms + 3 * LONGEST_LIFE_MS
-        with self._transaction() as file:
-            require(_now_ms() <= ends_ms, "the permit has expired")
-            (made_ms,) = file.execute("SELECT time_ms FROM made").fetchone()
-            require(given_ms > made_ms, f"the permit is older than {self._path.name}, so it may have been taken")
-            is_new = file.execute("INSERT OR IGNORE INTO taken VALUES (?, ?)", (call, kept_ms)).rowcount
-            require(is_new, "the permit was taken before")
-            file.execute("DELETE FROM taken WHERE kept_ms < ?", (_now_ms(),))
+        keep_until_ms = issued_ms + 3 * MAX_LIFETIME_MS
+        with self._transaction() as database:
+            require(_now_ms() <= expires_ms, "the permit has expired")
+            (created_ms,) = database.execute("SELECT time_ms FROM made").fetchone()
+            require(
+                issued_ms > created_ms,
+                f"the permit is older than {self._path.name}, so it may already have been redeemed",
+            )
+            is_new = database.execute("INSERT OR IGNORE INTO taken VALUES (?, ?)", (call, keep_until_ms)).rowcount
+            require(is_new, "the permit has already been redeemed")
+            database.execute("DELETE FROM taken WHERE kept_ms < ?", (_now_ms(),))
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
         try:
-            with closing(sqlite3.connect(self._path)) as file, file:
-                file.execute("PRAGMA synchronous = EXTRA")
-                file.execute("BEGIN IMMEDIATE")
-                yield file
+            with closing(sqlite3.connect(self._path)) as database, database:
+                database.execute("PRAGMA synchronous = EXTRA")
+                database.execute("BEGIN IMMEDIATE")
+                yield database
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path} cannot be written: {error}. Check the directory and the disk.") from error
+            raise StorageError(
+                f"cannot write to {self._path}: {error}. Check the directory's permissions and the disk."
+            ) from error
 
 
 class PermitEnforcer:
-    """Asks the voters and takes permits, on one event loop, with the enforcer's certificate in `directory`. It knows the
-    voters from `gate`. Raises OperatorError, StorageError.
+    """An enforcement point that requests permits from the voters and redeems permits, on one event loop.
+
+    Args:
+        directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
+        gate: The gate that provides agent statuses and the current voters.
+
+    Raises:
+        OperatorError: The TLS certificate or key is missing or invalid.
+        StorageError: The store of redeemed permits cannot be created.
     """
 
     def __init__(self, directory: str | Path, gate: Gate) -> None:
-        from replication.client import open_directory  # only here is gRPC needed
+        """Load the enforcer's TLS credentials, and open its store of redeemed permits."""
+        from replication.client import ClientConfig
+
+        # Imported here so that a client of the sidecar works without gRPC.
         from replication.permits.transport import PermitTransport
 
-        handle = open_directory(directory, "enforcer")
-        handle.check()
-        self._name = identity_from_certificate(handle.certificate).name
+        config = ClientConfig.from_directory(directory, "enforcer")
+        config.check()
+        self._name = identity_from_certificate(config.certificate).name
         self._gate = gate
-        self._client = PermitTransport(handle, gate.genesis)
-        self._audience = RedemptionStore(self._name, gate, Path(directory) / "taken.db")
-        self._referred: dict[str, Permit] = {}
+        self._transport = PermitTransport(config, gate.genesis)
+        self._redemptions = RedemptionStore(self._name, gate, Path(directory) / "taken.db")
+        self._awaiting_approval: dict[str, Permit] = {}
 
     async def close(self) -> None:
-        """End the connections."""
-        await self._client.close()
+        """Close the connections to the voters."""
+        await self._transport.close()
 
     async def admit(self, agent: str, call: ToolCall) -> Permit:
-        """The permit for a call. Raises PermitDeniedError for all else, PermitPendingError while approvers are asked."""
+        """Request a permit for a tool call, or redeem the permit that accompanies the call.
+
+        Raises:
+            PermitPendingError: The call is waiting for human approval.
+            PermitDeniedError: The call must not be executed, for any other reason.
+        """
         try:
             self._gate.require(agent)
-            return await (self._ask(self._request(agent, call)) if call.permit is None else self._take(agent, call))
+            return await (
+                self._obtain_permit(self._request(agent, call)) if call.permit is None else self._redeem(agent, call)
+            )
         except PermitDeniedError:
             raise
         except (ReplicationError, ValueError) as error:
-            raise refusal(agent, call.tool, error) from error
+            raise permit_denied(agent, call.tool, error) from error
 
     def _request(self, agent: str, call: ToolCall) -> PermitRequest:
         arguments = Raw(canonical_json(call.arguments))
@@ -171,136 +206,266 @@ class PermitEnforcer:
             _now_ms(),
             call.audience,
         )
-        read_request(request.line)  # a malformed one would end the streams, with the calls of other agents
+        read_request(request.line)  # A malformed request would end the streams, which other agents' calls share.
         return request
 
-    async def _ask(self, request: PermitRequest) -> Permit:
+    async def _obtain_permit(self, request: PermitRequest) -> Permit:
         voters = self._gate.voters()
-        if self._referred and (call := request.call) in self._referred:
-            if (approved := await self._refer(call, self._referred.pop(call), voters)) is not None:
+        if self._awaiting_approval and (call := request.call) in self._awaiting_approval:
+            if (approved := await self._request_approval(call, self._awaiting_approval.pop(call), voters)) is not None:
                 return approved
             request = structs.replace(request, requested_ms=_now_ms())
-        life_ms = voters.rules.permit_life_ms
-        count = await self._client.ask(request, voters, life_ms / 1500)  # a third of its life is left to use it
-        permit = count.permit()
-        if count.outcome == "review":
-            if (approved := await self._refer(request.call, permit, voters)) is None:
-                raise PermitPendingError(f"the call of {request.tool} waits for approvers: soon", "")
+        life_ms = voters.rules.permit_ttl_ms
+        # Leave a third of the permit's lifetime for using it.
+        collector = await self._transport.collect_verdicts(request, voters, life_ms / 1500)
+        permit = collector.permit()
+        if collector.outcome == VerdictValue.REVIEW:
+            if (approved := await self._request_approval(request.call, permit, voters)) is None:
+                raise PermitPendingError(
+                    f"the call to {request.tool} is waiting for human approval: no proposal ID yet", ""
+                )
             return approved
-        require(
-            _now_ms() <= request.requested_ms + life_ms, "the permit has expired"
-        )  # this process may have stood still
+        # This process may have been suspended while it waited.
+        require(_now_ms() <= request.requested_ms + life_ms, "the permit has expired")
         self._gate.require(request.agent)
         return permit
 
-    async def _refer(self, call: str, permit: Permit, voters: Epoch) -> Permit | None:
+    async def _request_approval(self, call: str, permit: Permit, voters: Epoch) -> Permit | None:
         try:
-            approved = await self._client.refer(permit, voters)
+            approved = await self._transport.request_approval(permit, voters)
         except PermitPendingError:
-            self._referred[call] = permit
-            if len(self._referred) > MAX_REFERRED:
-                del self._referred[next(iter(self._referred))]
+            self._awaiting_approval[call] = permit
+            if len(self._awaiting_approval) > MAX_AWAITING_APPROVAL:
+                del self._awaiting_approval[next(iter(self._awaiting_approval))]
             raise
         if approved is not None and approved.request.audience is None:
-            await asyncio.to_thread(self._audience.take, approved, is_own=True)
+            await asyncio.to_thread(self._redemptions.redeem, approved, is_own=True)
         return approved
 
-    async def _take(self, agent: str, call: ToolCall) -> Permit:
+    async def _redeem(self, agent: str, call: ToolCall) -> Permit:
         permit = decode((call.permit or "").encode(), Permit)
-        judged = permit.request.agent, permit.request.tool, bytes(permit.request.arguments)
-        require(judged == (agent, call.tool, canonical_json(call.arguments)), "the permit is for another call")
-        await asyncio.to_thread(self._audience.take, permit)
+        permitted_call = permit.request.agent, permit.request.tool, bytes(permit.request.arguments)
+        require(
+            permitted_call == (agent, call.tool, canonical_json(call.arguments)),
+            "the permit is for a different tool call",
+        )
+        await asyncio.to_thread(self._redemptions.redeem, permit)
         return permit
 
 
-class _RemoteEnforcer:
-    """The `PermitEnforcer` in the gateway service of this host, whose word is taken."""
+class _SidecarEnforcer:
+    """A proxy for the `PermitEnforcer` in this host's sidecar. The sidecar's responses are trusted."""
 
-    def __init__(self, address: str) -> None:
-        self._address = address
+    def __init__(self, host: str, socket_path: str | None = None) -> None:
+        # Imported here because it takes about 0.1 s, and clients that use gRPC do not need it.
+        import httpx2
+
+        self._url = f"http://{host}/permit"
+        self._address = socket_path or host
+        # Use a new connection for each call, so that a call never fails because the sidecar closed an idle one.
+        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)
+        self._transport = httpx2.AsyncHTTPTransport(tls_context(uses_tls=False), uds=socket_path, limits=limits)
 
     async def close(self) -> None:
-        """There is a connection for each call."""
+        """Close the connections to the sidecar."""
+        await self._transport.aclose()
 
     async def admit(self, agent: str, call: ToolCall) -> Permit:
-        if not is_agent(agent):  # it becomes a header
-            raise refusal(agent, call.tool, f"the agent must be {AGENT_FORM}")
-        try:
-            async with asyncio.timeout(LONGEST_PERMIT_MS / 1000):
-                head, _, body = (await self._post(agent, canonical_json(structs.asdict(call)))).partition(b"\r\n\r\n")
-            if head.startswith(b"HTTP/1.1 200 "):
-                return decode(body, Permit)
-            said = json.loads(body)
-            reason = said["reason"]
-            message = said["message"]
-        except (OSError, ValueError, LookupError, ReplicationError) as error:
-            why = f"{self._address} cannot be asked, where acp gate --permits has to run: {error}"
-            raise refusal(agent, call.tool, why) from error
-        is_pending = reason == PermitPendingError.reason
-        raise PermitPendingError(message, said["proposal_id"]) if is_pending else PermitDeniedError(message)
+        """Forward a tool call to the sidecar's `PermitEnforcer.admit`."""
+        import httpx2
 
-    async def _post(self, agent: str, body: bytes) -> bytes:
-        if self._address.startswith("unix:"):
-            reader, writer = await asyncio.open_unix_connection(self._address.removeprefix("unix:"))
-        else:
-            reader, writer = await asyncio.open_connection(*split_address(self._address))
-        with closing(writer):
-            head = f"POST /permit HTTP/1.0\r\nX-Agent-Id: {agent}\r\nContent-Length: {len(body)}\r\n\r\n"
-            writer.write(head.encode() + body)
-            return await reader.read()
+        if not is_agent(agent):  # The name is sent in an HTTP header.
+            raise permit_denied(agent, call.tool, f"the agent name must be {AGENT_FORM}")
+        headers = {**REQUEST_HEADERS, "X-Agent-Id": agent, "Connection": "close"}
+        try:
+            request = httpx2.Request("POST", self._url, headers=headers, content=canonical_json(structs.asdict(call)))
+            async with asyncio.timeout(MAX_PERMIT_TTL_MS / 1000):
+                response, body = await fetch(self._transport, request, MAX_RESPONSE_BYTES)
+            if response.status_code == httpx2.codes.OK:
+                return decode(body, Permit)
+            denial = msgspec.json.decode(body, type=_SidecarDenial)
+        except (OSError, ValueError, ReplicationError, httpx2.TransportError, httpx2.InvalidURL) as error:
+            problem = f"the request to the sidecar at {self._address} failed ({str(error) or type(error).__name__})"
+            raise permit_denied(agent, call.tool, f"{problem}. Check that acp gate --permits is running.") from error
+        if denial.reason == PermitPendingError.reason:
+            raise PermitPendingError(denial.message, denial.proposal_id)
+        raise PermitDeniedError(denial.message)
+
+
+class _SidecarDenial(Struct, frozen=True):
+    """The body of a sidecar response that does not grant a permit."""
+
+    reason: str
+    message: str
+    proposal_id: str = ""
 
 
 class PermitClient:
-    """The voters of a cluster as those who permit tool calls. Make one for a process, by `of` or `at`, after any fork:
-    calls of all its threads and tasks then travel together. End it with `close`, or use it as a context manager.
+    """A client that obtains the voters' approval of tool calls.
+
+    Create one client per process, after any fork, with `from_directory`, `from_socket` or `from_address`. Threads and
+    asyncio tasks can share the client, which batches their requests. Call `close` when you are done, or use the client
+    as a context manager.
+
+    The client fails closed: if it cannot obtain a valid permit for any reason, it raises `PermitDeniedError`.
+
+    Example:
+        ```python
+        from replication import PermitClient
+        from replication.errors import PermitDeniedError
+
+        with PermitClient.from_directory("demo") as permits:
+            try:
+                permit = permits.permit("agent-7", "transfer_funds", {"amount": 900})
+            except PermitDeniedError as error:
+                print("Denied:", error)
+            else:
+                print("Allowed:", permit.arguments)
+        ```
     """
 
-    def __init__(self, enforcer: PermitEnforcer | _RemoteEnforcer) -> None:
+    def __init__(self, enforcer: PermitEnforcer | _SidecarEnforcer) -> None:
+        """Start the client's background thread. Use a `from_*` method instead of calling this constructor."""
         self._enforcer = enforcer
         self._process_id = os.getpid()
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
-        self._thread = threading.Thread(target=self._work, name="monitors", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, name="permit-client", daemon=True)
         self._thread.start()
 
     @classmethod
-    def of(cls, directory: str | Path, gate: Gate | None = None) -> Self:
-        """With the enforcer's certificate in a directory, and `gate`, or else the gate in that directory. Where gRPC or protobuf
-        is missing or of another version: through the gateway service at `permits.sock` in that directory.
+    def from_directory(cls, directory: str | Path, gate: Gate | None = None) -> Self:
+        """Create a client that requests permits directly from the voters, over gRPC.
+
+        Args:
+            directory: A cluster directory with `genesis.json`, `ca/ca.crt` and the enforcer's TLS certificate and key
+                in `clients/`. The client records redeemed permits in this directory.
+            gate: The gate that provides agent statuses and the current voters. Defaults to
+                `Gate.from_directory(directory)`.
+
+        Returns:
+            The client. It connects on first use.
+
+        Raises:
+            OperatorError: A file in the directory is missing or invalid.
+            StorageError: The directory is not writable.
+            ImportError: gRPC or protobuf is not installed. If your agent framework requires an incompatible version of
+                either, use `from_socket`.
         """
-        try:
-            import_module("replication.permits.transport")
-        except Exception:  # protobuf has errors of its own for a version that does not fit
-            return cls.at(f"unix:{Path(directory) / 'permits.sock'}")
-        return cls(PermitEnforcer(directory, gate or Gate.of(directory)))
+        return cls(PermitEnforcer(directory, gate or Gate.from_directory(directory)))
 
     @classmethod
-    def at(cls, address: str) -> Self:
-        """Through the gateway service of this host (`acp gate --permits`), at unix:PATH or HOST:PORT."""
-        return cls(_RemoteEnforcer(address))
+    def from_socket(cls, path: str | Path) -> Self:
+        """Create a client that requests permits through this host's sidecar, over a Unix socket.
+
+        The client needs neither gRPC nor a TLS certificate, and trusts the sidecar's responses.
+
+        Args:
+            path: The path of the socket that the sidecar serves with `acp gate --permits unix:PATH`.
+
+        Returns:
+            The client. It connects for each tool call.
+        """
+        return cls(_SidecarEnforcer("localhost", os.fspath(path)))
+
+    @classmethod
+    def from_address(cls, address: str) -> Self:
+        """Create a client that requests permits through this host's sidecar, over TCP.
+
+        The connection is neither encrypted nor authenticated, and the client trusts the sidecar's responses. Use a
+        loopback address.
+
+        Args:
+            address: The sidecar's permit address, as `HOST:PORT`.
+
+        Returns:
+            The client. It connects for each tool call.
+        """
+        return cls(_SidecarEnforcer(address))
 
     def permit(
-        self, agent: str, tool: str, arguments: Mapping[str, Any], *, wait: bool = True, **how: Unpack[PermitOptions]
+        self,
+        agent: str,
+        tool: str,
+        arguments: Mapping[str, Any],
+        *,
+        wait: bool = True,
+        **options: Unpack[PermitOptions],
     ) -> Permit:
-        """Ask whether `agent` may call `tool` with these arguments, which are JSON values. Where approvers are wanted it
-        waits for them, or raises PermitPendingError if it is not to `wait`. Raises PermitDeniedError.
+        """Request a permit for a tool call, and block until the voters allow or deny the call.
+
+        Args:
+            agent: The name of the agent that makes the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call, as JSON values.
+            wait: Whether to keep waiting if the call needs human approval.
+            **options: Any of the following.
+
+                * `context`: A JSON object with information about the agent's run, for the voters' policies.
+                * `call_id`: An ID for the call. A request with the same ID, arguments and context resumes a pending
+                  human approval, even after a restart.
+                * `audience`: The name of the enforcement point that will `redeem` the permit. By default, the permit is
+                  for the caller's immediate use.
+
+        Returns:
+            The permit. Call the tool with `permit.arguments`, which are the arguments that the voters approved.
+
+        Raises:
+            PermitPendingError: The call needs human approval, and `wait` is false.
+            PermitDeniedError: The call must not be executed.
+            CallerError: The client is closed, or was created before a fork.
         """
-        return _result(self._submit(agent, ToolCall(tool, dict(arguments), **how), wait))
+        return _result(self._submit(agent, ToolCall(tool, dict(arguments), **options), wait))
 
     async def apermit(
-        self, agent: str, tool: str, arguments: Mapping[str, Any], *, wait: bool = True, **how: Unpack[PermitOptions]
+        self,
+        agent: str,
+        tool: str,
+        arguments: Mapping[str, Any],
+        *,
+        wait: bool = True,
+        **options: Unpack[PermitOptions],
     ) -> Permit:
-        """`permit` for asyncio."""
-        return await asyncio.wrap_future(self._submit(agent, ToolCall(tool, dict(arguments), **how), wait))
+        """Request a permit for a tool call without blocking the event loop.
 
-    def take(self, permit: str, agent: str, tool: str, arguments: Mapping[str, Any]) -> Permit:
-        """Use up the permit (its `text`) that came with a call. Raises PermitDeniedError unless it is for this very
-        call and this enforcer, holds now, and was not taken before.
+        Args:
+            agent: The name of the agent that makes the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call, as JSON values.
+            wait: Whether to keep waiting if the call needs human approval.
+            **options: `context`, `call_id` and `audience`, as for `permit`.
+
+        Returns:
+            The permit. Call the tool with `permit.arguments`.
+
+        Raises:
+            PermitPendingError: The call needs human approval, and `wait` is false.
+            PermitDeniedError: The call must not be executed.
+            CallerError: The client is closed, or was created before a fork.
+        """
+        return await asyncio.wrap_future(self._submit(agent, ToolCall(tool, dict(arguments), **options), wait))
+
+    def redeem(self, permit: str, agent: str, tool: str, arguments: Mapping[str, Any]) -> Permit:
+        """Verify and use up a permit that accompanies a tool call.
+
+        Args:
+            permit: The `text` of a permit that was requested with this enforcement point as its `audience`.
+            agent: The name of the agent that makes the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call, as JSON values.
+
+        Returns:
+            The verified permit.
+
+        Raises:
+            PermitDeniedError: The permit is invalid, expired or already redeemed, it is for another call or audience,
+                or the gate blocks the agent.
+            CallerError: The client is closed, or was created before a fork.
         """
         return _result(self._submit(agent, ToolCall(tool, dict(arguments), permit=permit or ""), False))
 
     def close(self) -> None:
-        """End the connections and the thread. Calls under way are cancelled."""
+        """Close the connections, cancel pending requests and stop the background thread."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._closing.set)
             self._thread.join()
@@ -311,15 +476,15 @@ class PermitClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _work(self) -> None:
+    def _run_loop(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             runner.run(self._closing.wait())
             runner.run(self._enforcer.close())
-            runner.run(asyncio.sleep(0.05))  # gRPC reports the end of its streams, and needs the loop for it
+            runner.run(asyncio.sleep(0.05))  # gRPC needs the loop to finish closing its streams.
 
     def _submit(self, agent: str, call: ToolCall, wait: bool) -> Future[Permit]:
         if self._process_id != os.getpid() or self._closing.is_set():
-            raise CallerError("These Monitors are closed, or were made before a fork. Make new ones.")
+            raise CallerError("This PermitClient is closed or was created before a fork. Create a new PermitClient.")
         return asyncio.run_coroutine_threadsafe(self._admit(agent, call, wait), self._loop)
 
     async def _admit(self, agent: str, call: ToolCall, wait: bool) -> Permit:
@@ -330,14 +495,14 @@ class PermitClient:
             except PermitPendingError:
                 if not wait:
                     raise
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 def _result(future: Future[Permit]) -> Permit:
     try:
         return future.result()
     finally:
-        future.cancel()  # Ctrl-C must not leave a call that takes an approval later
+        future.cancel()  # After Ctrl-C, the request must not go on and use up a later approval.
 
 
 def _now_ms() -> int:

@@ -1,4 +1,4 @@
-"""TODO: describe this module (split from permits.py)."""
+"""Counts the voters' verdicts on permit requests. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -10,106 +10,129 @@ from replication._util.codec import (
     decode,
 )
 from replication.schema.epochs import Epoch, Voter
-from replication.schema.permits import Permit, PermitRequest, SignedVerdicts, VerdictValue, reasons_of, refusal
+from replication.schema.permits import (
+    Permit,
+    PermitRequest,
+    SignedVerdicts,
+    VerdictValue,
+    permit_denied,
+    summarize_reasons,
+)
 
 MAX_VERDICTS_BYTES: Final = 1024 * 1024
-"""Of one message of a voter: more than a full batch of the longest verdicts."""
+"""The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
 
 
-class VerdictCount:
-    """An enforcer's count of the verdicts to one request. Each voter's first word counts."""
+class VerdictCollector:
+    """The verdicts on one permit request. Only the first response of each voter counts."""
 
     def __init__(self, request: PermitRequest, voters: Epoch) -> None:
         self.request = request
         self.missing = set(voters.ids)
-        """The voters that have not spoken."""
+        """The IDs of the voters that have not responded yet."""
         self._quorum = voters.quorum
         self._verdicts: dict[str, tuple[SignedVerdicts, int]] = {}
-        self._refusals: dict[str, str] = {}
-        self._yes = 0
+        self._denials: dict[str, str] = {}
+        self._allow_count = 0
 
     def add(self, voter: str, batch: SignedVerdicts, index: int) -> None:
-        """Count an verdict in a batch whose signature was verified with the key of `voter`."""
+        """Count a verdict from a batch whose signature has been verified with the voter's key."""
         verdict = batch.verdicts[index]
         if not verdict.is_about(self.request):
-            self.refuse(voter, "it has answered for another call")
-        elif verdict.value == "deny":
-            self.refuse(voter, verdict.reason)
+            self.deny(voter, "the verdict is for a different tool call")
+        elif verdict.value == VerdictValue.DENY:
+            self.deny(voter, verdict.reason)
         elif voter in self.missing:
             self.missing.remove(voter)
             self._verdicts[voter] = batch, index
-            self._yes += verdict.value == "allow"
+            self._allow_count += verdict.value == VerdictValue.ALLOW
 
-    def refuse(self, voter: str, reason: str) -> None:
-        """Count a voter as against the call, unless it has spoken."""
+    def deny(self, voter: str, reason: str) -> None:
+        """Count a voter as denying the tool call, unless the voter has already responded."""
         if voter in self.missing:
             self.missing.remove(voter)
-            self._refusals[voter] = reason
+            self._denials[voter] = reason
 
     @property
     def outcome(self) -> VerdictValue | None:
-        """What the verdicts amount to; None while the missing ones could change that."""
+        """The combined verdict, or None while the missing verdicts could still change it."""
         quorum = self._quorum
-        willing = len(self._verdicts)
+        not_denied = len(self._verdicts)
         missing = len(self.missing)
-        if self._yes >= quorum:
-            return "allow"
-        if willing + missing < quorum:
-            return "deny"
-        # Approvers are not woken while a permit is still possible: else one quick liar would send every call to them.
-        return "review" if willing >= quorum > self._yes + missing else None
+        if self._allow_count >= quorum:
+            return VerdictValue.ALLOW
+        if not_denied + missing < quorum:
+            return VerdictValue.DENY
+        # Do not request review while a quorum could still allow the call. Otherwise one fast Byzantine voter could send
+        # every call to the approvers.
+        return VerdictValue.REVIEW if not_denied >= quorum > self._allow_count + missing else None
 
     def permit(self) -> Permit:
-        """The verdicts that allow the call or send it to approvers. Raises PermitDeniedError if they do neither."""
-        if self.outcome in ("deny", None):
-            raise refusal(self.request.agent, self.request.tool, reasons_of(self._refusals))
+        """Return a permit with the verdicts that allow the tool call or request its review.
+
+        Raises:
+            PermitDeniedError: The verdicts do neither.
+        """
+        if self.outcome in (VerdictValue.DENY, None):
+            raise permit_denied(self.request.agent, self.request.tool, summarize_reasons(self._denials))
         return Permit(self.request, {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()})
 
 
-class OpenCalls:
-    """An enforcer's calls that wait for verdicts. Whatever a voter sends comes in by `hear`."""
+class PendingCalls:
+    """The permit requests of one enforcer that are waiting for verdicts."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
-        self._calls: dict[str, tuple[VerdictCount, Callable[[], object]]] = {}
+        self._calls: dict[str, tuple[VerdictCollector, Callable[[], object]]] = {}
 
-    def open(self, request: PermitRequest, voters: Epoch, settled: Callable[[], object]) -> VerdictCount:
-        """Count the verdicts to a request; `settled` is called once, when they suffice. Raises PermitDeniedError."""
+    def open(self, request: PermitRequest, voters: Epoch, settled: Callable[[], object]) -> VerdictCollector:
+        """Start collecting verdicts on a permit request, and call `settled` once when they determine the outcome.
+
+        Raises:
+            PermitDeniedError: An identical request is already pending.
+        """
         if request.digest in self._calls:
-            raise refusal(request.agent, request.tool, "the same call with the same id is under way")
-        count, _ = self._calls[request.digest] = VerdictCount(request, voters), settled
-        return count
+            raise permit_denied(
+                request.agent, request.tool, "an identical call with the same call ID is already in progress"
+            )
+        collector = VerdictCollector(request, voters)
+        self._calls[request.digest] = collector, settled
+        return collector
 
-    def close(self, count: VerdictCount) -> None:
-        """Give a call up, unless it is settled."""
-        if self._calls.get(count.request.digest, (None,))[0] is count:
-            del self._calls[count.request.digest]
+    def close(self, collector: VerdictCollector) -> None:
+        """Stop collecting verdicts on a permit request, if it is still pending."""
+        if self._calls.get(collector.request.digest, (None,))[0] is collector:
+            del self._calls[collector.request.digest]
 
-    def hear(self, voter: Voter, raw: bytes) -> int:
-        """Count a voter's `SignedVerdicts`; returns how many they are. Raises MalformedError, and then counts none."""
+    def receive(self, voter: Voter, raw: bytes) -> int:
+        """Count the verdicts in a voter's `SignedVerdicts` message, and return how many it contains.
+
+        Raises:
+            MalformedError: The message is invalid. None of its verdicts is counted.
+        """
         if len(raw) > MAX_VERDICTS_BYTES:
-            raise MalformedError("it is too long")
+            raise MalformedError(f"the verdict batch is larger than {MAX_VERDICTS_BYTES} bytes")
         batch = decode(raw, SignedVerdicts)
         calls = self._calls
         awaited = [(index, verdict.request) for index, verdict in enumerate(batch.verdicts) if verdict.request in calls]
         if awaited and not batch.verifies(self._cluster, voter.public_key):
-            raise MalformedError("its signature does not verify")
+            raise MalformedError("the signature of the verdict batch is invalid")
         for index, digest in awaited:
-            if digest in calls:  # the batch may verdict it twice
+            if digest in calls:  # A batch may contain two verdicts on one request.
                 calls[digest][0].add(voter.id, batch, index)
                 self._settle(digest)
         return len(batch.verdicts)
 
-    def refuse(self, voters: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
-        """Count voters that have not spoken as against these calls, or against all."""
+    def deny(self, voters: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
+        """Count voters that have not responded as denying the given requests, or all pending requests."""
         for digest in [digest for digest in digests or self._calls if digest in self._calls]:
             for voter in voters:
-                self._calls[digest][0].refuse(voter, reason)
+                self._calls[digest][0].deny(voter, reason)
             self._settle(digest)
 
     def _settle(self, digest: str) -> None:
-        count, settled = self._calls[digest]
-        # Before approvers are asked, slow voters get their time: a yes among them is a vote that no approver has to cast.
-        if count.outcome in ("allow", "deny") or not count.missing:
+        collector, settled = self._calls[digest]
+        # Wait for slow voters before requesting review: each allow verdict is a vote that no approver has to cast.
+        if collector.outcome in (VerdictValue.ALLOW, VerdictValue.DENY) or not collector.missing:
             del self._calls[digest]
             settled()

@@ -1,4 +1,4 @@
-"""Connections on bad lines: what is dead is replaced in time, and what is only slow is not broken."""
+"""gRPC channels on bad networks: dead connections are replaced quickly, and slow connections survive."""
 
 from __future__ import annotations
 
@@ -16,63 +16,63 @@ from replication.api.channels import KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS, SERVER_
 from replication.crypto.roles import Role
 
 METHOD = "/replication.v1.VotingService/GetSummary"
-ANSWER = bytes(500_000)
+RESPONSE = bytes(500_000)
 WAIT_SECONDS = 60.0
 
 Call = Callable[[bytes], Awaitable[bytes]]
 
 
 @asynccontextmanager
-async def called(state: Impairment) -> AsyncIterator[tuple[LinkProxy, Call]]:
-    """A server behind a line in that state, and a call to it."""
+async def impaired_connection(state: Impairment) -> AsyncIterator[tuple[LinkProxy, Call]]:
+    """Start a server behind a proxy with the given impairment, and yield the proxy and a function that calls it."""
 
-    async def answer(request: bytes, _context: Any) -> bytes:
-        return ANSWER if request else b""
+    async def respond(request: bytes, _context: Any) -> bytes:
+        return RESPONSE if request else b""
 
     node = Gated()
     service, _, method = METHOD[1:].partition("/")
-    handler = grpc.method_handlers_generic_handler(service, {method: grpc.unary_unary_rpc_method_handler(answer)})
+    handler = grpc.method_handlers_generic_handler(service, {method: grpc.unary_unary_rpc_method_handler(respond)})
     async with node.serving(handler, SERVER_KEEPALIVE):
-        line = LinkProxy("client", "node-1", ("127.0.0.1", node.port))
-        await line.start()
-        line.impose("state", state)
+        proxy = LinkProxy("client", "node-1", ("127.0.0.1", node.port))
+        await proxy.start()
+        proxy.impair("state", state)
         certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "me")
         credentials = grpc.ssl_channel_credentials(node.authority[0], key, certificate)
         options = channel_options("node-1")
-        async with grpc.aio.secure_channel(f"127.0.0.1:{line.port}", credentials, options) as channel:
-            ask: Any = channel.unary_unary(METHOD)
-            yield line, lambda request: ask(request, timeout=WAIT_SECONDS, wait_for_ready=True)
-        await line.stop()
+        async with grpc.aio.secure_channel(f"127.0.0.1:{proxy.port}", credentials, options) as channel:
+            call: Any = channel.unary_unary(METHOD)
+            yield proxy, lambda request: call(request, timeout=WAIT_SECONDS, wait_for_ready=True)
+        await proxy.stop()
 
 
-def test_a_connection_that_leads_nowhere_is_replaced() -> None:
+def test_channel_with_dead_connection_reconnects() -> None:
     assert KEEPALIVE_MS + KEEPALIVE_TIMEOUT_MS < 10_000
 
     async def work() -> None:
-        async with called(Impairment()) as (line, ask):
-            await ask(b"")
-            line.forget()
-            async with asyncio.timeout(20):  # a busy machine may need more than its share of ten
-                while line.counts["connections"] == 1:
+        async with impaired_connection(Impairment()) as (proxy, call):
+            await call(b"")
+            proxy.make_stale()
+            async with asyncio.timeout(20):  # Twice the expected time, for busy machines.
+                while proxy.counts["connections"] == 1:
                     with suppress(grpc.aio.AioRpcError):
-                        await ask(b"")
+                        await call(b"")
 
     asyncio.run(work())
 
 
-def test_a_long_answer_comes_through_a_narrow_line() -> None:
+def test_channel_with_low_bandwidth_delivers_large_response_without_reconnecting() -> None:
     async def work() -> None:
-        async with called(Impairment(bytes_per_second=65_000, delay_ms=20)) as (line, ask):
-            assert await ask(b"x") == ANSWER
-            assert line.counts["connections"] == 1
+        async with impaired_connection(Impairment(bytes_per_second=65_000, delay_ms=20)) as (proxy, call):
+            assert await call(b"x") == RESPONSE
+            assert proxy.counts["connections"] == 1
 
     asyncio.run(work())
 
 
-def test_a_connection_can_be_made_to_the_other_end_of_the_world() -> None:
+def test_channel_with_high_latency_connects_on_first_attempt() -> None:
     async def work() -> None:
-        async with called(Impairment(delay_ms=450)) as (line, ask):
-            await ask(b"")
-            assert line.counts["connections"] == 1
+        async with impaired_connection(Impairment(delay_ms=450)) as (proxy, call):
+            await call(b"")
+            assert proxy.counts["connections"] == 1
 
     asyncio.run(work())

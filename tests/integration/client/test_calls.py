@@ -1,4 +1,4 @@
-"""The clients against servers with mTLS: who is asked, what is retried where, and what failures look like."""
+"""The clients against fake nodes over mutual TLS: routing, retries, failover and errors."""
 
 from __future__ import annotations
 
@@ -20,37 +20,29 @@ from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
 
 from replication.admin.provision import provision_cluster
 from replication.api.messages import EntryInfo, ProposalInfo
-from replication.client import (
-    AsyncClient,
-    Client,
-    ClientConfig,
-    Endpoint,
-    UsageError,
-    call_id,
-    open_directory,
-    resolve,
-    transport,
-)
-from replication.client.errors import (
+from replication.client import AsyncClient, Client, ClientConfig, Endpoint, call_id, resolve, transport
+from replication.client.transport import Transport
+from replication.crypto.roles import CertificateForeignError
+from replication.errors import (
     ConflictError,
-    ConnectionRefusedByNodeError,
     DeadlineExceededError,
     NotFoundError,
     PermissionDeniedError,
     ResponseError,
+    TlsHandshakeError,
     UnavailableError,
     UndecidedError,
     UnknownNodeError,
+    UsageError,
+    VerificationError,
 )
-from replication.client.transport import Transport
-from replication.crypto.roles import CertificateForeignError
 from replication.schema.genesis import Genesis
-from replication.verify import EpochChain, VerificationError
+from replication.verify import EpochChain
 
 
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Keys and certificates are made once."""
+    """Return a cluster directory that the module shares, so that keys and certificates are generated once."""
     return tmp_path_factory.mktemp("fake") / "cluster"
 
 
@@ -61,41 +53,41 @@ def fake(directory: Path) -> Iterator[FakeCluster]:
 
 
 @pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine is no reason to ask others than these tests expect."""
+def _disable_hedging(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable hedged reads, which a busy machine would otherwise trigger."""
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 60.0)
 
 
 @pytest.fixture
 def client(fake: FakeCluster) -> Iterator[Client]:
-    with Client(open_directory(fake.directory), rounds=2) as opened:
+    with Client(ClientConfig.from_directory(fake.directory), rounds=2) as opened:
         yield opened
 
 
-def asked(fake: FakeCluster, method: str) -> list[str]:
-    """The nodes that got a call, in order."""
+def called_nodes(fake: FakeCluster, method: str) -> list[str]:
+    """Return the nodes that received calls to an RPC method, in order."""
     return [node for name, node in fake.calls if name == method]
 
 
-def test_every_method_has_a_blocking_twin() -> None:
+def test_client_has_same_public_methods_as_async_client() -> None:
     public = {name for name in dir(AsyncClient) if not name.startswith("_")}
     assert public == {name for name in dir(Client) if not name.startswith("_")}
 
 
-def test_propose_vote_close_execute(fake: FakeCluster, client: Client) -> None:
+def test_client_proposes_votes_closes_and_records_execution(fake: FakeCluster, client: Client) -> None:
     proposal = client.propose("restrict", "agent-1", {"n": 1}, window_ms=0, expiry_ms=5)
     assert (proposal.id, proposal.closes_ms, proposal.expires_ms) == ("prop-0001", 0, 5)
-    assert client.propose("restrict").closes_ms == 7, "left out means the cluster's default"
-    said = client.vote(proposal.id, "reject", "because", node="node-3").vote_of("node-3")
-    assert said is not None
-    assert said.reason == "because"
-    assert client.close(proposal.id).decision == "no_quorum"
+    assert client.propose("restrict").closes_ms == 7, "an omitted window uses the cluster's default"
+    cast_vote = client.vote(proposal.id, "reject", "because", node="node-3").vote_of("node-3")
+    assert cast_vote is not None
+    assert cast_vote.reason == "because"
+    assert client.close_proposal(proposal.id).decision == "no_quorum"
     assert client.record_execution(proposal.id, "partial", "half").receipts[0].outcome == "partial"
     assert [vote.vote.value for vote in client.history("node-3")] == ["reject"]
     assert all(deadline is not None and deadline < 11 for deadline in fake.state.deadlines)
 
 
-def test_reads(client: Client) -> None:
+def test_client_read_methods_return_typed_responses(client: Client) -> None:
     client.propose("restrict", wait_for_decision=True)
     assert client.get_proposal("prop-0001").approved
     assert client.summary().bft_quorum == 3
@@ -110,33 +102,33 @@ def test_reads(client: Client) -> None:
     assert sorted(client.survey()) == ["node-1", "node-2", "node-3", "node-4"]
 
 
-def test_clocks_are_compared_around_each_answer(fake: FakeCluster, client: Client) -> None:
-    """A node that hangs makes a survey last, and nobody's clock wrong."""
+def test_survey_measures_clock_skew_per_response(fake: FakeCluster, client: Client) -> None:
+    """A hanging node prolongs the survey, but must not distort the skew of the other nodes."""
     fake.state.hanging.add("node-4")
     fake.state.clock_offsets_ms = {"node-2": -61_000, "node-3": 61_000}
-    answers = client.survey(timeout_seconds=3.0)
-    assert sorted(answers) == ["node-1", "node-2", "node-3"]
-    assert answers["node-1"].clock_skew_ms == 0
-    assert -61_000 <= answers["node-2"].clock_skew_ms < -57_000
-    assert 57_000 < answers["node-3"].clock_skew_ms <= 61_000
+    statuses = client.survey(timeout_seconds=3.0)
+    assert sorted(statuses) == ["node-1", "node-2", "node-3"]
+    assert statuses["node-1"].clock_skew_ms == 0
+    assert -61_000 <= statuses["node-2"].clock_skew_ms < -57_000
+    assert 57_000 < statuses["node-3"].clock_skew_ms <= 61_000
 
 
-def test_listings_are_paged(fake: FakeCluster, client: Client) -> None:
+def test_list_proposals_fetches_all_pages(fake: FakeCluster, client: Client) -> None:
     for _ in range(5):
         client.propose("restrict")
     assert [item.id for item in client.list_proposals(page_size=2)] == [f"prop-000{n}" for n in range(1, 6)]
-    assert len(asked(fake, "ListProposals")) == 3
+    assert len(called_nodes(fake, "ListProposals")) == 3
     assert list(client.list_proposals("decided")) == []
 
 
-def test_watch_goes_on_at_the_next_node(fake: FakeCluster, client: Client) -> None:
+def test_watch_resumes_after_stream_failure_without_gaps(fake: FakeCluster, client: Client) -> None:
     entries = client.watch(2)
     assert [next(entries).sequence for _ in range(7)] == [2, 3, 4, 5, 6, 7, 8]
-    entries.close()  # type: ignore[attr-defined]  # it is a generator
-    assert len(asked(fake, "Watch")) == 3
+    entries.close()  # type: ignore[attr-defined]  # The iterator is a generator.
+    assert len(called_nodes(fake, "Watch")) == 3
 
 
-def test_who_waits_for_the_next_entry_can_be_interrupted(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_watch_is_interrupted_by_sigint(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     is_waiting = threading.Event()
 
     async def stream(*_: object) -> AsyncIterator[EntryInfo]:
@@ -144,7 +136,7 @@ def test_who_waits_for_the_next_entry_can_be_interrupted(client: Client, monkeyp
             is_waiting.set()
             await asyncio.Event().wait()
         finally:
-            for _turn in range(10):  # a call does not end at once
+            for _turn in range(10):  # Canceling a real call takes several loop iterations.
                 await asyncio.sleep(0)
         yield entry(0)
 
@@ -158,52 +150,52 @@ def test_who_waits_for_the_next_entry_can_be_interrupted(client: Client, monkeyp
         next(client.watch())
 
 
-def test_reads_and_proposals_move_on_to_the_next_node(fake: FakeCluster, client: Client) -> None:
+def test_propose_fails_over_to_next_node_and_later_reads_follow(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, reason="SHUTTING_DOWN", node="node-1")
     assert client.propose("restrict").proposer_id == "node-2"
     client.get_proposal("prop-0001")
-    assert asked(fake, "Propose") == ["node-1", "node-2"]
-    assert asked(fake, "GetProposal") == ["node-2"], "the node that answered is asked first from then on"
+    assert called_nodes(fake, "Propose") == ["node-1", "node-2"]
+    assert called_nodes(fake, "GetProposal") == ["node-2"], "the node that responded is tried first afterward"
 
 
-def test_asking_one_voter_changes_nothing_for_the_next_calls(fake: FakeCluster, client: Client) -> None:
+def test_read_from_named_node_does_not_change_preferred_node(fake: FakeCluster, client: Client) -> None:
     client.summary(node="node-3")
     client.survey()
     client.summary()
-    assert asked(fake, "GetSummary") == ["node-3", "node-1"]
+    assert called_nodes(fake, "GetSummary") == ["node-3", "node-1"]
 
 
-def test_what_was_written_is_read_where_it_was_written(fake: FakeCluster, client: Client) -> None:
+def test_read_after_write_goes_to_node_that_accepted_the_write(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict", node="node-3")
     client.summary()
     client.vote("prop-0001", "approve", node="node-2")
     client.summary()
-    assert asked(fake, "GetSummary") == ["node-3", "node-2"]
+    assert called_nodes(fake, "GetSummary") == ["node-3", "node-2"]
 
 
-def test_a_node_that_hangs_is_not_asked_again_at_once(fake: FakeCluster, client: Client) -> None:
+def test_read_after_timeout_tries_next_node_first(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("GetSummary", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(DeadlineExceededError):
         client.summary()
     client.summary()
-    assert asked(fake, "GetSummary") == ["node-1", "node-2"]
+    assert called_nodes(fake, "GetSummary") == ["node-1", "node-2"]
 
 
-def test_a_silent_node_is_not_waited_for_where_another_can_answer(
+def test_client_hedges_reads_but_not_writes_when_nodes_hang(
     fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.2)
     fake.state.hanging |= {"node-1", "node-2"}
     assert client.summary(timeout_seconds=60).bft_quorum == 3
-    assert asked(fake, "GetSummary")[:3] == ["node-1", "node-2", "node-3"]
+    assert called_nodes(fake, "GetSummary")[:3] == ["node-1", "node-2", "node-3"]
     client.summary()
-    assert asked(fake, "GetSummary")[-1] in ("node-3", "node-4"), "who has answered is asked first"
+    assert called_nodes(fake, "GetSummary")[-1] in ("node-3", "node-4"), "the node that responded is tried first"
     with pytest.raises(DeadlineExceededError):
         client.propose("restrict", node="node-1", timeout_seconds=0.5)
-    assert asked(fake, "Propose") == ["node-1"], "nothing is written at two at once"
+    assert called_nodes(fake, "Propose") == ["node-1"], "writes are not hedged"
 
 
-def test_what_others_do_not_know_yet_a_slow_node_may_know(
+def test_hedged_read_waits_for_slow_node_when_others_return_not_found(
     fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.05)
@@ -222,60 +214,60 @@ def test_what_others_do_not_know_yet_a_slow_node_may_know(
     recovery.join()
 
 
-def test_a_dead_node_is_left_for_the_next_one(fake: FakeCluster, client: Client) -> None:
+def test_read_skips_stopped_nodes(fake: FakeCluster, client: Client) -> None:
     fake.stop("node-1")
     fake.stop("node-2")
     assert client.summary().bft_quorum == 3
-    assert asked(fake, "GetSummary") == ["node-3"]
+    assert called_nodes(fake, "GetSummary") == ["node-3"]
 
 
-def test_a_retry_carries_the_same_request_id(fake: FakeCluster, client: Client) -> None:
+def test_propose_with_same_request_id_creates_one_proposal(fake: FakeCluster, client: Client) -> None:
     first = client.propose("restrict", request_id="mine")
     assert client.propose("restrict", request_id="mine").id == first.id
     assert len(fake.state.proposals) == 1
 
 
-def test_a_vote_never_moves_to_another_node(fake: FakeCluster, client: Client) -> None:
+def test_vote_never_fails_over_to_another_node(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict")
     fake.stop("node-1")
     with pytest.raises(UnavailableError, match="node-1"):
         client.vote("prop-0001", "approve", node="node-1")
-    assert asked(fake, "CastVote") == []
+    assert called_nodes(fake, "CastVote") == []
     fake.fail_next("CastVote", grpc.StatusCode.UNAVAILABLE, node="node-2")
     assert client.vote("prop-0001", "approve", node="node-2").vote_of("node-2")
-    assert asked(fake, "CastVote") == ["node-2", "node-2"]
+    assert called_nodes(fake, "CastVote") == ["node-2", "node-2"]
 
 
-def test_nobody_votes_for_another_by_accident(fake: FakeCluster, client: Client) -> None:
+def test_vote_without_node_requires_single_endpoint(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict")
-    with pytest.raises(UsageError, match="could be that of node-1, node-2, node-3, node-4"):
+    with pytest.raises(UsageError, match="should vote: node-1, node-2, node-3, node-4"):
         client.vote("prop-0001", "approve")
-    assert asked(fake, "CastVote") == []
-    with Client(client.handle.only("node-3")) as own:
+    assert called_nodes(fake, "CastVote") == []
+    with Client(client.config.only("node-3")) as own:
         assert own.vote("prop-0001", "approve").vote_of("node-3")
 
 
-def test_a_close_goes_to_the_proposer(fake: FakeCluster, client: Client) -> None:
+def test_close_proposal_is_sent_to_proposer(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict", node="node-3")
-    client.close("prop-0001")
-    assert asked(fake, "CloseProposal") == ["node-3"]
+    client.close_proposal("prop-0001")
+    assert called_nodes(fake, "CloseProposal") == ["node-3"]
 
 
-def test_a_receipt_stays_with_the_node_that_may_have_it(fake: FakeCluster, client: Client) -> None:
+def test_record_execution_retries_at_same_node(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict", wait_for_decision=True)
     fake.fail_next("RecordExecution", grpc.StatusCode.UNAVAILABLE, reason="BUSY")
     assert client.record_execution("prop-0001", "succeeded", "by hand").receipts[0].executor_id == "node-1"
-    assert asked(fake, "RecordExecution") == ["node-1", "node-1"]
+    assert called_nodes(fake, "RecordExecution") == ["node-1", "node-1"]
 
 
-def test_a_receipt_moves_on_when_nothing_was_sent(fake: FakeCluster, client: Client) -> None:
+def test_record_execution_uses_next_node_if_first_is_known_to_be_down(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict", wait_for_decision=True)
     fake.stop("node-1")
-    client.summary()  # a read finds out first; else the receipt might go out on a connection that is gone
+    client.summary()  # Detect the outage with a read, so that the receipt is not sent on a dead connection.
     assert client.record_execution("prop-0001", "succeeded", "by hand").receipts[0].executor_id == "node-2"
 
 
-def test_answers_of_nodes_that_are_errors_are_not_retried(fake: FakeCluster, client: Client) -> None:
+def test_client_does_not_retry_rejected_requests(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("CastVote", grpc.StatusCode.PERMISSION_DENIED, reason="ROLE_NOT_ALLOWED", message="viewer")
     with pytest.raises(PermissionDeniedError, match="viewer") as denied:
         client.vote("prop-0001", "approve", node="node-1")
@@ -289,7 +281,7 @@ def test_answers_of_nodes_that_are_errors_are_not_retried(fake: FakeCluster, cli
         client.vote("prop-0001", "approve", node="node-1")
 
 
-def test_with_no_node_at_all_every_one_is_named(fake: FakeCluster, client: Client) -> None:
+def test_call_with_all_nodes_down_raises_error_naming_every_node(fake: FakeCluster, client: Client) -> None:
     for node in list(fake.servers):
         fake.stop(node)
     with pytest.raises(UnavailableError) as failure:
@@ -299,42 +291,41 @@ def test_with_no_node_at_all_every_one_is_named(fake: FakeCluster, client: Clien
     assert client.survey() == {}
 
 
-def test_without_a_round_limit_a_client_waits_for_nodes_to_come_back(fake: FakeCluster) -> None:
+def test_client_without_round_limit_retries_until_a_node_restarts(fake: FakeCluster) -> None:
     for voter in list(fake.servers):
         fake.stop(voter)
-    with Client(open_directory(fake.directory)) as patient:
+    with Client.from_directory(fake.directory) as patient:
         back = threading.Timer(0.3, fake.start, ["node-4"])
         back.start()
         assert patient.summary(timeout_seconds=60).bft_quorum == 3
         back.join()
 
 
-def test_a_write_without_an_answer_says_how_to_find_out(fake: FakeCluster, client: Client) -> None:
+def test_propose_timeout_reports_request_id_for_retry(fake: FakeCluster, client: Client) -> None:
     waits: list[tuple[int, dict[str, Any]]] = [
         (1, {}),
         (1, {"wait_for_decision": True}),
-        (2, {"wait_for_decision": True, "timeout_seconds": 5}),  # it asks once more what became of it
+        (2, {"wait_for_decision": True, "timeout_seconds": 5}),  # The client makes one final query.
     ]
-    for times, how in waits:
+    for times, options in waits:
         fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED, times=times)
-        with pytest.raises(DeadlineExceededError, match="request id mine") as failure:
-            client.propose("restrict", request_id="mine", **how)
+        with pytest.raises(DeadlineExceededError, match="request ID mine") as failure:
+            client.propose("restrict", request_id="mine", **options)
         assert failure.value.metadata["request_id"] == "mine"
 
 
 @pytest.mark.parametrize(("seen", "expected"), [(7, "7"), (None, "0")])
-def test_release_without_an_answer_reports_the_seen_to_repeat(
+def test_release_timeout_reports_seen_value_for_retry(
     fake: FakeCluster, client: Client, seen: int | None, expected: str
 ) -> None:
-    """A repetition with a newer default would be a second release."""
+    """A retry with a newer default for `seen` would be a second release."""
     fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(DeadlineExceededError) as failure:
         client.propose("release", "agent-7", request_id="mine", seen=seen)
     assert failure.value.metadata["seen"] == expected
 
 
-def test_waiting_for_a_decision_lasts_as_long_as_the_vote(fake: FakeCluster, client: Client) -> None:
-    """Also while no node can be reached."""
+def test_wait_for_decision_retries_through_outages_until_voting_ends(fake: FakeCluster, client: Client) -> None:
 
     def propose(closes_ms: int) -> ProposalInfo:
         fake.state.closes_ms = closes_ms
@@ -349,11 +340,11 @@ def test_waiting_for_a_decision_lasts_as_long_as_the_vote(fake: FakeCluster, cli
     fake.state.failures.clear()
     fake.state.closes_ms = year_2100
     fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
-    with pytest.raises(UndecidedError, match=r"prop-0003 is not decided yet\. Its vote is open until 2100-01-01"):
+    with pytest.raises(UndecidedError, match=r"prop-0003 is not decided yet\. Voting is open until 2100-01-01"):
         client.propose("restrict", expiry_ms=0, wait_for_decision=True, timeout_seconds=5)
 
 
-def test_an_answer_that_is_not_right_is_refused(fake: FakeCluster, client: Client) -> None:
+def test_client_rejects_response_with_invalid_field(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict")
     fake.state.corrupt = True
     with pytest.raises(ResponseError, match="digest"):
@@ -361,119 +352,124 @@ def test_an_answer_that_is_not_right_is_refused(fake: FakeCluster, client: Clien
 
 
 @pytest.mark.parametrize("changes", [{"action": "release"}, {"target": "agent-2"}, {"evidence": {"n": 2}}, {}])
-def test_a_proposal_is_not_answered_with_another(fake: FakeCluster, client: Client, changes: dict[str, Any]) -> None:
-    """Which may be approved already. Not even with an older one of the same: that one was voted on long ago."""
-    wish: dict[str, Any] = {"action": "restrict", "target": "agent-1", "evidence": {"n": 1}}
-    other = client.propose(**wish | changes, request_id="older")
+def test_propose_rejects_response_about_different_proposal(
+    fake: FakeCluster, client: Client, changes: dict[str, Any]
+) -> None:
+    """The other proposal may already be approved. An older proposal with equal content is rejected too."""
+    arguments: dict[str, Any] = {"action": "restrict", "target": "agent-1", "evidence": {"n": 1}}
+    other = client.propose(**arguments | changes, request_id="older")
     fake.state.by_request["newer"] = other.id
-    with pytest.raises(ResponseError, match=r"prop-0001, which is not what was proposed\. .* request id newer"):
-        client.propose(**wish, request_id="newer")
+    with pytest.raises(ResponseError, match=r"prop-0001, which differs .* request ID newer"):
+        client.propose(**arguments, request_id="newer")
 
 
-def test_evidence_that_comes_back_as_the_record_has_it_is_the_same(client: Client) -> None:
-    """It has one form for a number, which Python may read as one of another type."""
+def test_propose_accepts_evidence_returned_in_canonical_form(client: Client) -> None:
+    """Canonical JSON has one form for each number, which Python may parse as a different numeric type."""
     evidence = {"numbers": [2.0, 2.0**60, -0.0, 1e300, 1e-7]}
     assert client.propose("restrict", evidence=evidence).evidence == evidence
 
 
-def test_an_answer_about_another_proposal_is_none(fake: FakeCluster, client: Client) -> None:
+def test_client_rejects_response_with_wrong_proposal_id(fake: FakeCluster, client: Client) -> None:
     for _ in range(2):
         client.propose("restrict")
     fake.state.proposals["prop-0001"] = fake.state.proposals["prop-0002"]
-    questions: list[Callable[[str], object]] = [
+    calls: list[Callable[[str], object]] = [
         client.get_proposal,
         lambda name: client.vote(name, "approve", node="node-1"),
-        lambda name: client.close(name, node="node-1"),
+        lambda name: client.close_proposal(name, node="node-1"),
         lambda name: client.record_execution(name, "failed"),
     ]
-    for ask in questions:
-        with pytest.raises(ResponseError, match="answered with prop-0002, not prop-0001"):
-            ask("prop-0001")
+    for call in calls:
+        with pytest.raises(ResponseError, match="prop-0002 instead of prop-0001"):
+            call("prop-0001")
 
 
-def test_a_certificate_is_verified_when_the_genesis_is_known(fake: FakeCluster, client: Client) -> None:
+def test_decision_certificate_is_verified_only_if_client_has_genesis_file(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict", wait_for_decision=True)
     with pytest.raises(VerificationError):
         client.certificate("prop-0001")
     parts = fake.directory / "clients"
-    handle = resolve(
+    config = resolve(
         endpoints=[f"node-1={fake.genesis.epoch.voters[0].address}"],
         certificate=parts / "viewer.crt",
         key=parts / "viewer.key",
-        authority=fake.directory / "ca" / "ca.crt",
+        ca_certificate=fake.directory / "ca" / "ca.crt",
     )
-    with Client(handle) as blind:
+    with Client(config) as blind:
         assert not blind.certificate("prop-0001").verified
 
 
-def test_the_certificate_of_another_decision_is_refused(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It verifies, so a node has it from the record; but it is not what was asked for."""
-    proven = SimpleNamespace(proposal_id="prop-0002")
-    monkeypatch.setattr("replication.client.async_client.verify_certificate", lambda *_: proven)
+def test_client_rejects_valid_decision_certificate_of_different_proposal(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = SimpleNamespace(proposal_id="prop-0002")
+    monkeypatch.setattr("replication.client.async_client.verify_certificate", lambda *_: report)
     for _ in range(2):
         client.propose("restrict")
-    assert client.certificate("prop-0002").report is proven  # type: ignore[comparison-overlap]
-    with pytest.raises(ResponseError, match="certificate of prop-0002, not prop-0001"):
+    assert client.certificate("prop-0002").report is report  # type: ignore[comparison-overlap]
+    with pytest.raises(ResponseError, match="certificate of prop-0002 instead of prop-0001"):
         client.certificate("prop-0001")
 
 
-def test_who_has_its_own_opinion_of_epochs_is_not_misled(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One node can show a certificate that replaced keys have signed. What it proves goes no further than asked."""
-    taught: list[EpochChain] = []
+def test_certificate_with_caller_epoch_chain_leaves_client_chain_untouched(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node can present a decision certificate signed by retired keys, so only the chosen chain is extended."""
+    chains: list[EpochChain] = []
 
     def verify(_text: str, _genesis: Genesis, known: EpochChain) -> SimpleNamespace:
-        taught.append(known)
+        chains.append(known)
         return SimpleNamespace(proposal_id="prop-0001")
 
     monkeypatch.setattr("replication.client.async_client.verify_certificate", verify)
     client.propose("restrict")
-    assert client.handle.genesis is not None
-    own = EpochChain(client.handle.genesis)
+    assert client.config.genesis is not None
+    own = EpochChain(client.config.genesis)
     client.certificate("prop-0001", known=own)
     client.certificate("prop-0001")
     client.certificate("prop-0001")
-    assert taught[0] is own
-    assert taught[1] is taught[2] is not own
+    assert chains[0] is own
+    assert chains[1] is chains[2] is not own
 
 
-def test_a_foreign_certificate_is_explained_before_dialling(fake: FakeCluster, tmp_path: Path) -> None:
+def test_client_with_foreign_tls_certificate_fails_before_connecting(fake: FakeCluster, tmp_path: Path) -> None:
     provision_cluster(tmp_path / "other", nodes=1)
     other = tmp_path / "other" / "clients"
-    handle = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
-    with Client(handle) as client, pytest.raises(CertificateForeignError):
+    config = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
+    with Client(config) as client, pytest.raises(CertificateForeignError):
         client.summary()
     assert fake.calls == []
 
 
-def test_a_node_that_refuses_our_certificate_is_explained(
+def test_client_certificate_rejected_by_node_raises_tls_handshake_error(
     fake: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As `test_a_foreign_certificate_is_explained_before_dialling`, but found by the node."""
+    """The local check of the credentials is disabled, so that the node rejects the TLS certificate."""
     provision_cluster(tmp_path / "other", nodes=1)
     other = tmp_path / "other" / "clients"
-    handle = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
+    config = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
     monkeypatch.setattr(ClientConfig, "check", lambda self: None)
     with (
-        Client(handle, rounds=1) as client,
-        pytest.raises(ConnectionRefusedByNodeError, match="does not accept"),
+        Client(config, rounds=1) as client,
+        pytest.raises(TlsHandshakeError, match="node rejected"),
     ):
         client.summary()
 
 
-def test_a_node_that_is_another_voter_is_refused(fake: FakeCluster) -> None:
+def test_node_with_wrong_voter_identity_raises_tls_handshake_error(fake: FakeCluster) -> None:
     address = fake.genesis.epoch.voters[1].address
-    handle = resolve(directory=fake.directory, endpoints=[f"node-1={address}"])
-    with Client(handle, rounds=1) as client, pytest.raises(ConnectionRefusedByNodeError):
+    config = resolve(directory=fake.directory, endpoints=[f"node-1={address}"])
+    with Client(config, rounds=1) as client, pytest.raises(TlsHandshakeError):
         client.summary()
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), 1e9])
-def test_every_call_has_a_possible_deadline(client: Client, timeout: float) -> None:
-    with pytest.raises(UsageError, match="time limit"):
+def test_call_with_invalid_timeout_raises_usage_error(client: Client, timeout: float) -> None:
+    with pytest.raises(UsageError, match="Invalid timeout"):
         client.summary(timeout_seconds=timeout)
 
 
-def test_bad_arguments_reach_no_node(fake: FakeCluster, client: Client) -> None:
+def test_invalid_arguments_raise_usage_error_without_calling_a_node(fake: FakeCluster, client: Client) -> None:
     with pytest.raises(UsageError, match="approve, reject or abstain"):
         client.vote("prop-0001", "maybe")
     with pytest.raises(UsageError, match="succeeded"):
@@ -501,19 +497,19 @@ def test_bad_arguments_reach_no_node(fake: FakeCluster, client: Client) -> None:
     assert fake.calls == []
 
 
-def test_a_voter_that_nobody_knows(fake: FakeCluster, client: Client) -> None:
-    """It may have come later, so all are asked; then it is said."""
-    with pytest.raises(UnknownNodeError, match="There is no voter 'node-9'"):
+def test_call_to_unknown_voter_queries_all_nodes_then_raises(fake: FakeCluster, client: Client) -> None:
+    """The voter may have joined recently, unless voter discovery is disabled."""
+    with pytest.raises(UnknownNodeError, match="'node-9'"):
         client.summary(node="node-9")
     assert sorted(fake.calls) == [("GetStatus", f"node-{number}") for number in range(1, 5)]
     fake.calls.clear()
-    narrow = open_directory(fake.directory).only("node-1")
+    narrow = ClientConfig.from_directory(fake.directory).only("node-1")
     with Client(narrow) as alone, pytest.raises(UnknownNodeError):
         alone.summary(node="node-2")
     assert fake.calls == []
 
 
-def test_many_threads_share_one_client(fake: FakeCluster, client: Client) -> None:
+def test_client_can_be_shared_by_threads(fake: FakeCluster, client: Client) -> None:
     threads = [threading.Thread(target=client.propose, args=("restrict",)) for _ in range(12)]
     for thread in threads:
         thread.start()
@@ -522,61 +518,65 @@ def test_many_threads_share_one_client(fake: FakeCluster, client: Client) -> Non
     assert len(fake.state.proposals) == 12
 
 
-def test_a_closed_client_says_so(fake: FakeCluster) -> None:
-    client = Client(open_directory(fake.directory))
-    client.disconnect()
-    client.disconnect()
+def test_closed_client_raises_usage_error(fake: FakeCluster) -> None:
+    client = Client.from_directory(fake.directory)
+    client.close()
+    client.close()
     with pytest.raises(UsageError, match="closed"):
         client.summary()
 
 
 FORKING = """
 import multiprocessing, sys
-from replication.client import Client, UsageError, open_directory
+from replication import Client
+from replication.errors import UsageError
 
-def ask(client):
+def call(client):
     try:
         print(client.summary().bft_quorum)
     except UsageError as error:
         print("spawn" in str(error))
 
-def ask_anew():
-    with Client(open_directory(sys.argv[1])) as client:
-        ask(client)
+def call_with_new_client():
+    with Client.from_directory(sys.argv[1]) as client:
+        call(client)
 
-with Client(open_directory(sys.argv[1])) as client:
-    for work, given in ((ask, (client,)), (ask_anew, ()), (ask, None), (ask, (client,)), (ask_anew, ())):
-        if given is None:
-            ask(client)
-            continue
-        child = multiprocessing.get_context("fork").Process(target=work, args=given)
-        child.start()
-        child.join(30)
-        child.kill()
+def in_fork(target, *arguments):
+    child = multiprocessing.get_context("fork").Process(target=target, args=arguments)
+    child.start()
+    child.join(30)
+    child.kill()
+
+with Client.from_directory(sys.argv[1]) as client:
+    in_fork(call, client)
+    in_fork(call_with_new_client)
+    call(client)
+    in_fork(call, client)
+    in_fork(call_with_new_client)
 """
 
 
-def test_a_forked_process_is_told_how_to_start_instead_of_waiting_for_ever(fake: FakeCluster) -> None:
-    """Clients of its own work as long as nobody has dialled before the fork."""
+def test_client_in_forked_process_raises_usage_error_instead_of_hanging(fake: FakeCluster) -> None:
+    """A new client works in the child process only if no connection was opened before the fork."""
     command = [sys.executable, "-uc", FORKING, str(fake.directory)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.stdout.split() == ["True", "3", "3", "True", "True"], done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.stdout.split() == ["True", "3", "3", "True", "True"], result.stderr
 
 
-def test_the_asyncio_client_alone(fake: FakeCluster) -> None:
+def test_async_client_handles_concurrent_proposals(fake: FakeCluster) -> None:
     async def work() -> list[str]:
-        async with AsyncClient(open_directory(fake.directory)) as client:
+        async with AsyncClient.from_directory(fake.directory) as client:
             await asyncio.gather(*(client.propose("restrict") for _ in range(3)))
             return [item.id async for item in client.list_proposals()]
 
     assert asyncio.run(work()) == ["prop-0001", "prop-0002", "prop-0003"]
 
 
-def test_endpoints_print_as_approvers_write_them() -> None:
+def test_endpoint_str_shows_voter_and_address() -> None:
     assert str(Endpoint("h:1", "a")) == "a at h:1"
 
 
-def test_when_the_time_is_up_the_reason_that_a_node_gave_is_told(fake: FakeCluster, client: Client) -> None:
+def test_timeout_after_node_error_raises_the_node_error(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, reason="NO_QUORUM_OF_NODES", message="too few")
     fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(UnavailableError, match="too few") as failure:
@@ -584,7 +584,7 @@ def test_when_the_time_is_up_the_reason_that_a_node_gave_is_told(fake: FakeClust
     assert failure.value.reason == "NO_QUORUM_OF_NODES"
 
 
-def test_an_error_names_the_call(fake: FakeCluster, client: Client) -> None:
+def test_remote_error_includes_call_id(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("GetProposal", grpc.StatusCode.NOT_FOUND, reason="UNKNOWN_PROPOSAL")
     with pytest.raises(NotFoundError) as caught:
         client.get_proposal("prop-0001")
@@ -592,7 +592,7 @@ def test_an_error_names_the_call(fake: FakeCluster, client: Client) -> None:
     assert f"call={fake.state.call_ids[-1]}" in caught.value.__notes__[0]
 
 
-def test_a_call_carries_the_id_that_is_given_wherever_it_goes(fake: FakeCluster, client: Client) -> None:
+def test_explicit_call_id_is_sent_on_every_retry_and_stream(fake: FakeCluster, client: Client) -> None:
     for node in ("node-1", "node-2"):
         fake.fail_next("GetSummary", grpc.StatusCode.UNAVAILABLE, reason="SHUTTING_DOWN", node=node)
     with call_id("web-4711"):
@@ -601,6 +601,6 @@ def test_a_call_carries_the_id_that_is_given_wherever_it_goes(fake: FakeCluster,
     assert fake.state.call_ids == ["web-4711"] * 4
     client.summary()
     client.summary()
-    assert len(set(fake.state.call_ids)) == 3, "a new one for each call"
+    assert len(set(fake.state.call_ids)) == 3, "each call gets a new ID"
     with pytest.raises(UsageError, match="1 to 64"), call_id("no spaces"):
         pass

@@ -1,4 +1,4 @@
-"""How to reach a cluster: directory, explicit parts, and what can be wrong before a connection is opened."""
+"""Connection settings from a cluster directory or explicit arguments, and the local checks of credentials."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.certificates import issue
 
 from replication._util.files import KeyFileError, write_private
 from replication.admin.provision import provision_cluster
-from replication.client.config import ClientConfig, Endpoint, open_directory, parse_endpoint, resolve
-from replication.client.errors import ConnectionSettingsError, UnknownNodeError, UsageError
+from replication.client.config import ClientConfig, Endpoint, parse_endpoint, resolve
 from replication.crypto.roles import (
     CertificateExpiredError,
     CertificateForeignError,
@@ -21,17 +20,18 @@ from replication.crypto.roles import (
     CertificateNotYetValidError,
     Role,
 )
+from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("made") / "cluster"
+def cluster_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("cluster_dir") / "cluster"
     provision_cluster(directory, nodes=4, base_port=7101)
     return directory
 
 
 @pytest.fixture(scope="module")
-def other(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def other_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("other") / "cluster"
     provision_cluster(directory, nodes=1)
     return directory
@@ -42,66 +42,68 @@ def files(directory: Path, role: str = "admin") -> dict[str, Path]:
     return {
         "certificate": clients / f"{role}.crt",
         "key": clients / f"{role}.key",
-        "authority": directory / "ca" / "ca.crt",
+        "ca_certificate": directory / "ca" / "ca.crt",
     }
 
 
-def explicit(made: Path, endpoints: Sequence[str] = ("node-9=localhost:9",)) -> ClientConfig:
-    """A handle from explicit parts alone."""
-    parts = files(made)
+def explicit(cluster_dir: Path, endpoints: Sequence[str] = ("node-9=localhost:9",)) -> ClientConfig:
+    """Return connection settings that are built only from explicit arguments."""
+    parts = files(cluster_dir)
     return resolve(
-        endpoints=endpoints, certificate=parts["certificate"], key=parts["key"], authority=parts["authority"]
+        endpoints=endpoints, certificate=parts["certificate"], key=parts["key"], ca_certificate=parts["ca_certificate"]
     )
 
 
-def test_a_directory_says_everything(made: Path) -> None:
-    handle = open_directory(made, "viewer")
-    assert [endpoint.voter_id for endpoint in handle.endpoints] == ["node-1", "node-2", "node-3", "node-4"]
-    assert [endpoint.address for endpoint in handle.endpoints][:2] == ["127.0.0.1:7101", "127.0.0.1:7102"]
-    assert handle.genesis is not None
-    assert handle.certificate == (made / "clients" / "viewer.crt").read_bytes()
-    handle.check()
-    assert open_directory(str(made), "viewer") == handle
+def test_config_from_directory_loads_endpoints_genesis_and_credentials(cluster_dir: Path) -> None:
+    config = ClientConfig.from_directory(cluster_dir, "viewer")
+    assert [endpoint.voter_id for endpoint in config.endpoints] == ["node-1", "node-2", "node-3", "node-4"]
+    assert [endpoint.address for endpoint in config.endpoints][:2] == ["127.0.0.1:7101", "127.0.0.1:7102"]
+    assert config.genesis is not None
+    assert config.certificate == (cluster_dir / "clients" / "viewer.crt").read_bytes()
+    config.check()
+    assert ClientConfig.from_directory(str(cluster_dir), "viewer") == config
 
 
-def test_the_key_never_shows(made: Path) -> None:
-    assert "PRIVATE" not in repr(open_directory(made))
+def test_config_repr_omits_private_key(cluster_dir: Path) -> None:
+    assert "PRIVATE" not in repr(ClientConfig.from_directory(cluster_dir))
 
 
-def test_explicit_parts_need_no_directory(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("ACP_DIR", str(made))  # is for commands, which may mean another cluster
-    handle = explicit(made)
-    assert handle.endpoints == (Endpoint("localhost:9", "node-9"),)
-    assert handle.genesis is None
-    handle.check()
+def test_resolve_with_explicit_arguments_needs_no_directory(cluster_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACP_DIR", str(cluster_dir))  # Only the CLI reads this variable.
+    config = explicit(cluster_dir)
+    assert config.endpoints == (Endpoint("localhost:9", "node-9"),)
+    assert config.genesis is None
+    config.check()
 
 
-def test_explicit_parts_win_over_the_directory(made: Path, other: Path) -> None:
-    handle = resolve(directory=made, endpoints=["127.0.0.1:7103", "node-9=[::1]:5"], authority=other / "ca/ca.crt")
-    assert handle.endpoints == (Endpoint("127.0.0.1:7103", "node-3"), Endpoint("[::1]:5", "node-9"))
-    assert handle.authority == (other / "ca" / "ca.crt").read_bytes()
+def test_resolve_prefers_explicit_arguments_to_directory(cluster_dir: Path, other_dir: Path) -> None:
+    config = resolve(
+        directory=cluster_dir, endpoints=["127.0.0.1:7103", "node-9=[::1]:5"], ca_certificate=other_dir / "ca/ca.crt"
+    )
+    assert config.endpoints == (Endpoint("127.0.0.1:7103", "node-3"), Endpoint("[::1]:5", "node-9"))
+    assert config.ca_certificate == (other_dir / "ca" / "ca.crt").read_bytes()
 
 
-def test_one_node_can_be_chosen(made: Path) -> None:
-    assert open_directory(made).only("node-3").endpoints == (Endpoint("127.0.0.1:7103", "node-3"),)
+def test_config_only_selects_known_voter_and_rejects_unknown_voter(cluster_dir: Path) -> None:
+    assert ClientConfig.from_directory(cluster_dir).only("node-3").endpoints == (Endpoint("127.0.0.1:7103", "node-3"),)
     with pytest.raises(UnknownNodeError, match="node-1, node-2, node-3, node-4"):
-        open_directory(made).only("node-5")
+        ClientConfig.from_directory(cluster_dir).only("node-5")
     with pytest.raises(UnknownNodeError, match="ID=HOST:PORT"):
-        explicit(made).only("node-1")
+        explicit(cluster_dir).only("node-1")
 
 
-def test_without_the_genesis_file_an_endpoint_names_its_voter(made: Path) -> None:
-    """Or whoever answers there could be any voter."""
-    with pytest.raises(UsageError, match="has to prove that it is that voter"):
-        explicit(made, endpoints=["127.0.0.1:7101"])
-    assert resolve(directory=made, endpoints=["127.0.0.1:7101"]).endpoints[0].voter_id == "node-1"
+def test_resolve_requires_voter_id_for_address_not_in_genesis_file(cluster_dir: Path) -> None:
+    """Without the ID, the node at that address could claim to be any voter."""
+    with pytest.raises(UsageError, match="is not a valid endpoint"):
+        explicit(cluster_dir, endpoints=["127.0.0.1:7101"])
+    assert resolve(directory=cluster_dir, endpoints=["127.0.0.1:7101"]).endpoints[0].voter_id == "node-1"
     with pytest.raises(UsageError, match="ID=HOST:PORT"):
-        resolve(directory=made, endpoints=["127.0.0.1:1"])
+        resolve(directory=cluster_dir, endpoints=["127.0.0.1:1"])
 
 
-def test_clients_can_start_at_different_nodes(made: Path) -> None:
-    handle = open_directory(made)
-    assert [item.voter_id for item in handle.starting_at(6).endpoints] == [
+def test_config_starting_at_rotates_endpoints(cluster_dir: Path) -> None:
+    config = ClientConfig.from_directory(cluster_dir)
+    assert [item.voter_id for item in config.starting_at(6).endpoints] == [
         "node-3",
         "node-4",
         "node-1",
@@ -116,56 +118,56 @@ def test_clients_can_start_at_different_nodes(made: Path) -> None:
         ({"endpoints": ["h:1"]}, "--cert, --key, --ca"),
     ],
 )
-def test_what_is_missing_is_named(arguments: dict[str, list[str]], message: str) -> None:
+def test_resolve_with_missing_options_names_them(arguments: dict[str, list[str]], message: str) -> None:
     with pytest.raises(UsageError, match=message):
         resolve(endpoints=arguments.get("endpoints", ()))
 
 
-def test_half_a_pair_is_refused(made: Path) -> None:
-    with pytest.raises(UsageError, match="belong together"):
-        resolve(directory=made, certificate=made / "clients" / "viewer.crt")
+def test_resolve_with_certificate_but_no_key_raises_usage_error(cluster_dir: Path) -> None:
+    with pytest.raises(UsageError, match="used together"):
+        resolve(directory=cluster_dir, certificate=cluster_dir / "clients" / "viewer.crt")
 
 
-def test_the_certificate_that_is_there_is_used(tmp_path: Path) -> None:
+def test_config_from_directory_without_role_uses_first_available_certificate(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     provision_cluster(directory, nodes=1)
-    assert open_directory(directory).certificate_name.endswith("admin.crt")
+    assert ClientConfig.from_directory(directory).certificate_name.endswith("admin.crt")
     for role in ("admin", "viewer", "executor", "enforcer"):
         (directory / "clients" / f"{role}.crt").unlink()
-    assert open_directory(directory).certificate_name.endswith("operator.crt")
-    with pytest.raises(ConnectionSettingsError, match="no certificate for admin, but for operator"):
-        open_directory(directory, "admin")
+    assert ClientConfig.from_directory(directory).certificate_name.endswith("operator.crt")
+    with pytest.raises(ConnectionSettingsError, match=r"no certificate for admin.*: operator"):
+        ClientConfig.from_directory(directory, "admin")
     (directory / "clients" / "operator.crt").unlink()
     with pytest.raises(ConnectionSettingsError, match="--node-dir"):
-        open_directory(directory)
+        ClientConfig.from_directory(directory)
 
 
-def test_unknown_roles_are_refused(made: Path) -> None:
+def test_config_from_directory_rejects_unknown_role(cluster_dir: Path) -> None:
     for role in ("root", "node", "../admin"):
         with pytest.raises(UsageError, match="admin, operator, viewer, executor"):
-            open_directory(made, role)
+            ClientConfig.from_directory(cluster_dir, role)
 
 
-def test_directories_that_are_none_are_refused(tmp_path: Path) -> None:
+def test_config_from_directory_rejects_missing_or_empty_directory(tmp_path: Path) -> None:
     with pytest.raises(ConnectionSettingsError, match="acp init"):
-        open_directory(tmp_path / "missing")
+        ClientConfig.from_directory(tmp_path / "missing")
     with pytest.raises(ConnectionSettingsError, match=r"no genesis\.json"):
-        open_directory(tmp_path)
+        ClientConfig.from_directory(tmp_path)
 
 
-def test_files_that_are_missing_are_named(made: Path, tmp_path: Path) -> None:
+def test_resolve_with_missing_file_names_the_file(cluster_dir: Path, tmp_path: Path) -> None:
     with pytest.raises(ConnectionSettingsError, match=r"ca\.crt.*--ca"):
-        resolve(directory=made, authority=tmp_path / "ca.crt")
+        resolve(directory=cluster_dir, ca_certificate=tmp_path / "ca.crt")
     with pytest.raises(KeyFileError, match=r"k\.key"):
-        resolve(directory=made, certificate=files(made)["certificate"], key=tmp_path / "k.key")
+        resolve(directory=cluster_dir, certificate=files(cluster_dir)["certificate"], key=tmp_path / "k.key")
 
 
-def test_a_key_that_others_can_read_is_refused(made: Path, tmp_path: Path) -> None:
+def test_resolve_rejects_world_readable_key(cluster_dir: Path, tmp_path: Path) -> None:
     key = tmp_path / "open.key"
-    shutil.copyfile(files(made)["key"], key)
+    shutil.copyfile(files(cluster_dir)["key"], key)
     key.chmod(0o644)
     with pytest.raises(KeyFileError, match="0644"):
-        resolve(directory=made, certificate=files(made)["certificate"], key=key)
+        resolve(directory=cluster_dir, certificate=files(cluster_dir)["certificate"], key=key)
 
 
 @pytest.mark.parametrize(
@@ -189,7 +191,7 @@ def test_a_key_that_others_can_read_is_refused(made: Path, tmp_path: Path) -> No
         "n=a\nb:1",
     ],
 )
-def test_endpoints_that_are_none_are_refused(text: str) -> None:
+def test_parse_endpoint_rejects_malformed_text(text: str) -> None:
     with pytest.raises(UsageError, match="HOST:PORT"):
         parse_endpoint(text)
 
@@ -201,61 +203,61 @@ def test_endpoints_that_are_none_are_refused(text: str) -> None:
         ("N_1.=[::1]:7001", Endpoint("[::1]:7001", "N_1.")),
     ],
 )
-def test_endpoints_are_read(text: str, endpoint: Endpoint) -> None:
+def test_parse_endpoint_accepts_ipv4_and_ipv6_addresses(text: str, endpoint: Endpoint) -> None:
     assert parse_endpoint(text) == endpoint
 
 
-def test_a_foreign_certificate_is_found_before_dialling(made: Path, other: Path) -> None:
-    mine = files(other)
-    handle = resolve(directory=made, certificate=mine["certificate"], key=mine["key"])
+def test_config_check_rejects_certificate_from_other_ca(cluster_dir: Path, other_dir: Path) -> None:
+    foreign = files(other_dir)
+    config = resolve(directory=cluster_dir, certificate=foreign["certificate"], key=foreign["key"])
     with pytest.raises(CertificateForeignError, match=r"admin\.crt"):
-        handle.check()
+        config.check()
 
 
-def test_a_certificate_of_another_cluster_of_the_same_authority_is_found(made: Path) -> None:
-    handle = issued(made, "00" * 32)
+def test_config_check_rejects_certificate_of_other_cluster_from_same_ca(cluster_dir: Path) -> None:
+    config = issued(cluster_dir, "00" * 32)
     with pytest.raises(CertificateForeignError, match="cluster"):
-        handle.check()
+        config.check()
 
 
-def test_expired_and_future_certificates_are_found(made: Path) -> None:
+def test_config_check_rejects_expired_and_not_yet_valid_certificates(cluster_dir: Path) -> None:
     now = dt.datetime.now(dt.UTC)
     with pytest.raises(CertificateExpiredError) as expired:
-        issued(made, not_before=now - dt.timedelta(days=3), days=1).check()
-    assert expired.value.__notes__ == [f"acp certs renew {made}"]
+        issued(cluster_dir, not_before=now - dt.timedelta(days=3), days=1).check()
+    assert expired.value.__notes__ == [f"acp admin certs renew {cluster_dir}"]
     with pytest.raises(CertificateNotYetValidError):
-        issued(made, not_before=now + dt.timedelta(days=1)).check()
+        issued(cluster_dir, not_before=now + dt.timedelta(days=1)).check()
 
 
-def test_a_key_of_another_certificate_is_found(made: Path) -> None:
-    clients = made / "clients"
-    handle = resolve(directory=made, certificate=clients / "viewer.crt", key=clients / "admin.key")
-    with pytest.raises(CertificateMalformedError, match="pair"):
-        handle.check()
+def test_config_check_rejects_key_that_does_not_match_certificate(cluster_dir: Path) -> None:
+    clients = cluster_dir / "clients"
+    config = resolve(directory=cluster_dir, certificate=clients / "viewer.crt", key=clients / "admin.key")
+    with pytest.raises(CertificateMalformedError, match="does not match"):
+        config.check()
 
 
-def test_a_handle_without_endpoints_is_refused(made: Path) -> None:
-    with pytest.raises(UsageError, match="no endpoint"):
+def test_config_without_endpoints_raises_usage_error(cluster_dir: Path) -> None:
+    with pytest.raises(UsageError, match="No endpoint"):
         ClientConfig((), b"", b"", b"")
 
 
 def issued(
-    made: Path, cluster_id: str | None = None, not_before: dt.datetime | None = None, days: float = 1
+    cluster_dir: Path, cluster_id: str | None = None, not_before: dt.datetime | None = None, days: float = 1
 ) -> ClientConfig:
-    """A handle with a certificate issued on purpose by the cluster's own authority."""
-    genesis = open_directory(made).genesis
+    """Return connection settings with a custom TLS certificate from the cluster's own CA."""
+    genesis = ClientConfig.from_directory(cluster_dir).genesis
     assert genesis is not None
-    authority = made / "ca"
+    ca_dir = cluster_dir / "ca"
     certificate, key = issue(
-        (authority / "ca.crt").read_bytes(),
-        (authority / "ca.key").read_bytes(),
+        (ca_dir / "ca.crt").read_bytes(),
+        (ca_dir / "ca.key").read_bytes(),
         cluster_id or genesis.cluster,
         Role.VIEWER,
         "someone",
         days=days,
         not_before=not_before,
     )
-    target = made / "clients" / "issued.crt"
+    target = cluster_dir / "clients" / "issued.crt"
     target.write_bytes(certificate)
-    write_private(made / "clients" / "issued.key", key)
-    return resolve(directory=made, certificate=target, key=made / "clients" / "issued.key")
+    write_private(cluster_dir / "clients" / "issued.key", key)
+    return resolve(directory=cluster_dir, certificate=target, key=cluster_dir / "clients" / "issued.key")

@@ -99,7 +99,7 @@ def test_gate_with_invalid_agent_name_reports_unverifiable(name: str, tmp_path: 
 
 
 def test_gate_with_missing_or_corrupt_file_reports_unverifiable(tmp_path: Path) -> None:
-    """Each file in turn is deleted, truncated, or replaced with every other file of this and of the empty status list."""
+    """Each file in turn is deleted, truncated, or replaced with every other file of this or the empty status list."""
     builder = LedgerBuilder()
     before = build_status_list_files(builder)
     gate_after(builder, tmp_path, "restrict agent-7")
@@ -127,13 +127,13 @@ def _resigned(builder: LedgerBuilder, head: Any, *signers: str, **changes: Any) 
 
 
 FORGERIES: dict[str, Callable[[LedgerBuilder, Any], Any]] = {
-    "FRESH has 2 signatures": lambda builder, head: _resigned(builder, head, "m1", "m2"),
-    "is no voter": lambda builder, head: _resigned(builder, head, "m1", "m2", "x1"),
+    "attestation has 2 signatures": lambda builder, head: _resigned(builder, head, "m1", "m2"),
+    "is not a voter": lambda builder, head: _resigned(builder, head, "m1", "m2", "x1"),
     "signature of m1 does not": lambda builder, head: _resigned(builder, head, cluster="0" * 64),
     "does not verify": lambda _, head: replace(
         head, attestation=replace(head.attestation, record=replace(head.attestation.record, time_ms=1))
     ),
-    "about another block": lambda builder, head: replace(head, commit=builder.store.block(1)[1]),
+    "is for another block": lambda builder, head: replace(head, commit=builder.store.block(1)[1]),
     "another block than": lambda _, head: replace(head, commit=None),
     "no quorum has signed": lambda _, head: replace(head, commit=None, attestation=None),
     "s old, and the limit is 60 s": lambda _, head: replace(head, attestation=None),
@@ -170,7 +170,7 @@ def test_gate_detects_withheld_epoch_proof(tmp_path: Path) -> None:
     builder.change(AddExecutor(builder.executor("x1")))
     head = replace(read_head(build_status_list_files(builder)[HEAD_FILE]), epochs=read_head(old[HEAD_FILE]).epochs)
     write_status_list({**old, HEAD_FILE: encode(head)}, tmp_path)
-    assert "FRESH is not of the voters" in Gate(builder.genesis, tmp_path).check("agent-7").reason
+    assert "attestation is not from the voters" in Gate(builder.genesis, tmp_path).check("agent-7").reason
     builder.block(builder.rejoin("m1"))
     assert gate_after(builder, tmp_path).voters().digest == builder.epoch.digest
 
@@ -199,7 +199,7 @@ def test_gate_rejects_head_attestation_signed_by_retired_keys(tmp_path: Path) ->
     gate = gate_after(builder, tmp_path)
     head = _resigned(builder, read_head(build_status_list_files(builder)[HEAD_FILE]), "m2", "m3", "m4", "m5", epoch=0)
     (tmp_path / HEAD_FILE).write_bytes(encode(head))
-    assert "FRESH is not of the voters" in gate.check("agent-7").reason
+    assert "attestation is not from the voters" in gate.check("agent-7").reason
 
 
 def test_gate_with_unchanged_status_list_reads_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -155,7 +155,7 @@ def test_gate_behind_frozen_mirror_blocks_agents_after_max_age(host: Host) -> No
     assert (host.pull(frozen), host.status()) == ("", UNVERIFIABLE)
     assert "61 s old, and the limit is 60 s" in host.gate.check("agent-7").reason
     samples = [sample for metric in StatusListMetrics({"gate": host.sync}).collect() for sample in metric.samples]
-    assert [(one.labels.get("cause"), one.value) for one in samples if one.value] == [
+    assert [(sample.labels.get("cause"), sample.value) for sample in samples if sample.value] == [
         (None, 61),
         (None, 60),
         ("stale", 1),
@@ -276,7 +276,7 @@ def test_node_serves_evidence_only_for_restrictions_in_force(host: Host) -> None
         (b"HTTP/1.1 302 X\r\nLocation: http://127.0.0.1:1/\r\n\r\n", "HTTP 302"),
         (b"HTTP/1.1 304 X\r\n\r\n", "HTTP 304"),
         (b"HTTP/1.1 100 X\r\n\r\n" * 100, "cannot fetch"),
-        (b"HTTP/1.1 200 X\r\n\r\n" + b"[" * 30_000, "StatusListHead"),
+        (b"HTTP/1.1 200 X\r\n\r\n" + b"[" * 30_000, "invalid status list head"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

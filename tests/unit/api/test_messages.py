@@ -1,4 +1,4 @@
-"""Calls and their values: the same names on both sides, and errors that name the field."""
+"""Conversion between API structs and protobuf messages, validation errors, and the roles of each RPC."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import math
 import types
 import typing
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import Any
 
 import pytest
@@ -18,9 +19,11 @@ from replication.api import messages
 from replication.api.convert import FieldError, checked, from_message, plain, to_message
 from replication.api.methods import CALLS
 from replication.crypto.roles import Role
+from replication.schema.records import TallyCause
+from replication.v1 import api_pb2
 
-KINDS = sorted(
-    {kind for call in CALLS.values() for kind in (call.request, call.answer)}, key=lambda kind: kind.__name__
+STRUCT_CLASSES = sorted(
+    {kind for call in CALLS.values() for kind in (call.request, call.response)}, key=lambda kind: kind.__name__
 )
 SAMPLES: dict[str, Any] = {
     "id": "prop-0001",
@@ -31,13 +34,15 @@ SAMPLES: dict[str, Any] = {
     "value": "approve",
     "outcome": "succeeded",
     "level": "debug",
+    "previous": "info",
+    "cause": "window",
     "salt": "5a" * 16,
     "threshold": 0.5,
 }
 
 
 def sample(kind: Any, name: str = "") -> Any:
-    """Some value of a type."""
+    """Return a valid sample value of a type."""
     origin = typing.get_origin(kind)
     arguments = typing.get_args(kind)
     if origin is typing.Annotated:
@@ -56,85 +61,116 @@ def sample(kind: Any, name: str = "") -> Any:
 
 
 def message_of(kind: type[Any]) -> type[Message]:
-    """What carries a value."""
+    """Return the protobuf message class that corresponds to a struct class."""
     return next(
-        call.request_message if call.request is kind else call.answer_message
+        call.request_message if call.request is kind else call.response_message
         for call in CALLS.values()
-        if kind in (call.request, call.answer)
+        if kind in (call.request, call.response)
     )
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_value_crosses_the_wire(kind: type[Any]) -> None:
+@pytest.mark.parametrize("kind", STRUCT_CLASSES, ids=lambda kind: kind.__name__)
+def test_struct_survives_protobuf_round_trip(kind: type[Any]) -> None:
     hints = typing.get_type_hints(kind, include_extras=True)
     value = kind(**{field.name: sample(hints[field.name], field.name) for field in fields(kind)})
     message = message_of(kind)
-    there = message.FromString(to_message(value, message).SerializeToString())
-    assert from_message(there, kind) == value
+    received = message.FromString(to_message(value, message).SerializeToString())
+    assert from_message(received, kind) == value
     assert checked(value) == value
 
 
-@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_a_message_has_the_fields_of_its_value_and_no_others(kind: type[Any]) -> None:
-    own = {field.name for field in fields(kind)}
-    carried = {field.name.removesuffix("_json") for field in message_of(kind).DESCRIPTOR.fields}
-    assert carried == own
+@pytest.mark.parametrize("kind", STRUCT_CLASSES, ids=lambda kind: kind.__name__)
+def test_protobuf_message_has_same_fields_as_its_struct(kind: type[Any]) -> None:
+    struct_fields = {field.name for field in fields(kind)}
+    message_fields = {field.name.removesuffix("_json") for field in message_of(kind).DESCRIPTOR.fields}
+    assert message_fields == struct_fields
 
 
-def test_what_is_left_out_has_its_default() -> None:
-    found = from_message(message_of(messages.ListProposalsRequest)(), messages.ListProposalsRequest)
-    assert found == messages.ListProposalsRequest()
-    asked = from_message(message_of(messages.ProposeRequest)(request_id="r", action="release"), messages.ProposeRequest)
-    assert (asked.window_ms, asked.evidence, asked.target) == (None, None, "")
+def test_from_message_with_omitted_fields_uses_defaults() -> None:
+    listing = from_message(message_of(messages.ListProposalsRequest)(), messages.ListProposalsRequest)
+    assert listing == messages.ListProposalsRequest()
+    proposal = from_message(
+        message_of(messages.ProposeRequest)(request_id="r", action="release"), messages.ProposeRequest
+    )
+    assert (proposal.window_ms, proposal.evidence, proposal.target) == (None, None, "")
 
 
-RIGHT = {"request_id": "a", "action": "release", "proposal_id": "prop-0001", "value": "approve", "outcome": "failed"}
-BAD: list[tuple[type[Any], str, str, Iterable[Any]]] = [
+VALID_FIELDS = {"request_id": "a", "action": "release", "proposal_id": "prop-0001", "value": 1, "outcome": 2}
+INVALID_FIELDS: list[tuple[type[Any], str, str, Iterable[Any]]] = [
     (messages.ProposeRequest, "request_id", "1 to 64 characters", ("", "a b", "a" * 65)),
     (messages.ProposeRequest, "action", "a-z 0-9", BAD_ACTIONS),
     (messages.ProposeRequest, "target", "ASCII", BAD_TARGETS),
     (messages.ProposeRequest, "window_ms", "from 0 to", (2**60, 2**63)),
     (messages.ProposeRequest, "expiry_ms", "from 0 to", (2**64 - 1,)),
     (messages.ProposeRequest, "evidence_json", "JSON object", ("{", "[1]", '"text"', '{"a":1e999}', "[" * 60_000)),
-    (messages.ProposeRequest, "evidence_json", "stands twice|stand twice", ('{"a":1,"a":2}',)),
+    (messages.ProposeRequest, "evidence_json", "has a duplicate key", ('{"a":1,"a":2}',)),
     (messages.ProposeRequest, "evidence_json", "NaN", ('{"a":NaN}',)),
     (messages.ProposeRequest, "evidence_json", "UTF-8", ('{"a":"\\ud800"}',)),
     (messages.CastVoteRequest, "proposal_id", "prop-0001", ("", "0001", "prop-1", "prop-00001")),
-    (messages.CastVoteRequest, "value", "approve, reject", ("", "yes", "pending")),
+    (messages.CastVoteRequest, "value", "approve, reject", (0, 4, -1)),
     (messages.CastVoteRequest, "reason", "at most 1024", ("ä" * 1025,)),
-    (messages.RecordExecutionRequest, "outcome", "succeeded, failed", ("", "done")),
+    (messages.RecordExecutionRequest, "outcome", "succeeded, failed", (0, 4)),
     (messages.RecordExecutionRequest, "detail", "at most 1024", ("x" * 1025,)),
     (messages.GetHistoryRequest, "voter_id", "1 to 64 characters", ("../x",)),
-    (messages.ListProposalsRequest, "status", "open, decided", ("closed",)),
-    (messages.ListProposalsRequest, "after", "is not legal", (2**64 - 1,)),
+    (messages.ListProposalsRequest, "status", "open, decided", (0, 5)),
+    (messages.ListProposalsRequest, "after", "is invalid", (2**64 - 1,)),
     (messages.ListProposalsRequest, "page_size", "at most 500", (501,)),
     (messages.ListEntriesRequest, "page_size", "at most 500", (10**6,)),
     (messages.GetBlocsRequest, "threshold", "at most 1", (1.5, math.nan)),
-    (messages.SetLogLevelRequest, "level", "debug, info", ("loud",)),
+    (messages.SetLogLevelRequest, "level", "debug, info", (0, 5)),
 ]
 
 
 @pytest.mark.parametrize(
-    ("kind", "field", "problem", "values"), BAD, ids=lambda value: getattr(value, "__name__", None)
+    ("kind", "field", "problem", "values"), INVALID_FIELDS, ids=lambda value: getattr(value, "__name__", None)
 )
-def test_what_is_wrong_is_named(kind: type[Any], field: str, problem: str, values: Iterable[Any]) -> None:
+def test_from_message_with_invalid_field_names_field_and_problem(
+    kind: type[Any], field: str, problem: str, values: Iterable[Any]
+) -> None:
     message = message_of(kind)
     for value in values:
-        given = {name: right for name, right in RIGHT.items() if name in message.DESCRIPTOR.fields_by_name}
+        valid = {
+            name: valid_value for name, valid_value in VALID_FIELDS.items() if name in message.DESCRIPTOR.fields_by_name
+        }
         with pytest.raises(FieldError, match=problem) as caught:
-            from_message(message(**{**given, field: value}), kind)
+            from_message(message(**{**valid, field: value}), kind)
         assert caught.value.field == field
 
 
-def test_every_call_says_who_may_make_it() -> None:
+def test_rpc_table_allows_all_readers_to_read_and_restricts_writes() -> None:
     for call in CALLS.values():
         assert call.roles
-        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "Refer"))
-        assert (Role.ENFORCER in call.roles) == (call.method == "Refer")
+        writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "RequestApproval"))
+        assert (Role.ENFORCER in call.roles) == (call.method == "RequestApproval")
         assert writes != (call.roles == set(Role) - {Role.ENFORCER}), (
-            f"{call.method}: all others may read, and some write"
+            f"{call.method}: reads are open to every role except enforcer, and writes are restricted"
         )
 
 
-def test_approvers_get_plain_json() -> None:
+@pytest.mark.parametrize(
+    "enum_class",
+    [
+        messages.Decision,
+        messages.ExecutionOutcome,
+        messages.LogLevel,
+        messages.ProposalStatus,
+        messages.VoteValue,
+        TallyCause,
+    ],
+)
+def test_protobuf_enum_has_unspecified_zero_and_the_values_of_its_python_enum(enum_class: type[StrEnum]) -> None:
+    unspecified, *values = api_pb2.DESCRIPTOR.enum_types_by_name[enum_class.__name__].values
+    prefix, _, suffix = unspecified.name.rpartition("_")
+    assert (suffix, unspecified.number) == ("UNSPECIFIED", 0)
+    assert {value.name for value in values} == {f"{prefix}_{member.upper()}" for member in enum_class}
+
+
+@pytest.mark.parametrize("decision", [0, 99])
+def test_response_with_unspecified_or_unknown_enum_value_is_rejected(decision: Any) -> None:
+    with pytest.raises(FieldError) as caught:
+        from_message(api_pb2.ApprovalStatus(proposal_id="prop-0001", decision=decision), messages.ApprovalStatus)
+    assert caught.value.field == "decision"
+
+
+def test_plain_converts_struct_to_dictionary() -> None:
     assert plain(messages.Bloc(("a", "b"))) == {"voter_ids": ("a", "b")}

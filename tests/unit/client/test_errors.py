@@ -1,4 +1,4 @@
-"""gRPC failures as exceptions: every status, the details of nodes, the handshake that has no status."""
+"""The translation of gRPC errors into exceptions: status codes, error details and failed TLS handshakes."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from google.protobuf import any_pb2
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc.aio import AioRpcError, Metadata
 
+from replication import errors
 from replication._util.limits import ERROR_DOMAIN
 from replication.cli.main import ExitCode, exit_code
-from replication.client import errors
+from replication.client import errors as client_errors
 from replication.client.config import Endpoint
 from replication.errors import CallerError, OperatorError, ReplicationError, StorageError
 
 TABLE = [
     ("CANCELLED", errors.CallCancelledError, ExitCode.UNAVAILABLE),
-    ("UNKNOWN", errors.ServerFailureError, ExitCode.INTERNAL),
+    ("UNKNOWN", errors.InternalServerError, ExitCode.INTERNAL),
     ("INVALID_ARGUMENT", errors.InvalidArgumentError, ExitCode.USAGE),
     ("DEADLINE_EXCEEDED", errors.DeadlineExceededError, ExitCode.UNAVAILABLE),
     ("NOT_FOUND", errors.NotFoundError, ExitCode.NOT_FOUND),
@@ -26,20 +27,20 @@ TABLE = [
     ("FAILED_PRECONDITION", errors.ConflictError, ExitCode.CONFLICT),
     ("ABORTED", errors.ConflictError, ExitCode.CONFLICT),
     ("OUT_OF_RANGE", errors.InvalidArgumentError, ExitCode.USAGE),
-    ("UNIMPLEMENTED", errors.UnsupportedCallError, ExitCode.OPERATOR),
-    ("INTERNAL", errors.ServerFailureError, ExitCode.INTERNAL),
+    ("UNIMPLEMENTED", errors.UnimplementedError, ExitCode.OPERATOR),
+    ("INTERNAL", errors.InternalServerError, ExitCode.INTERNAL),
     ("UNAVAILABLE", errors.UnavailableError, ExitCode.UNAVAILABLE),
-    ("DATA_LOSS", errors.RecordDamagedError, ExitCode.STORAGE),
+    ("DATA_LOSS", errors.DataLossError, ExitCode.STORAGE),
     ("UNAUTHENTICATED", errors.UnauthenticatedError, ExitCode.DENIED),
 ]
 
 
 def failure(code: grpc.StatusCode, text: str = "words", *details: object, raw: bytes | None = None) -> AioRpcError:
-    """A failed call whose trailing metadata holds `details`, or the bytes `raw`."""
+    """Return a gRPC error whose trailing metadata contains `details`, or the bytes `raw`."""
     packed = []
     for detail in details:
         item = any_pb2.Any()
-        item.Pack(detail)  # type: ignore[arg-type]  # messages of a package without types
+        item.Pack(detail)  # type: ignore[arg-type]  # The package has no type stubs.
         packed.append(item)
     status = status_pb2.Status(code=code.value[0], message=text, details=packed)
     value = raw if raw is not None else status.SerializeToString()
@@ -48,19 +49,21 @@ def failure(code: grpc.StatusCode, text: str = "words", *details: object, raw: b
 
 
 def translate(error: AioRpcError, was_ready: bool = True) -> errors.RemoteError:
-    return errors.translate(error, Endpoint("h:1", "n"), was_ready)
+    return client_errors.translate(error, Endpoint("h:1", "n"), was_ready)
 
 
 def info(reason: str, domain: str = ERROR_DOMAIN) -> object:
     return error_details_pb2.ErrorInfo(reason=reason, domain=domain, metadata={"proposal_id": "prop-0001"})
 
 
-def test_the_table_covers_every_status() -> None:
+def test_expected_error_table_covers_every_grpc_status() -> None:
     assert {name for name, _, _ in TABLE} == {code.name for code in grpc.StatusCode} - {"OK"}
 
 
 @pytest.mark.parametrize(("name", "kind", "code"), TABLE, ids=lambda value: getattr(value, "__name__", value))
-def test_each_status_has_its_class_and_exit_code(name: str, kind: type[errors.RemoteError], code: ExitCode) -> None:
+def test_translate_maps_grpc_status_to_exception_class_and_exit_code(
+    name: str, kind: type[errors.RemoteError], code: ExitCode
+) -> None:
     error = translate(failure(grpc.StatusCode[name], "the words", info("SPECIAL")))
     assert type(error) is kind
     assert isinstance(error, ReplicationError)
@@ -69,27 +72,27 @@ def test_each_status_has_its_class_and_exit_code(name: str, kind: type[errors.Re
     assert exit_code(error) is code
 
 
-def test_a_reason_of_one_error_does_not_stick_to_the_class() -> None:
+def test_translate_with_specific_reason_leaves_class_default_unchanged() -> None:
     translate(failure(grpc.StatusCode.NOT_FOUND, "x", info("VOTER_UNKNOWN")))
     assert errors.NotFoundError("x").reason == "NOT_FOUND"
 
 
-def test_errors_without_details_name_the_node_and_what_happened() -> None:
+def test_translate_without_details_names_node_and_problem() -> None:
     error = translate(failure(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
-    assert str(error) == "the answer did not come in time (asked n at h:1)"
+    assert str(error) == "the call timed out (from n at h:1)"
     assert error.reason == "DEADLINE_EXCEEDED"
 
 
-def test_an_empty_text_still_gives_a_message() -> None:
+def test_translate_with_empty_message_names_grpc_status() -> None:
     assert "NOT_FOUND" in str(translate(failure(grpc.StatusCode.NOT_FOUND, "")))
 
 
-def test_reasons_of_other_domains_are_not_believed() -> None:
+def test_translate_ignores_reason_from_other_error_domain() -> None:
     error = translate(failure(grpc.StatusCode.NOT_FOUND, "x", info("SPECIAL", "googleapis.com")))
     assert error.reason == "NOT_FOUND"
 
 
-def test_field_violations_are_kept() -> None:
+def test_translate_keeps_field_violations() -> None:
     violation = error_details_pb2.BadRequest.FieldViolation(field="reason", description="too long")
     bad = error_details_pb2.BadRequest(field_violations=[violation])
     error = translate(failure(grpc.StatusCode.INVALID_ARGUMENT, "x", info("BAD_FIELD"), bad))
@@ -97,24 +100,24 @@ def test_field_violations_are_kept() -> None:
 
 
 @pytest.mark.parametrize("raw", [b"\xff\xff\xff", b"\x1a\x05\x0a\x03abc", b""])
-def test_details_that_are_garbage_are_ignored(raw: bytes) -> None:
+def test_translate_ignores_malformed_error_details(raw: bytes) -> None:
     assert translate(failure(grpc.StatusCode.NOT_FOUND, "x", raw=raw)).reason == "NOT_FOUND"
 
 
 @pytest.mark.parametrize(
     ("text", "was_ready", "kind"),
     [
-        ("Socket closed", False, errors.ConnectionRefusedByNodeError),
+        ("Socket closed", False, errors.TlsHandshakeError),
         ("Socket closed", True, errors.UnavailableError),
         ("last error: UNAVAILABLE: Handshake read failed (Endpoint closing)", False, errors.UnavailableError),
-        ("last error: UNKNOWN: ipv4:1.2.3.4:5: Tls handshake failed", False, errors.ConnectionRefusedByNodeError),
-        ("Tls handshake failed: CERTIFICATE_VERIFY_FAILED: OK", True, errors.ConnectionRefusedByNodeError),
-        ("recvmsg:Connection reset by peer", False, errors.ConnectionRefusedByNodeError),
+        ("last error: UNKNOWN: ipv4:1.2.3.4:5: Tls handshake failed", False, errors.TlsHandshakeError),
+        ("Tls handshake failed: CERTIFICATE_VERIFY_FAILED: OK", True, errors.TlsHandshakeError),
+        ("recvmsg:Connection reset by peer", False, errors.TlsHandshakeError),
         ("Failed to connect to remote host: Connection refused", False, errors.UnavailableError),
         ("DNS resolution failed for nowhere:1", False, errors.UnavailableError),
     ],
 )
-def test_a_refused_certificate_is_told_from_a_node_that_is_down(
+def test_translate_distinguishes_tls_handshake_failure_from_unreachable_node(
     text: str, was_ready: bool, kind: type[errors.RemoteError]
 ) -> None:
     error = translate(failure(grpc.StatusCode.UNAVAILABLE, text), was_ready)
@@ -122,7 +125,7 @@ def test_a_refused_certificate_is_told_from_a_node_that_is_down(
     assert "h:1" in str(error)
 
 
-def test_unavailable_with_a_reason_of_the_node_keeps_its_words() -> None:
+def test_translate_unavailable_with_node_reason_keeps_node_message() -> None:
     error = translate(failure(grpc.StatusCode.UNAVAILABLE, "no coordinator", info("NO_COORDINATOR")), False)
     assert (str(error), error.reason) == ("no coordinator", "NO_COORDINATOR")
 
@@ -133,7 +136,7 @@ def test_unavailable_with_a_reason_of_the_node_keeps_its_words() -> None:
         (errors.UsageError("x"), ExitCode.USAGE),
         (errors.UnknownNodeError("x"), ExitCode.USAGE),
         (errors.ConnectionSettingsError("x"), ExitCode.OPERATOR),
-        (errors.ConnectionRefusedByNodeError("x"), ExitCode.DENIED),
+        (errors.TlsHandshakeError("x"), ExitCode.DENIED),
         (errors.ResponseError("x"), ExitCode.INTERNAL),
         (CallerError("x"), ExitCode.USAGE),
         (OperatorError("x"), ExitCode.OPERATOR),
@@ -143,5 +146,5 @@ def test_unavailable_with_a_reason_of_the_node_keeps_its_words() -> None:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_local_errors_have_exit_codes_too(error: Exception, code: ExitCode) -> None:
+def test_exit_code_of_local_error_depends_on_its_class(error: Exception, code: ExitCode) -> None:
     assert exit_code(error) is code

@@ -143,7 +143,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
     for forged in ({"voter": "m2"}, {"verdicts": excerpts[1].verdicts}, {"root": replace(own, commit=other.commit)}):
         with pytest.raises(VerificationError):
             verify_audit(replace(audit, excerpts=(replace(excerpts[0], **forged),)), builder.genesis)
-    with pytest.raises(VerificationError, match="m2 has not signed"):
+    with pytest.raises(VerificationError, match="m2 is not validly signed"):
         verify_audit(
             replace(audit, permits=(replace(permit, verdicts={"m2": permit.verdicts["m1"]}),)), builder.genesis
         )
@@ -160,7 +160,7 @@ def test_verdict_roots_must_increase_and_count_toward_audit_log_quota(monkeypatc
     verify_export(builder.export(), builder.genesis)
     monkeypatch.setattr(validate, "_check_verdicts", lambda *_: results.TAKES_EFFECT)
     root(19)
-    with pytest.raises(VerificationError, match="used before"):
+    with pytest.raises(VerificationError, match="reuses earlier"):
         verify_export(builder.export(), builder.genesis)
 
 
@@ -189,7 +189,7 @@ def test_pending_permit_proposals_are_limited_per_enforcer(monkeypatch: pytest.M
     verify_export(builder.export(), builder.genesis)
     monkeypatch.setattr(validate, "MAX_PERMITS_PER_ENFORCER", 17)
     call(builder, "m1", "evil", requested_by="evil")
-    with pytest.raises(VerificationError, match="16 calls of this enforcer"):
+    with pytest.raises(VerificationError, match="16 open permit proposals for this enforcement point"):
         verify_export(builder.export(), builder.genesis)
 
 
@@ -217,7 +217,7 @@ def test_permit_proposal_requires_commit_quorum_and_counts_as_executed_when_appr
 
 def decisions(builder: LedgerBuilder, request: PermitRequest, certificate: bytes) -> list[str]:
     """Return the approvers' decisions on a tool call that a saved audit proves."""
-    permit = permit_for(builder, request, "approvers approvers approvers")
+    permit = permit_for(builder, request, "review review review")
     epochs = tuple(epoch_proofs(builder.store, builder.epoch.number))
     audit = PermitAudit(builder.now_ms, epochs, (), (permit,), (certificate.decode(),))
     return [*proven_decisions(audit, verify_audit(audit, builder.genesis), builder.genesis).values()]
@@ -238,5 +238,5 @@ def test_permit_audit_rejects_certificate_signed_by_retired_keys() -> None:
         builder.decide("governance", "", by="m4", evidence=Replace(old, builder.voter(new)))
     request = request_for(builder.genesis.cluster, builder.now_ms)
     retired.decide("permit", request.agent, evidence=request.evidence)
-    with pytest.raises(VerificationError, match="replaced keys"):
+    with pytest.raises(VerificationError, match="retired keys"):
         decisions(builder, request, retired.certificate(1))

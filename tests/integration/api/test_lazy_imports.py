@@ -1,0 +1,46 @@
+"""The modules that importing the public API loads, checked in a fresh interpreter."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+
+def run_python(program: str) -> str:
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stdout.strip()
+
+
+def test_importing_errors_loads_no_other_project_module() -> None:
+    program = """
+import sys, replication
+before = {*sys.modules}
+import replication.errors
+print(*(name for name in {*sys.modules} - before if name.startswith("replication")))
+"""
+    assert run_python(program) == "replication.errors"
+
+
+def test_importing_gate_and_permit_client_loads_neither_grpc_nor_an_http_client() -> None:
+    program = """
+import sys
+from replication import Gate, PermitClient
+from replication.verify import load_genesis, verify_certificate
+print(*{"grpc", "google", "httpx2", "typer"} & {*sys.modules})
+"""
+    assert run_python(program) == ""
+
+
+def test_permit_client_without_grpc_raises_import_error_instead_of_using_the_sidecar() -> None:
+    program = """
+import sys
+sys.modules["grpc"] = None
+from replication import PermitClient
+PermitClient.from_socket("permits.sock").close()
+try:
+    PermitClient.from_directory("cluster", gate=object())
+except ImportError as error:
+    print(error.name)
+"""
+    assert run_python(program) == "grpc"

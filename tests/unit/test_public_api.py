@@ -1,0 +1,77 @@
+"""The public API: its exact names and its size limit."""
+
+from __future__ import annotations
+
+import ast
+import re
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import replication
+from replication import errors
+
+MAX_PUBLIC_NAMES = 80
+"""The limit on the number of distinct public names, not counting those of `replication.consensus`."""
+
+PUBLIC_API = {
+    "replication": """
+        AgentStatus AsyncClient Certificate Client ClientConfig ClusterSession Endpoint Gate GateResult Permit
+        PermitClient ProposalInfo __version__ connect
+    """,
+    "replication.errors": """
+        AgentBlockedError AlreadyVotedError CallCancelledError CallerError CanonicalJSONError ConflictError
+        ConnectionSettingsError DataLossError DeadlineExceededError InternalServerError InvalidArgumentError
+        InvalidConfigError InvalidEvidenceError InvalidRequestError InvariantError NotFoundError OperatorError PeerError
+        PermissionDeniedError PermitDeniedError PermitPendingError ProposalExpiredError ProposalLimitError
+        ProposalNotOpenError ReasonRequiredError RemoteError ReplicationError ResourceExhaustedError ResponseError
+        StorageError TargetLockedError TlsHandshakeError UnauthenticatedError UnavailableError UndecidedError
+        UnimplementedError UnknownNodeError UnknownProposalError UnknownVoterError UsageError VerificationError
+        VotingBlocsTruncatedWarning
+    """,
+    "replication.policy": "PolicyInput PolicyResult",
+    "replication.verify": """
+        CertificateReport EpochChain ExportReport Genesis load_genesis verify_certificate verify_export
+    """,
+    "replication.integrations.claude_agent_sdk": "name_of with_gate",
+    "replication.integrations.langchain": "GateMiddleware",
+    "replication.integrations.mcp": "GateExtension PERMIT_KEY",
+    "replication.integrations.openai_agents": "GateHooks",
+    "replication.integrations.pydantic_ai": "GateCapability",
+}
+
+
+def declared_names(module: str) -> list[str]:
+    """Read a module's `__all__` from its source, because importing an integration requires its framework."""
+    path = Path(replication.__file__).parent.joinpath(*module.split(".")[1:])
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    [names] = (
+        ast.literal_eval(statement.value)
+        for statement in ast.parse(source.read_text(encoding="utf-8")).body
+        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__"
+    )
+    return list(names)
+
+
+@pytest.mark.parametrize("module", PUBLIC_API)
+def test_public_module_exports_exactly_the_pinned_names(module: str) -> None:
+    assert sorted(declared_names(module)) == sorted(PUBLIC_API[module].split())
+
+
+def test_public_names_are_unique_and_within_the_limit() -> None:
+    names = [name for module in PUBLIC_API for name in declared_names(module)]
+    assert len(names) == len(set(names))
+    assert len(names) <= MAX_PUBLIC_NAMES
+
+
+@pytest.mark.parametrize("module", [module for module in PUBLIC_API if ".integrations." not in module])
+def test_every_public_name_can_be_imported_and_has_a_docstring(module: str) -> None:
+    for name in declared_names(module):
+        assert getattr(import_module(module), name).__doc__, name
+    assert not hasattr(import_module(module), "misspelled")
+
+
+def test_exception_tree_in_module_docstring_lists_every_exception() -> None:
+    documented = re.findall(r"^(?:.*── )?(\w+Error)(?: \(.*\))?$", errors.__doc__ or "", re.MULTILINE)
+    assert sorted(documented) == sorted(name for name in errors.__all__ if name.endswith("Error"))
