@@ -1,4 +1,4 @@
-"""Voter policies: what they decide, and that whatever goes wrong in one never becomes an approval."""
+"""Tests of CEL and Python policy evaluation, including that errors never lead to approval."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from replication.policy.engine import (
     PythonPolicy,
     load_cel_policy,
     load_python_policy,
+    log_evaluation_errors,
     parse_cel_policy,
-    report,
 )
 
 APPROVE = VoteValue.APPROVE
@@ -57,31 +57,31 @@ def policy(*rules: str, head: str = "") -> CelPolicy:
 
 
 def matches(when: str, evidence: dict[str, Any] | None = None, **changes: Any) -> bool:
-    return policy(rule(when)).judge(incident(evidence, **changes)).choice is not None
+    return policy(rule(when)).evaluate(incident(evidence, **changes)).result is not None
 
 
 # --------------------------------------------------------------------------------------- cel: what is decided
 
 
-def test_first_true_rule_decides() -> None:
+def test_cel_policy_with_several_matching_rules_uses_the_first() -> None:
     subject = policy(rule("false"), rule("evidence.x > 1", "reject", "second"), rule("true", "approve", "third"))
-    assert subject.judge(incident({"x": 2})).choice == PolicyResult(REJECT, "second")
-    assert subject.judge(incident({"x": 1})).choice == PolicyResult(APPROVE, "third")
-    assert subject.judge(incident({"x": 1})).rule == 3
+    assert subject.evaluate(incident({"x": 2})).result == PolicyResult(REJECT, "second")
+    assert subject.evaluate(incident({"x": 1})).result == PolicyResult(APPROVE, "third")
+    assert subject.evaluate(incident({"x": 1})).rule == 3
 
 
-def test_no_rule_true_leaves_it_to_a_approver() -> None:
-    assert policy(rule("false")).judge(incident()).choice is None
+def test_cel_policy_without_matching_rule_casts_no_vote() -> None:
+    assert policy(rule("false")).evaluate(incident()).result is None
 
 
-def test_default() -> None:
+def test_cel_policy_without_matching_rule_uses_default() -> None:
     subject = policy(rule("evidence.x"), head="default = { vote = 'abstain', reason = 'no idea' }\n")
-    judgment = subject.judge(incident({"x": False}))
-    assert (judgment.choice, judgment.rule) == (PolicyResult(ABSTAIN, "no idea"), None)
+    evaluation = subject.evaluate(incident({"x": False}))
+    assert (evaluation.result, evaluation.rule) == (PolicyResult(ABSTAIN, "no idea"), None)
 
 
-def test_vote_none_stops_the_search() -> None:
-    assert policy("[[rule]]\nwhen = 'true'\nvote = 'none'\n", rule("true")).judge(incident()).choice is None
+def test_cel_rule_with_vote_none_skips_later_rules() -> None:
+    assert policy("[[rule]]\nwhen = 'true'\nvote = 'none'\n", rule("true")).evaluate(incident()).result is None
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_vote_none_stops_the_search() -> None:
         "evidence.s.matches(r'^\\S+$')",
     ],
 )
-def test_expressions(when: str) -> None:
+def test_cel_rule_with_supported_expression_matches(when: str) -> None:
     evidence = {
         **{"n": 1, "big": 2**53 - 1, "f": 1e308, "s": "é日本🙄", "list": [1, 2, 3]},
         **{"nothing": None, "map": {"inner": 1}},
@@ -120,37 +120,37 @@ def test_expressions(when: str) -> None:
         ("evidence.n.startsWith('x')", "startsWith() is not defined for a value of this type"),
         ("evidence.n / 0 == 1", "division by zero"),
         ("evidence.n + 9223372036854775807 > 0", "overflow"),
-        ("evidence.n", "gives int 1, not true or false"),
-        ("evidence.s", "gives str 'true', not true or false"),
-        ("null", "gives NoneType None"),
+        ("evidence.n", "returned int 1, not true or false"),
+        ("evidence.s", "returned str 'true', not true or false"),
+        ("null", "returned NoneType None"),
         ("evidence.s.matches('(')", "regex"),
         ("evidence.list[-1] == 1", "index"),
     ],
 )
-def test_error_does_not_match_and_is_reported(when: str, said: str) -> None:
-    judgment = policy(rule(when)).judge(incident({"s": "true", "n": 1, "list": []}))
-    assert judgment.choice is None
-    assert [diagnostic.rule for diagnostic in judgment.diagnostics] == [1]
-    assert said in str(judgment.diagnostics[0])
-    assert "\n" not in str(judgment.diagnostics[0])
+def test_cel_rule_with_evaluation_error_does_not_match_and_is_reported(when: str, expected: str) -> None:
+    evaluation = policy(rule(when)).evaluate(incident({"s": "true", "n": 1, "list": []}))
+    assert evaluation.result is None
+    assert [diagnostic.rule for diagnostic in evaluation.diagnostics] == [1]
+    assert expected in str(evaluation.diagnostics[0])
+    assert "\n" not in str(evaluation.diagnostics[0])
 
 
 @pytest.mark.parametrize("when", ["evidence.x == 1", "!(evidence.x > 5)", "has(evidence.x.y)", "evidence.l[3] == 1"])
-def test_missing_key_does_not_match_and_is_no_error(when: str) -> None:
+def test_cel_rule_with_missing_evidence_key_is_skipped_without_error(when: str) -> None:
     subject = policy(rule(when, "reject"), rule("true"))
-    judgment = subject.judge(incident({"l": []}))
-    assert judgment.choice == PolicyResult(APPROVE, "because"), "a later rule goes on as if nothing had been"
-    assert [diagnostic.missing for diagnostic in judgment.diagnostics] == [True]
+    evaluation = subject.evaluate(incident({"l": []}))
+    assert evaluation.result == PolicyResult(APPROVE, "because"), "the later rule still applies"
+    assert [diagnostic.missing for diagnostic in evaluation.diagnostics] == [True]
 
 
 @pytest.mark.parametrize("vote", ["reject", "abstain", "none"])
-def test_after_a_broken_enforcer_nothing_approves(vote: str) -> None:
-    """A proposer that writes "lots" for a number must not get rid of the rule that would have said no."""
+def test_cel_policy_after_failed_blocking_rule_withholds_approval(vote: str) -> None:
+    """A proposer that writes "lots" for a number must not bypass the rule that would have rejected."""
     subject = policy(rule("evidence.risk > 5", vote), rule("true"))
-    judgment = subject.judge(incident({"risk": "lots"}))
-    assert judgment.choice is None
-    assert "rule 1 before it could not be evaluated" in str(judgment.diagnostics[-1])
-    assert subject.judge(incident({"risk": 1})).choice == PolicyResult(APPROVE, "because")
+    evaluation = subject.evaluate(incident({"risk": "lots"}))
+    assert evaluation.result is None
+    assert "earlier rule 1 could not be evaluated" in str(evaluation.diagnostics[-1])
+    assert subject.evaluate(incident({"risk": 1})).result == PolicyResult(APPROVE, "because")
 
 
 @pytest.mark.parametrize(
@@ -166,11 +166,11 @@ def test_after_a_broken_enforcer_nothing_approves(vote: str) -> None:
         "{y} > 1 || (type({x}) == string && {x}) || {y} > 2",
     ],
 )
-def test_a_missing_key_hides_no_value_of_the_wrong_type(when: str) -> None:
+def test_cel_policy_with_type_error_behind_missing_key_withholds_approval(when: str) -> None:
     subject = policy(rule(when.format(x="evidence.x", y="evidence.y"), "reject"), rule("true"))
-    assert subject.judge(incident({"x": "1000"})).choice is None
+    assert subject.evaluate(incident({"x": "1000"})).result is None
     for harmless in ({"x": 5}, {}):
-        assert subject.judge(incident(harmless)).choice == PolicyResult(APPROVE, "because")
+        assert subject.evaluate(incident(harmless)).result == PolicyResult(APPROVE, "because")
 
 
 @pytest.mark.parametrize(
@@ -183,34 +183,34 @@ def test_a_missing_key_hides_no_value_of_the_wrong_type(when: str) -> None:
         "(evidence.x > 100 || evidence.y > 1) == true",
     ],
 )
-def test_nor_does_it_where_the_parts_cannot_be_evaluated_apart(when: str) -> None:
+def test_cel_policy_with_type_error_in_loop_or_nested_expression_withholds_approval(when: str) -> None:
     evidence = {"x": "1000", "l": [{}, {"n": "1000"}, {}]}
-    assert policy(rule(when, "reject"), rule("true")).judge(incident(evidence)).choice is None
+    assert policy(rule(when, "reject"), rule("true")).evaluate(incident(evidence)).result is None
 
 
-def test_what_a_enforcer_has_not_reached_is_not_broken() -> None:
+def test_cel_policy_with_short_circuited_type_error_still_approves() -> None:
     when = "(type(evidence.x) == int && (evidence.x > 100 || evidence.y > 1)) || evidence.z"
-    assert policy(rule(when, "reject"), rule("true")).judge(incident({"x": "1000"})).choice is not None
+    assert policy(rule(when, "reject"), rule("true")).evaluate(incident({"x": "1000"})).result is not None
 
 
-def test_broken_enforcer_withholds_an_approving_default() -> None:
+def test_cel_policy_after_failed_blocking_rule_withholds_approving_default() -> None:
     subject = policy(rule("evidence.x > 1", "reject"), head="default = { vote = 'approve', reason = 'fine' }\n")
-    assert subject.judge(incident({"x": "?"})).choice is None
-    assert subject.judge(incident({"x": 0})).choice == PolicyResult(APPROVE, "fine")
+    assert subject.evaluate(incident({"x": "?"})).result is None
+    assert subject.evaluate(incident({"x": 0})).result == PolicyResult(APPROVE, "fine")
 
 
-def test_broken_enforcer_does_not_withhold_a_rejection() -> None:
+def test_cel_policy_after_failed_blocking_rule_still_rejects() -> None:
     subject = policy(rule("evidence.x > 1", "none"), rule("true", "reject"))
-    assert subject.judge(incident({"x": "?"})).choice == PolicyResult(REJECT, "because")
+    assert subject.evaluate(incident({"x": "?"})).result == PolicyResult(REJECT, "because")
 
 
-def test_broken_approving_rule_bars_nothing() -> None:
-    assert policy(rule("evidence.x > 1"), rule("true")).judge(incident({"x": "?"})).choice == PolicyResult(
+def test_cel_policy_after_failed_approving_rule_still_approves() -> None:
+    assert policy(rule("evidence.x > 1"), rule("true")).evaluate(incident({"x": "?"})).result == PolicyResult(
         APPROVE, "because"
     )
 
 
-def test_panic_of_the_engine_is_an_error_like_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cel_engine_panic_is_reported_as_rule_error(monkeypatch: pytest.MonkeyPatch) -> None:
     class PanicException(BaseException):  # as PyO3 names it; it is no Exception there either
         pass
 
@@ -224,11 +224,11 @@ def test_panic_of_the_engine_is_an_error_like_any_other(monkeypatch: pytest.Monk
             raise PanicException("index out of bounds")
 
     monkeypatch.setattr(cel, "compile", lambda source: Panics())
-    judgment = policy(rule("true")).judge(incident())
-    assert (judgment.choice, "index out of bounds" in str(judgment.diagnostics[0])) == (None, True)
+    evaluation = policy(rule("true")).evaluate(incident())
+    assert (evaluation.result, "index out of bounds" in str(evaluation.diagnostics[0])) == (None, True)
 
 
-def test_interrupt_is_not_swallowed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cel_compilation_propagates_keyboard_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(source: str) -> None:
         raise KeyboardInterrupt
 
@@ -251,20 +251,20 @@ def test_interrupt_is_not_swallowed(monkeypatch: pytest.MonkeyPatch) -> None:
         'evidence.a == 1 && "b" in evidence && {target: voter}.size() == 1',
     ],
 )
-def test_a_rule_sees_all_that_it_reads(when: str) -> None:
+def test_cel_rule_receives_every_evidence_key_that_it_reads(when: str) -> None:
     assert matches(when, {"a": 1, "b": {"c": 2}, "size": 7})
 
 
-def test_evidence_that_cel_cannot_hold() -> None:
-    judgment = policy(rule("true"), rule("has(evidence.s)")).judge(incident({"s": "\ud800"}))
-    assert judgment.choice is None
-    assert "not fit for rules" in str(judgment.diagnostics[0])
+def test_cel_policy_with_lone_surrogate_in_evidence_casts_no_vote() -> None:
+    evaluation = policy(rule("true"), rule("has(evidence.s)")).evaluate(incident({"s": "\ud800"}))
+    assert evaluation.result is None
+    assert "cannot be converted to CEL values" in str(evaluation.diagnostics[0])
 
 
 # ------------------------------------------------------------------------------------------ cel: hostile cost
 
 
-def test_evidence_is_data_only() -> None:
+def test_cel_policy_never_evaluates_evidence_as_code() -> None:
     evidence = {
         "a": "true",
         "b": "evidence.a == 'true'",
@@ -277,16 +277,16 @@ def test_evidence_is_data_only() -> None:
     assert not matches("action == 'release'", evidence)
 
 
-def test_pattern_from_evidence_is_refused_at_load() -> None:
+def test_cel_rule_with_nonliteral_regex_is_rejected_at_load() -> None:
     for when in ("target.matches(evidence.p)", "target.matches('a' + evidence.p)", "'a'.matches ( action )"):
-        with pytest.raises(PolicyError, match=r"rule 1: when .* matches\(\) takes a pattern written out in quotes"):
+        with pytest.raises(PolicyError, match=r"rule 1: when .* matches\(\) must be a string literal"):
             policy(rule(when))
 
 
 @pytest.mark.parametrize("pattern", ["^(a+)+$", "(a|a)*b", "(.*)(.*)(.*)(.*)[1-9]x", "(a|aa)+$"])
-def test_catastrophic_patterns_are_linear_here(pattern: str) -> None:
+def test_cel_regex_with_catastrophic_backtracking_pattern_finishes_quickly(pattern: str) -> None:
     started = time.thread_time()  # CEL runs in this thread; what other processes take does not count
-    policy(rule(f"evidence.s.matches('{pattern}')")).judge(incident({"s": "a" * 60_000 + "!"}))
+    policy(rule(f"evidence.s.matches('{pattern}')")).evaluate(incident({"s": "a" * 60_000 + "!"}))
     assert time.thread_time() - started < 1  # a backtracking engine would outlast the universe
 
 
@@ -304,60 +304,60 @@ GOOD = rule("true")
         ("rule = 1", "Expected `array`, got `int` - at `rule`"),
         ("rule = [1]", "Expected `object`, got `int` - at `rule[0]`"),
         ("[rule]\nwhen = 'true'", "Expected `array`, got `object` - at `rule`"),
-        ("defualt = 1\n" + GOOD, "`defualt` is not known; known are default, rule"),
+        ("defualt = 1\n" + GOOD, "unknown key `defualt`; valid keys are default, rule"),
         ("default = 'reject'\n" + GOOD, "got `str` - at `default`"),
         (
             "default = { vote = 'maybe' }\n" + GOOD,
             "default: vote must be one of approve, reject, abstain, none",
         ),
-        ("default = { vote = 'none', wen = 1 }\n" + GOOD, "default: `wen` is not known"),
-        (GOOD + "default = { vote = 'none' }\n", "rule 1: default belongs to the whole file"),
-        (GOOD + "[[rule]]\nvote = 'none'\n", "rule 2: when must be given"),
+        ("default = { vote = 'none', wen = 1 }\n" + GOOD, "default: unknown key `wen`"),
+        (GOOD + "default = { vote = 'none' }\n", "rule 1: default is a top-level key"),
+        (GOOD + "[[rule]]\nvote = 'none'\n", "rule 2: when is required"),
         ("[[rule]]\nwhen = true\nvote = 'reject'\n", "rule 1: Expected `str`, got `bool` - at `when`"),
-        ("[[rule]]\nwhen = ' '\nvote = 'none'\n", "rule 1: when must be given"),
+        ("[[rule]]\nwhen = ' '\nvote = 'none'\n", "rule 1: when is required"),
         (
             "[[rule]]\nwhen = 'true'\nvotes = 'reject'\n",
             "rule 1: Object missing required field `vote`",
         ),
         (
             "[[rule]]\nwhen = 'true'\nvote = 'none'\nresaon = 'x'\n",
-            "rule 1: `resaon` is not known; known are hold_seconds, reason, vote, when",
+            "rule 1: unknown key `resaon`; valid keys are deny_cache_seconds, reason, vote, when",
         ),
         ("[[rule]]\nwhen = 'true'\n", "rule 1: Object missing required field `vote`"),
         ("[[rule]]\nwhen = 'true'\nvote = 'Approve'\n", "rule 1: vote must be one of"),
         ("[[rule]]\nwhen = 'true'\nvote = ['approve']\n", "rule 1: Expected `str`, got `array` - at `vote`"),
-        ("[[rule]]\nwhen = 'true'\nvote = 'approve'\n", "rule 1: reason must say why"),
+        ("[[rule]]\nwhen = 'true'\nvote = 'approve'\n", "rule 1: reason must not be empty"),
         ("[[rule]]\nwhen = 'true'\nvote = 'approve'\nreason = 7\n", "rule 1: Expected `str`, got `int` - at `reason`"),
         (rule("true", reason="é" * 1025), "rule 1: reason must be text of at most 1024 characters"),
-        (rule("evidence.x ==="), "rule 1: when is not a usable CEL expression: 1:14: Syntax error"),
-        (rule("1 +"), "rule 1: when is not a usable CEL expression: 1:4: Syntax error"),
+        (rule("evidence.x ==="), "rule 1: when is not a valid CEL expression: 1:14: Syntax error"),
+        (rule("1 +"), "rule 1: when is not a valid CEL expression: 1:4: Syntax error"),
         (
             GOOD + rule("evidense.x == 1"),
-            "rule 2: when is not a usable CEL expression: there is no 'evidense'; did",
+            "rule 2: when is not a valid CEL expression: unknown variable 'evidense'; did",
         ),
-        (rule("window_ms > 1"), "there is no 'window_ms'"),
-        (rule("evidence.s.lowerAscii() == 'x'"), "there is no function 'lowerAscii'"),
-        (rule("evidence.l.exist(x, x > 1)"), "there is no"),
-        (rule("x > 1 && [1].exists(y, y > 1)"), "there is no 'x'"),
-        (rule("(" * 1000 + "true" + ")" * 1000), "rule 1: when is not a usable CEL expression"),
+        (rule("window_ms > 1"), "unknown variable 'window_ms'"),
+        (rule("evidence.s.lowerAscii() == 'x'"), "unknown function 'lowerAscii'"),
+        (rule("evidence.l.exist(x, x > 1)"), "unknown "),
+        (rule("x > 1 && [1].exists(y, y > 1)"), "unknown variable 'x'"),
+        (rule("(" * 1000 + "true" + ")" * 1000), "rule 1: when is not a valid CEL expression"),
         (rule("true" + " || true" * 600), "longer than 4096 characters"),
         (GOOD * 257, "257 rules; at most 256"),
     ],
 )
-def test_bad_policy_names_rule_key_and_reason(text: str, said: str) -> None:
+def test_parse_cel_policy_with_invalid_file_names_rule_key_and_reason(text: str, expected: str) -> None:
     with pytest.raises(PolicyError) as caught:
         parse_cel_policy(text, "test.toml")
-    assert said in str(caught.value)
+    assert expected in str(caught.value)
     assert str(caught.value).startswith("test.toml")
     assert len(str(caught.value)) < 600
 
 
-def test_policy_error_is_the_operators() -> None:
+def test_policy_error_is_operator_error_with_stable_code() -> None:
     assert issubclass(PolicyError, OperatorError)
     assert PolicyError.reason == "POLICY_INVALID"
 
 
-def test_policy_file_that_cannot_be_used(tmp_path: Path) -> None:
+def test_load_cel_policy_with_missing_oversized_or_non_utf8_file_raises(tmp_path: Path) -> None:
     with pytest.raises(PolicyError, match="cannot be read"):
         load_cel_policy(tmp_path / "absent.toml")
     (tmp_path / "latin.toml").write_bytes(b"# caf\xe9\n")
@@ -372,7 +372,7 @@ def test_policy_file_that_cannot_be_used(tmp_path: Path) -> None:
 
 
 def returning(result: object) -> PythonPolicy:
-    return PythonPolicy(lambda paper: result)
+    return PythonPolicy(lambda policy_input: result)
 
 
 @pytest.mark.parametrize(
@@ -386,9 +386,9 @@ def returning(result: object) -> PythonPolicy:
         (PolicyResult(APPROVE, "why"), PolicyResult(APPROVE, "why")),
     ],
 )
-def test_python_results(result: object, choice: PolicyResult | None) -> None:
-    judgment = returning(result).judge(incident())
-    assert (judgment.choice, judgment.diagnostics) == (choice, ())
+def test_python_policy_with_supported_return_value_converts_it(result: object, choice: PolicyResult | None) -> None:
+    evaluation = returning(result).evaluate(incident())
+    assert (evaluation.result, evaluation.diagnostics) == (choice, ())
 
 
 class Unprintable:
@@ -396,7 +396,7 @@ class Unprintable:
         raise RuntimeError
 
 
-async def asynchronous(paper: PolicyInput) -> str:
+async def asynchronous(policy_input: PolicyInput) -> str:
     return "approve"
 
 
@@ -411,38 +411,40 @@ BAD_REASON: Any = 7
         *(PolicyResult(BAD_VALUE, "x"), PolicyResult(APPROVE, BAD_REASON)),
     ],
 )
-def test_other_python_results_are_no_vote(result: object) -> None:
-    judgment = returning(result).judge(incident())
-    assert judgment.choice is None
-    assert "a policy returns a Choice" in str(judgment.diagnostics[0])
+def test_python_policy_with_unsupported_return_value_casts_no_vote(result: object) -> None:
+    evaluation = returning(result).evaluate(incident())
+    assert evaluation.result is None
+    assert "a policy must return a PolicyResult" in str(evaluation.diagnostics[0])
 
 
-def test_coroutine_is_no_vote() -> None:
-    judgment = PythonPolicy(lambda paper: asynchronous(paper)).judge(incident())
-    assert (judgment.choice, len(judgment.diagnostics)) == (None, 1)
+def test_python_policy_returning_coroutine_casts_no_vote() -> None:
+    evaluation = PythonPolicy(lambda policy_input: asynchronous(policy_input)).evaluate(incident())
+    assert (evaluation.result, len(evaluation.diagnostics)) == (None, 1)
 
 
 @pytest.mark.parametrize("error", [ValueError("bad"), SystemExit(3), GeneratorExit(), RecursionError(), KeyError("x")])
-def test_exception_in_python_policy_is_no_vote(error: BaseException) -> None:
-    def fail(paper: PolicyInput) -> None:
+def test_python_policy_raising_exception_casts_no_vote(error: BaseException) -> None:
+    def fail(policy_input: PolicyInput) -> None:
         raise error
 
-    judgment = PythonPolicy(fail).judge(incident())
-    assert judgment.choice is None
-    assert type(error).__name__ in str(judgment.diagnostics[0])
+    evaluation = PythonPolicy(fail).evaluate(incident())
+    assert evaluation.result is None
+    assert type(error).__name__ in str(evaluation.diagnostics[0])
 
 
-def test_long_or_broken_reason_is_made_legal() -> None:
-    choice = returning(PolicyResult(APPROVE, "é" * (MAX_TEXT + 1))).judge(incident()).choice
+def test_python_policy_with_overlong_or_unencodable_reason_sanitizes_it() -> None:
+    choice = returning(PolicyResult(APPROVE, "é" * (MAX_TEXT + 1))).evaluate(incident()).result
     assert choice is not None
     assert choice.reason.endswith("é…")
     assert len(choice.reason) == MAX_TEXT
     longest = PolicyResult(APPROVE, "é" * MAX_TEXT)
-    assert returning(longest).judge(incident()).choice == longest
-    assert returning(PolicyResult(APPROVE, "a\ud800b")).judge(incident()).choice == PolicyResult(APPROVE, "a?b")
+    assert returning(longest).evaluate(incident()).result == longest
+    assert returning(PolicyResult(APPROVE, "a\ud800b")).evaluate(incident()).result == PolicyResult(APPROVE, "a?b")
 
 
-def test_loading_a_python_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_python_policy_accepts_only_importable_synchronous_functions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "acp_test_policy.py").write_text(
         "def decide(paper): return 'reject'\nasync def later(paper): return None\n"
         "class Holder: decide = decide\nN = 1\n"
@@ -451,28 +453,28 @@ def test_loading_a_python_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.syspath_prepend(tmp_path)
 
     load = load_python_policy
-    assert load("acp_test_policy:decide").judge(incident()).choice == PolicyResult(REJECT)
-    assert load("acp_test_policy:Holder.decide").judge(incident()).choice == PolicyResult(REJECT)
-    for entry, said in {
+    assert load("acp_test_policy:decide").evaluate(incident()).result == PolicyResult(REJECT)
+    assert load("acp_test_policy:Holder.decide").evaluate(incident()).result == PolicyResult(REJECT)
+    for entry, expected in {
         "acp_test_policy:later": "async function",
         "acp_test_policy:N": "not a function",
-        "acp_test_policy:absent": "has no 'absent'",
+        "acp_test_policy:absent": "has no attribute 'absent'",
         "acp_test_absent:decide": "cannot be imported: ModuleNotFoundError",
         "acp_test_broken:decide": "cannot be imported: SystemExit",
     }.items():
-        with pytest.raises(PolicyError, match=said):
+        with pytest.raises(PolicyError, match=expected):
             load(entry)
 
 
 # ---------------------------------------------------------------------------------------------------- the log
 
 
-def test_one_short_warning_for_all_errors_of_an_incident(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_evaluation_errors_with_several_errors_writes_one_short_warning(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     hostile = "x\nERROR forged line \x1b[31m" + "y" * 5000
     broken = rule("evidence.x > 1")
-    paper = incident({"x": "?"}, target=hostile, action=hostile)
-    report("test.toml", paper, policy(broken, broken, broken).judge(paper))
+    policy_input = incident({"x": "?"}, target=hostile, action=hostile)
+    log_evaluation_errors("test.toml", policy_input, policy(broken, broken, broken).evaluate(policy_input))
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     message = caplog.records[0].getMessage()
     assert "test.toml" in message
@@ -482,19 +484,19 @@ def test_one_short_warning_for_all_errors_of_an_incident(caplog: pytest.LogCaptu
     assert message.isprintable()
 
 
-def test_missing_keys_are_not_logged(caplog: pytest.LogCaptureFixture) -> None:
-    report("test.toml", incident(), policy(rule("evidence.absent > 1")).judge(incident()))
+def test_log_evaluation_errors_with_missing_evidence_key_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    log_evaluation_errors("test.toml", incident(), policy(rule("evidence.absent > 1")).evaluate(incident()))
     assert caplog.records == []
 
 
-def test_key_named_by_evidence_cannot_forge_a_line() -> None:
-    judgment = policy(rule("evidence[evidence.k] == 1")).judge(incident({"k": "a\nb" + "c" * 1000}))
-    assert str(judgment.diagnostics[0]).isprintable()
-    assert len(str(judgment.diagnostics[0])) < 300
+def test_diagnostic_with_hostile_evidence_key_is_one_short_line() -> None:
+    evaluation = policy(rule("evidence[evidence.k] == 1")).evaluate(incident({"k": "a\nb" + "c" * 1000}))
+    assert str(evaluation.diagnostics[0]).isprintable()
+    assert len(str(evaluation.diagnostics[0])) < 300
 
 
-def test_a_default_without_rules_loads_the_engine_before_the_first_incident() -> None:
-    """The import takes about as much CPU time as an incident may, so such a policy would often cast no vote."""
+def test_cel_policy_with_only_a_default_imports_engine_at_load() -> None:
+    """Importing the CEL engine during an evaluation would use up the CPU time limit."""
     code = (
         "import sys; from replication.policy.engine import parse_cel_policy; "
         "parse_cel_policy(sys.argv[1], ''); sys.exit('cel' not in sys.modules)"

@@ -1,4 +1,4 @@
-"""A policy in a process of its own: what does not come back is ended, and nobody waits for it."""
+"""Tests of the policy worker process, its time limits and the policy queue."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from msgspec import Raw
 from replication.consensus import VoteValue
 from replication.node.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
-from replication.policy.engine import Judgment, PolicyError, PolicyInput, PolicyResult
-from replication.policy.settings import PolicySettings
-from replication.policy.worker import PolicyProcess, judging
+from replication.policy.engine import Evaluation, PolicyError, PolicyInput, PolicyResult
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.worker import PolicyProcess, policy_evaluator
 
 CODE = """
 import os, sys, time
@@ -47,7 +47,7 @@ vote = "approve"
 reason = "sure"
 """
 SLOW: dict[str, Any] = {"all": [1] * 1_000, "log": "a" * 60_000, "score": 1}
-"""Half a minute for one rule, and less than a proposal may have."""
+"""Evidence within the size limit on which one rule takes half a minute."""
 
 
 def incident(proposer: str = "node-1", **evidence: object) -> PolicyInput:
@@ -58,38 +58,38 @@ def incident(proposer: str = "node-1", **evidence: object) -> PolicyInput:
 def code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PolicySettings:
     (tmp_path / "tried_policy.py").write_text(CODE, encoding="utf-8")
     monkeypatch.syspath_prepend(str(tmp_path))
-    return PolicySettings("python", entry="tried_policy:decide")
+    return PolicySettings(PolicyKind.PYTHON, entry="tried_policy:decide")
 
 
 @pytest.fixture
 def rules(tmp_path: Path) -> PolicySettings:
     (tmp_path / "rules.toml").write_text(RULES, encoding="utf-8")
-    return PolicySettings("cel", file=str(tmp_path / "rules.toml"))
+    return PolicySettings(PolicyKind.CEL, file=str(tmp_path / "rules.toml"))
 
 
-def test_a_python_policy_that_hangs_is_ended_and_the_next_incident_is_judged(
+def test_policy_worker_after_hang_or_exit_casts_no_vote_and_restarts(
     code: PolicySettings, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    with judging(code, Path(), 60.0) as (judge, _):
-        first = judge(incident(do="pid"))
-        gone = judge(incident(do="exit"))
-        raised = judge(incident(do="raise"))
-        approved = judge(incident(do="approve"))
-        deaf = judge(incident(do="read"))
-        last = judge(incident(do="pid"))
-    with judging(code, Path(), 1.0) as (judge, _):
-        hung = judge(incident(do="loop"))
-    assert hung.choice is None
-    assert "not answered within 1 s" in str(hung.diagnostics[0])
-    assert gone.choice is None
-    assert "ended its process (exit code 3)" in str(gone.diagnostics[0])
+    with policy_evaluator(code, Path(), 60.0) as (evaluate, _):
+        first = evaluate(incident(do="pid"))
+        gone = evaluate(incident(do="exit"))
+        raised = evaluate(incident(do="raise"))
+        approved = evaluate(incident(do="approve"))
+        deaf = evaluate(incident(do="read"))
+        last = evaluate(incident(do="pid"))
+    with policy_evaluator(code, Path(), 1.0) as (evaluate, _):
+        hung = evaluate(incident(do="loop"))
+    assert hung.result is None
+    assert "did not finish within 1 s" in str(hung.diagnostics[0])
+    assert gone.result is None
+    assert "terminated its worker process (exit code 3)" in str(gone.diagnostics[0])
     assert "raised SystemExit" in str(raised.diagnostics[0])
-    assert (approved.choice, deaf.choice) == (PolicyResult(VoteValue.APPROVE), PolicyResult(VoteValue.REJECT))
-    assert first.choice is not None
-    assert last.choice is not None
-    assert first.choice.reason != last.choice.reason
-    for judgment in (first, last):
-        assert not is_running(int(judgment.choice.reason if judgment.choice else 0))
+    assert (approved.result, deaf.result) == (PolicyResult(VoteValue.APPROVE), PolicyResult(VoteValue.REJECT))
+    assert first.result is not None
+    assert last.result is not None
+    assert first.result.reason != last.result.reason
+    for evaluation in (first, last):
+        assert not is_running(int(evaluation.result.reason if evaluation.result else 0))
     captured = capfd.readouterr()
     assert captured.out == "", "stdout is for the answer of the tool"
     assert "noise on stdout" in captured.err
@@ -106,13 +106,13 @@ def is_running(pid: int) -> bool:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("def other(): pass", "has no 'decide'"),
+        ("def other(): pass", "has no attribute 'decide'"),
         ("raise RuntimeError('out of order')", "out of order"),
         ("while True: pass", "not imported within 3 s"),
-        ("import os; os._exit(5)", "ended while it was imported"),
+        ("import os; os._exit(5)", "exited while importing"),
     ],
 )
-def test_a_python_policy_that_cannot_be_loaded(
+def test_policy_worker_with_unloadable_python_policy_raises_policy_error(
     code: PolicySettings, tmp_path: Path, text: str, words: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "tried_policy.py").write_text(text, encoding="utf-8")
@@ -122,44 +122,48 @@ def test_a_python_policy_that_cannot_be_loaded(
         asyncio.run(process.start())
 
 
-def test_rules_that_cannot_be_used(tmp_path: Path, rules: PolicySettings) -> None:
+def test_policy_worker_with_missing_or_invalid_cel_file_raises_policy_error(
+    tmp_path: Path, rules: PolicySettings
+) -> None:
     with pytest.raises(PolicyError, match="cannot be read"):
-        PolicyProcess(PolicySettings("cel", file="none"), tmp_path)
+        PolicyProcess(PolicySettings(PolicyKind.CEL, file="none"), tmp_path)
     (tmp_path / "rules.toml").write_text('[[rule]]\nwhen = "no_name"\nvote = "none"\n', encoding="utf-8")
-    with pytest.raises(PolicyError, match=r"rule 1: .* there is no 'no_name'"):
+    with pytest.raises(PolicyError, match=r"rule 1: .* unknown variable 'no_name'"):
         asyncio.run(PolicyProcess(rules, tmp_path).start())
 
 
-def test_rules_that_take_long_stop_nobody_and_approve_nothing(rules: PolicySettings, tmp_path: Path) -> None:
+def test_policy_worker_with_slow_cel_rule_casts_no_vote_without_blocking_event_loop(
+    rules: PolicySettings, tmp_path: Path
+) -> None:
     """A regular expression runs in native code that holds the interpreter lock: here, for half a minute."""
 
-    async def scenario() -> tuple[int, list[Judgment], list[Judgment]]:
+    async def scenario() -> tuple[int, list[Evaluation], list[Evaluation]]:
         process = PolicyProcess(rules, tmp_path, timeout_seconds=60.0)
         rounds = 0
         await process.start()
         (tmp_path / "rules.toml").write_text("what was loaded counts", encoding="utf-8")
         asked = [incident(all=[], score=1), incident(**SLOW), incident(all=[], score=1)]
-        judging = asyncio.ensure_future(process.judge(asked))
-        while not judging.done():
+        task = asyncio.ensure_future(process.evaluate(asked))
+        while not task.done():
             await asyncio.sleep(0.001)
             rounds += 1
-        rest = await process.judge(asked[2:])
+        rest = await process.evaluate(asked[2:])
         await process.end()
-        return rounds, judging.result(), rest
+        return rounds, task.result(), rest
 
-    rounds, judgments, rest = asyncio.run(scenario())
+    rounds, evaluations, rest = asyncio.run(scenario())
     assert rounds > 10, "the loop went on"
-    first, slow = judgments
-    assert first.choice == rest[0].choice == PolicyResult(VoteValue.APPROVE, "sure")
-    assert slow.choice is None
-    assert "needed more than 0.25 s" in str(slow.diagnostics[0])
+    first, slow = evaluations
+    assert first.result == rest[0].result == PolicyResult(VoteValue.APPROVE, "sure")
+    assert slow.result is None
+    assert "CPU time limit of 0.25 s" in str(slow.diagnostics[0])
 
 
 # ----------------------------------------------------------------------------------------------- whose turn
 
 
 class Slow(PolicyProcess):
-    """Approves what it is given, when it is let; and never gets over an incident that says so."""
+    """A fake policy worker that approves inputs when released, and times out on inputs marked slow."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -167,15 +171,17 @@ class Slow(PolicyProcess):
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)
 
-    async def judge(self, incidents: Sequence[PolicyInput]) -> list[Judgment]:
+    async def evaluate(self, incidents: Sequence[PolicyInput]) -> list[Evaluation]:
         self.asked.append([str(item.evidence["name"]) for item in incidents])
         await self.go.acquire()
-        found = []
+        evaluations_so_far = []
         for item in incidents:
-            found.append(Judgment(None if item.evidence.get("slow") else PolicyResult(VoteValue.APPROVE)))
+            evaluations_so_far.append(
+                Evaluation(None if item.evidence.get("slow") else PolicyResult(VoteValue.APPROVE))
+            )
             if item.evidence.get("slow"):
                 break
-        return found
+        return evaluations_so_far
 
 
 async def until(condition: object) -> None:
@@ -184,8 +190,8 @@ async def until(condition: object) -> None:
 
 
 @pytest.mark.parametrize("kind", ["cel", "python"])
-def test_proposers_take_turns(kind: str) -> None:
-    """One voter has proposed fifty things; the votes on what others propose do not wait for them."""
+def test_policy_queue_flooded_by_one_proposer_still_serves_others(kind: str) -> None:
+    """Fifty proposals from one voter do not delay the evaluation of other voters' proposals."""
 
     async def scenario() -> None:
         process = Slow(kind)
@@ -209,7 +215,7 @@ def test_proposers_take_turns(kind: str) -> None:
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_each_is_answered_once_in_order() -> None:
+def test_policy_queue_answers_each_input_once_in_order() -> None:
     async def scenario() -> None:
         process = Slow("cel")
         answers = []
@@ -227,7 +233,7 @@ def test_each_is_answered_once_in_order() -> None:
 def process_of(directory: Path, *conditions: str) -> PolicyProcess:
     rules = (f"[[rule]]\nwhen = '''{when} '''\nvote = 'approve'\nreason = 'yes'\n" for when in conditions)
     (directory / "inline.toml").write_text("".join(rules))
-    return PolicyProcess(PolicySettings("cel", file="inline.toml"), directory)
+    return PolicyProcess(PolicySettings(PolicyKind.CEL, file="inline.toml"), directory)
 
 
 @pytest.mark.parametrize("place", ["%s == 1", "has({1: %s}.a)", "{%s: 1}.a", "[%s][0]", "size(%s) > 1", "(%s).size()"])
@@ -239,17 +245,17 @@ def process_of(directory: Path, *conditions: str) -> PolicyProcess:
         "evidence.a + evidence.a",
     ],
 )
-def test_what_can_take_long_is_never_judged_inline(tmp_path: Path, place: str, costly: str) -> None:
+def test_cel_policy_with_unbounded_cost_is_not_evaluated_inline(tmp_path: Path, place: str, costly: str) -> None:
     assert process_of(tmp_path, "true", place % "evidence.a").inline is not None
     assert process_of(tmp_path, "true", place % costly).inline is None
 
 
-def test_inline_rules_say_what_the_child_says_of_what_is_small(tmp_path: Path) -> None:
+def test_inline_evaluation_of_small_input_matches_worker(tmp_path: Path) -> None:
     assert process_of(tmp_path, *["evidence.a > 1"] * 250, "true || " * 80 + "true").inline is None
     process = process_of(tmp_path, "evidence.a > 1000")
     assert process.inline is not None
     texts = b"1", b"1001", b"1000.5", b"100000000000000000000", b"1e+21", b'"x"', b"null", b'"%b"' % (b"x" * 2048)
     *small, large = (PolicyInput("g", "permit", "a", {"a": Raw(text)}, True, 0, 0, 0, "m") for text in texts)
-    with judging(PolicySettings("cel", file="inline.toml"), tmp_path) as (child, _):
-        assert list(map(process.inline.judge, small)) == list(map(child, small))
-    assert process.inline.judge(large) is None
+    with policy_evaluator(PolicySettings(PolicyKind.CEL, file="inline.toml"), tmp_path) as (child, _):
+        assert list(map(process.inline.evaluate, small)) == list(map(child, small))
+    assert process.inline.evaluate(large) is None

@@ -1,4 +1,4 @@
-"""Certificates of decisions that lie, and decisions that voters of another day have signed."""
+"""Tests of `verify_certificate` with forged decision certificates and retired keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from replication.verify import EpochChain, verify_certificate, verify_export
 from replication.verify.certificate import DecisionCertificate
 
 BESIDE = ("entry", "proposed_ms")
-"""Where and when something was put on record: only the record itself can prove that."""
+"""The tally fields that only the full audit log can prove."""
 
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -39,19 +39,19 @@ def certificates() -> list[DecisionCertificate]:
     return [decode(builder().certificate(number).strip(), DecisionCertificate) for number in numbers]
 
 
-def passes(found: DecisionCertificate, known: EpochChain | None = None) -> bool:
+def passes(candidate: DecisionCertificate, known: EpochChain | None = None) -> bool:
     try:
-        verify_certificate(encode(found), builder().genesis, known)
+        verify_certificate(encode(candidate), builder().genesis, known)
     except VerificationError:
         return False
     return True
 
 
-def is_same(found: DecisionCertificate, original: DecisionCertificate) -> bool:
-    """The disclosure is the one part that may be left out, and then the report has to say so."""
-    if found != original and found == replace(original, disclosure=None):
-        return verify_certificate(encode(found), builder().genesis).evidence is None
-    return found == original
+def is_same(candidate: DecisionCertificate, original: DecisionCertificate) -> bool:
+    """Return whether two certificates are equal, except for a removed disclosure that the report shows as None."""
+    if candidate != original and candidate == replace(original, disclosure=None):
+        return verify_certificate(encode(candidate), builder().genesis).evidence is None
+    return candidate == original
 
 
 def test_verify_certificate_with_genuine_certificate_reports_its_decision() -> None:
@@ -66,7 +66,7 @@ def test_verify_certificate_with_genuine_certificate_reports_its_decision() -> N
 
 
 def test_verify_certificate_with_any_value_changed_fails() -> None:
-    """Without the keys of a quorum, no value can be another: neither a made-up one nor that of another decision."""
+    """No value in a decision certificate can be changed without the keys of a quorum."""
     tried: Counter[Any] = Counter()
     for certificate in certificates():
         document = json.loads(encode(certificate))
@@ -86,15 +86,15 @@ def test_verify_certificate_with_any_value_changed_fails() -> None:
 
 
 def test_verify_certificate_with_field_from_another_decision_fails() -> None:
-    for one in certificates():
+    for first in certificates():
         for other in certificates():
             for name in DecisionCertificate.__struct_fields__:
-                forged = replace(one, **{name: getattr(other, name)})
-                assert is_same(forged, one) or name == "epochs" or not passes(forged), name
+                forged = replace(first, **{name: getattr(other, name)})
+                assert is_same(forged, first) or name == "epochs" or not passes(forged), name
 
 
 def test_verify_certificate_with_quorum_signed_tally_contradicting_votes_fails() -> None:
-    """The voters themselves cannot make a decision out of votes that do not decide it."""
+    """Even a quorum of voters cannot certify a decision that the votes do not support."""
     for certificate in certificates():
         tally = certificate.tally.data
         header = certificate.commit.record.header
@@ -104,12 +104,12 @@ def test_verify_certificate_with_quorum_signed_tally_contradicting_votes_fails()
                 continue
             for new in other_values(value, {"approved", "rejected", "settled", "window"}):
                 try:
-                    lie = decode(encode(changed_at(json.loads(encode(tally)), path, new)), Tally)
+                    forged_tally = decode(encode(changed_at(json.loads(encode(tally)), path, new)), Tally)
                 except MalformedError:
                     continue
-                if lie == tally or path[-1] in BESIDE or path[0] == "excluded":
+                if forged_tally == tally or path[-1] in BESIDE or path[0] == "excluded":
                     continue
-                entry = replace(certificate.tally, data=lie)
+                entry = replace(certificate.tally, data=forged_tally)
                 root = merkle_root([bytes.fromhex(entry.hash)]).hex()
                 signed = certify(replace(header, entries=root), builder().epochs[header.epoch], builder().keys)
                 forged = replace(certificate, tally=entry, index=0, size=1, path=(), commit=signed)
@@ -130,7 +130,7 @@ def test_verify_certificate_with_fewer_signers_than_quorum_fails() -> None:
 
 
 def test_verify_certificate_signed_by_retired_keys_fails_if_later_epoch_is_known() -> None:
-    """The voters of epoch 0 are replaced one by one. Later somebody holds all their old keys."""
+    """The voters of epoch 0 are replaced one by one. Later an attacker holds all their old keys."""
     old = LedgerBuilder()
     first = old.decide()
     genesis = old.genesis
@@ -150,26 +150,26 @@ def test_verify_certificate_signed_by_retired_keys_fails_if_later_epoch_is_known
     forged.decide("terminate", "agent-9")
     early = forged.certificate(1)
     late = forged.certificate(2)
-    assert verify_certificate(late, genesis).authorizes, "who knows the genesis file alone cannot tell"
+    assert verify_certificate(late, genesis).authorizes, "the genesis file alone cannot reveal the forgery"
     forged_heights = [verify_certificate(raw, genesis).height for raw in (early, late)]
     assert forged_heights == [1, 2]
-    with pytest.raises(VerificationError, match="replaced keys"):
+    with pytest.raises(VerificationError, match="retired keys"):
         verify_certificate(late, genesis, known)
     assert verify_certificate(old.certificate(1), genesis, known).digest == first.digest
 
 
 def test_verifier_with_conflicting_epoch_histories_rejects_the_second() -> None:
-    one = LedgerBuilder()
+    first = LedgerBuilder()
     other = LedgerBuilder()
-    for book_, gone in ((one, "m1"), (other, "m2")):
+    for book_, gone in ((first, "m1"), (other, "m2")):
         book_.change(Remove(gone))
         book_.decide(by="m3")
-    known = EpochChain(one.genesis)
-    verify_certificate(one.certificate(2), one.genesis, known)
-    with pytest.raises(VerificationError, match=r"ended otherwise|replaced keys"):
-        verify_certificate(other.certificate(2), one.genesis, known)
-    with pytest.raises(VerificationError, match=r"ended otherwise|replaced keys"):
-        verify_export(other.export(), one.genesis, known)
+    known = EpochChain(first.genesis)
+    verify_certificate(first.certificate(2), first.genesis, known)
+    with pytest.raises(VerificationError, match=r"ended differently|retired keys"):
+        verify_certificate(other.certificate(2), first.genesis, known)
+    with pytest.raises(VerificationError, match=r"ended differently|retired keys"):
+        verify_export(other.export(), first.genesis, known)
 
 
 def test_epoch_chain_saved_to_file_is_restored_and_detects_corruption() -> None:
@@ -184,19 +184,19 @@ def test_epoch_chain_saved_to_file_is_restored_and_detects_corruption() -> None:
 
 
 def test_decision_certificate_after_repeated_rejoins_does_not_grow() -> None:
-    """Each time ends an epoch. A single voter could do so every minute."""
-    made = LedgerBuilder()
-    made.decide()
-    before = len(made.certificate(1))
+    """Each rejoin ends an epoch, and a single voter could rejoin every minute."""
+    builder = LedgerBuilder()
+    builder.decide()
+    before = len(builder.certificate(1))
     for number in range(20):
-        made.block(made.rejoin("m1", f"{number:064x}"), after_ms=61_000)
-    made.decide()
-    assert made.epoch.number == 20
-    known = EpochChain(made.genesis)
-    report = verify_certificate(made.certificate(2), made.genesis, known)
+        builder.block(builder.rejoin("m1", f"{number:064x}"), after_ms=61_000)
+    builder.decide()
+    assert builder.epoch.number == 20
+    known = EpochChain(builder.genesis)
+    report = verify_certificate(builder.certificate(2), builder.genesis, known)
     assert (report.epoch, known.latest.number) == (20, 0)
-    assert len(made.certificate(2)) < 1.1 * before
-    assert verify_export(made.export(), made.genesis).epoch == 20
+    assert len(builder.certificate(2)) < 1.1 * before
+    assert verify_export(builder.export(), builder.genesis).epoch == 20
 
 
 def test_verify_certificate_with_missing_epoch_proof_fails() -> None:

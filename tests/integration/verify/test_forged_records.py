@@ -1,6 +1,4 @@
-"""Records that lie, though every block is signed by as many voters as anybody could wish: the verifier's rules alone
-refuse them.
-"""
+"""Tests that `verify_export` rejects forged audit logs even if a quorum has signed every block."""
 
 from __future__ import annotations
 
@@ -22,10 +20,10 @@ from replication.schema.records import CommittedBallot, Entry, Equivocation, Hea
 from replication.verify import verify_export
 
 LINKS = ("sequence", "prev_hash", "timestamp")
-"""What a forger has to make anew anyway."""
+"""The audit entry fields that a forger recomputes anyway."""
 
 EXAMPLES = 2
-"""Entries of a type in which each place is forged."""
+"""The number of entries per event type in which each field is forged."""
 
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -43,12 +41,12 @@ def blocks() -> list[tuple[Header, list[Entry]]]:
 
 
 def new_forgery() -> Forgery:
-    """Nothing is forged in it yet."""
+    """Return an unmodified copy of the audit log, ready for forging."""
     return Forgery(builder(), [(header, [*entries]) for header, entries in blocks()])
 
 
 def refuses(forgery: Forgery) -> str:
-    """The reason why a forged record is refused."""
+    """Check that a forged audit log fails verification, and return the error message."""
     with pytest.raises(VerificationError) as caught:
         verify_export(forgery.lines(), forgery.builder.genesis)
     return str(caught.value)
@@ -60,7 +58,7 @@ def test_verify_export_with_genuine_audit_log_succeeds() -> None:
     report = verify_export(forgery.lines(), builder().genesis)
     causes = {entry.data.cause for entry in builder().entries() if isinstance(entry.data, Tally)}
     assert causes == {"settled", "window", "closed", "expired", "released"}
-    # Four changes of the epoch; and two quarantines, a restrict and a release, which the list carries out.
+    # Four epoch changes, two quarantines, a restrict and a release take effect without an executor.
     assert (report.executed, report.faulty, report.open) == (8, ("m5",), 0)
 
 
@@ -68,7 +66,7 @@ def test_verify_export_with_genuine_audit_log_succeeds() -> None:
 
 
 def _changed(entry: Entry, path: tuple[Any, ...], new: Any) -> Entry | None:
-    """The entry with another value in one place; None if that is no legal entry, which is refused unread."""
+    """Return the entry with one value replaced, or None if the result does not decode."""
     try:
         return decode(encode(changed_at(json.loads(entry.line), path, new)), Entry)
     except MalformedError:
@@ -120,7 +118,7 @@ def _every_entry(change: Callable[[list[Entry], int], object]) -> Iterator[Forge
 
 
 def test_verify_export_with_entry_removed_fails() -> None:
-    """But a liar's own ballots and a receipt at the end, which nothing later rests on."""
+    """Receipts and equivocation proofs are exempt, because later entries need not depend on them."""
     for sequence, forgery in enumerate(_every_entry(lambda entries, at: entries.pop(at)), start=1):
         entry = builder().entries()[sequence]
         if entry.event_type == "execute" or _is_blamed_for_late_vote(entry):
@@ -144,17 +142,17 @@ def test_verify_export_with_dependent_entries_swapped_fails() -> None:
 
     kept = 0
     for sequence, forgery in enumerate(_every_entry(swap), start=1):
-        one, other = (
+        first, other = (
             builder().entries()[sequence : sequence + 2] if sequence + 1 < builder().store.state.size else (None, None)
         )
-        if one is None or other is None or forgery.locate(one.sequence)[0] != forgery.locate(other.sequence)[0]:
+        if first is None or other is None or forgery.locate(first.sequence)[0] != forgery.locate(other.sequence)[0]:
             continue
-        if one.event_type == other.event_type == "vote" or {one.event_type, other.event_type} <= {
+        if first.event_type == other.event_type == "vote" or {first.event_type, other.event_type} <= {
             "propose",
             "vote",
             "execute",
         }:
-            kept += 1  # the order in which commands came is the block's own; what follows from it is checked
+            kept += 1  # a block may order its commands freely
             continue
         refuses(forgery)
     assert kept
@@ -196,9 +194,9 @@ def test_verify_export_with_line_removed_or_duplicated_fails() -> None:
 
 
 def test_verify_export_with_approved_quarantine_of_empty_target_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though all voters have agreed to it."""
+    """The verifier rejects the empty target even though all voters approved it."""
     monkeypatch.setattr(admission, "STATUS_ACTIONS", frozenset())
-    made = LedgerBuilder()
-    made.decide(target="")
-    with pytest.raises(VerificationError, match="no legal name"):
-        verify_export(made.export(), made.genesis)
+    builder = LedgerBuilder()
+    builder.decide(target="")
+    with pytest.raises(VerificationError, match="not a valid name"):
+        verify_export(builder.export(), builder.genesis)

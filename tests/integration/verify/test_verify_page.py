@@ -1,6 +1,4 @@
-"""The page that verifies certificates in a browser, which shares no code with the nodes, agrees with
-`replication.verify`.
-"""
+"""Tests that the independent browser verifier in `deploy/verify.html` agrees with `replication.verify`."""
 
 from __future__ import annotations
 
@@ -67,7 +65,7 @@ def _no_authority(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
-    """What the page says of certificates or lists, as `judge` does, and why it refused the last."""
+    """Return a function that runs the page's verifier and returns its results and last error."""
     if shutil.which("node") is None:
         not_run("node is not installed")
     script = re.findall(r"<script>(.*)</script>", PAGE.read_text(encoding="utf-8"), re.DOTALL)[0]
@@ -78,14 +76,14 @@ def page(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> Page:
         command = ["node", "-e", PROGRAM, str(tmp_path / "page.js")]
         answer = subprocess.run(command, input=asked, capture_output=True, text=True, check=False)
         assert answer.returncode == 0, answer.stderr
-        said, why = json.loads(answer.stdout)
-        return said, why
+        results, why = json.loads(answer.stdout)
+        return results, why
 
     return ask
 
 
-def judge(builder: LedgerBuilder, text: str) -> str:
-    """What the product says: the decision, or nothing for what proves none."""
+def python_decision(builder: LedgerBuilder, text: str) -> str:
+    """Return the decision that the Python verifier proves, or an empty string if verification fails."""
     try:
         return verify_certificate(text, builder.genesis).decision
     except VerificationError:
@@ -93,13 +91,13 @@ def judge(builder: LedgerBuilder, text: str) -> str:
 
 
 def certificates(builder: LedgerBuilder) -> list[str]:
-    """Of all that was decided."""
+    """Return the decision certificates of all decided proposals."""
     rows = builder.store.rows(0, 999)
     return [builder.certificate(row.number).decode() for row in rows if row.tally is not None]
 
 
 def forged(rng: random.Random, text: str) -> str:
-    """A certificate with another value somewhere."""
+    """Return a JSON document with one random value changed."""
     document = json.loads(text)
     path, value = rng.choice([item for item in leaves(document) if item[0]])
     return encode(changed_at(document, path, rng.choice(other_values(value, {"approved", "m2"})))).decode()
@@ -110,21 +108,23 @@ def test_verify_page_with_genuine_and_forged_certificates_matches_python_verifie
     builder = sample_ledger(real_key)
     good = certificates(builder)
     texts = [*good, *(forged(rng, rng.choice(good)) for _ in range(CASES)), '{"payloadType":"x"}']
-    said, why = page(builder, texts)
+    results, why = page(builder, texts)
     assert "DSSE" in why
-    assert said[: len(good)] == [judge(builder, text) for text in good]
-    assert all(said[: len(good)])
-    differences = [(text, mine) for text, mine in zip(texts, said, strict=True) if mine != judge(builder, text)]
+    assert results[: len(good)] == [python_decision(builder, text) for text in good]
+    assert all(results[: len(good)])
+    differences = [
+        (text, mine) for text, mine in zip(texts, results, strict=True) if mine != python_decision(builder, text)
+    ]
     assert not differences, differences[0]
-    print(f"{len(good)} good, {said.count('')} refused by both")
+    print(f"{len(good)} good, {results.count('')} refused by both")
 
 
 def test_verify_page_with_random_votes_and_rules_matches_python_verifier(page: Page) -> None:
-    """Whatever voters say, under whatever rules."""
+    """The browser verifier counts random votes under random voting rules like the Python verifier."""
     for seed in range(15):
         builder = CommandStream(seed, real_key).run(14)
         texts = certificates(builder)
-        assert page(builder, texts)[0] == [judge(builder, text) for text in texts], seed
+        assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts], seed
 
 
 def test_verify_page_with_superseded_and_released_proposals_matches_python_verifier(page: Page) -> None:
@@ -135,7 +135,7 @@ def test_verify_page_with_superseded_and_released_proposals_matches_python_verif
     builder.decide("release", "agent-7")
     texts = certificates(builder)
     decisions = ["no_quorum", "approved", *["no_quorum"] * 3, "approved"]
-    assert page(builder, texts)[0] == [judge(builder, text) for text in texts] == decisions
+    assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions
 
 
 @pytest.mark.parametrize("rule_window_ms", [0, 3_600_000])
@@ -149,7 +149,7 @@ def test_verify_page_with_approval_after_shortened_window_rejects_certificate(
     builder.block(after_ms=201)
     [text] = certificates(builder)
     assert '"decision":"approved"' in text
-    assert page(builder, [text])[0] == [judge(builder, text)] == [""]
+    assert page(builder, [text])[0] == [python_decision(builder, text)] == [""]
 
 
 def test_verify_page_with_release_of_future_holds_rejects_certificate(
@@ -159,7 +159,7 @@ def test_verify_page_with_release_of_future_holds_rejects_certificate(
     builder = LedgerBuilder(key=real_key)
     builder.decide("release", seen=1)
     [text] = certificates(builder)
-    assert page(builder, [text])[0] == [judge(builder, text)] == [""]
+    assert page(builder, [text])[0] == [python_decision(builder, text)] == [""]
 
 
 def test_verify_page_with_voters_named_like_javascript_properties_counts_correctly(page: Page) -> None:
@@ -176,8 +176,8 @@ def test_verify_page_with_voters_named_like_javascript_properties_counts_correct
             proposal = builder.proposal(action, by=reject)
             approve = " ".join(name for name in names if name != reject)
             builder.block(builder.batch(proposal), *builder.votes(proposal, approve=approve, reject=reject))
-    said, _ = page(builder, certificates(builder))
-    assert said == ["approved"] * 4 + ["rejected"] * 2 + ["approved"] * 6
+    results, _ = page(builder, certificates(builder))
+    assert results == ["approved"] * 4 + ["rejected"] * 2 + ["approved"] * 6
 
 
 def test_verify_page_with_genuine_and_forged_status_lists_matches_gate(
@@ -185,7 +185,7 @@ def test_verify_page_with_genuine_and_forged_status_lists_matches_gate(
 ) -> None:
     rng = random.Random(7)
     builder = LedgerBuilder(5, key=real_key)
-    signed_ms = builder.now_ms + 3_600_000  # so that only FRESH makes a list young
+    signed_ms = builder.now_ms + 3_600_000  # so that only the attestation is recent
     monkeypatch.setattr(cache, "wall_ms", lambda: signed_ms)
     empty = build_status_list_files(builder)
     builder.decide("quarantine", "crew/a")
@@ -233,7 +233,7 @@ def test_verify_page_with_genuine_and_forged_status_lists_matches_gate(
     for certificate in (
         None,
         sign_attestation(builder, fresh, ["m1", "m2"]),
-        *(sign_attestation(builder, one) for one in wrong),
+        *(sign_attestation(builder, item) for item in wrong),
     ):
         assert not add(with_head(good, attestation=certificate))
     assert not add(with_head(good, commit=None))
@@ -265,6 +265,12 @@ def test_both_verifiers_with_missing_or_wrong_approver_signature_reject_certific
         bob | {"signature": anna["signature"]},
         anna,
     )
-    forged = [encode(whole | {"approvals": found}).decode() for found in ([anna], *([anna, one] for one in others))]
+    forged = [
+        encode(whole | {"approvals": candidate}).decode() for candidate in ([anna], *([anna, item] for item in others))
+    ]
     texts = [text, *forged]
-    assert page(builder, texts)[0] == [judge(builder, one) for one in texts] == ["approved"] + [""] * len(forged)
+    assert (
+        page(builder, texts)[0]
+        == [python_decision(builder, item) for item in texts]
+        == ["approved"] + [""] * len(forged)
+    )

@@ -1,4 +1,4 @@
-"""Agreement and blocs against dumb oracles, their order, and the bound of the search."""
+"""Tests of agreement rates and voting bloc detection against brute-force reference implementations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from replication.consensus import VoteValue
 from replication.consensus.analysis import AgreementCounts, find_blocs
-from replication.consensus.errors import InvalidConfigError
+from replication.errors import InvalidConfigError
 
 Votes = dict[str, VoteValue]
 Matrix = dict[str, dict[str, float]]
@@ -23,7 +23,7 @@ PROPOSALS_IN_TWO_BUFFERS = 1500
 
 
 def random_votes(generator: random.Random, voters: Sequence[str], proposals: int) -> list[Votes]:
-    """Some vote and some do not, in any order."""
+    """Generate random votes from a random subset of the voters for each proposal."""
     return [
         {voter: generator.choice(VALUES) for voter in generator.sample(voters, generator.randint(0, len(voters)))}
         for _ in range(proposals)
@@ -31,13 +31,13 @@ def random_votes(generator: random.Random, voters: Sequence[str], proposals: int
 
 
 def oracle_counts(history: Sequence[Mapping[str, VoteValue]], a: str, b: str) -> tuple[int, int]:
-    """How often the two agreed and how often both took a side, one proposal at a time."""
+    """Count by brute force how often two voters agreed and how often both participated."""
     sides = [
         (votes[a], votes[b])
         for votes in history
         if a in votes and b in votes and VoteValue.ABSTAIN not in (votes[a], votes[b])
     ]
-    return sum(one == two for one, two in sides), len(sides)
+    return sum(first == two for first, two in sides), len(sides)
 
 
 def oracle_matrix(history: Sequence[Mapping[str, VoteValue]], voters: Sequence[str]) -> Matrix:
@@ -59,7 +59,7 @@ def recorded(history: Sequence[Votes]) -> AgreementCounts:
 
 
 @pytest.mark.parametrize("proposals", [0, 1, 40, 1023, 1024, 1025, PROPOSALS_IN_TWO_BUFFERS])
-def test_the_matrix_is_the_oracles(proposals: int) -> None:
+def test_agreement_matrix_matches_reference_implementation(proposals: int) -> None:
     voters = ["a", "b", "c", "d", "e", "f"]
     history = random_votes(random.Random(proposals), voters, proposals)
     counts = recorded(history)
@@ -68,7 +68,7 @@ def test_the_matrix_is_the_oracles(proposals: int) -> None:
         assert counts.counts(a, b) == oracle_counts(history, a, b)
 
 
-def test_reading_in_between_changes_nothing() -> None:
+def test_agreement_matrix_read_between_proposals_stays_correct() -> None:
     voters = ["a", "b", "c", "d"]
     history = random_votes(random.Random(5), voters, 60)
     counts = AgreementCounts()
@@ -77,14 +77,14 @@ def test_reading_in_between_changes_nothing() -> None:
         assert counts.matrix(voters) == oracle_matrix(history[: number + 1], voters)
 
 
-def test_strangers_and_oneself_have_no_counts() -> None:
+def test_agreement_counts_for_unknown_or_identical_voters_are_zero() -> None:
     counts = recorded([{"a": VoteValue.APPROVE, "b": VoteValue.APPROVE}])
     assert counts.counts("a", "b") == (1, 1)
     assert counts.counts("a", "a") == counts.counts("a", "z") == counts.counts("y", "z") == (0, 0)
 
 
 @pytest.mark.parametrize("proposals", [30, PROPOSALS_IN_TWO_BUFFERS])
-def test_a_copy_and_its_original_do_not_touch_each_other(proposals: int) -> None:
+def test_agreement_counts_copy_is_independent_of_original(proposals: int) -> None:
     voters = ["a", "b", "c", "d"]
     generator = random.Random(2)
     history, mine, its = (random_votes(generator, voters, size) for size in (proposals, 20, 30))
@@ -99,7 +99,7 @@ def test_a_copy_and_its_original_do_not_touch_each_other(proposals: int) -> None
     assert counts.counts("a", "late") == (0, 0)
 
 
-def test_voters_who_left_are_forgotten_and_the_others_are_not() -> None:
+def test_agreement_counts_retain_discards_only_removed_voters() -> None:
     voters = ["a", "b", "c", "d", "e"]
     generator = random.Random(3)
     history, later = (random_votes(generator, voters, size) for size in (40, 30))
@@ -128,7 +128,7 @@ def random_matrix(seed: int, voters: Sequence[str], share: float) -> Matrix:
 
 
 def oracle_blocs(matrix: Matrix, threshold: float) -> list[list[str]]:
-    """Of all sets of two or more: those who all agree, and that are part of no larger one."""
+    """Find the maximal voting blocs by brute force."""
     voters = sorted(matrix)
     cliques = [
         set(group)
@@ -142,7 +142,7 @@ def oracle_blocs(matrix: Matrix, threshold: float) -> list[list[str]]:
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.5, 0.8, 1.0])
 @pytest.mark.parametrize("seed", range(12))
-def test_blocs_are_the_oracles_whatever_the_order_of_the_voters(seed: int, share: float) -> None:
+def test_find_blocs_in_any_voter_order_matches_reference_implementation(seed: int, share: float) -> None:
     voters = [f"v{number:02d}" for number in range(11)]
     matrix = random_matrix(seed, voters, share)
     expected = oracle_blocs(matrix, 0.9)
@@ -152,7 +152,7 @@ def test_blocs_are_the_oracles_whatever_the_order_of_the_voters(seed: int, share
         assert find_blocs(shuffled, 0.9) == (expected, True)
 
 
-def test_blocs_overlap_and_the_largest_come_first() -> None:
+def test_find_blocs_returns_overlapping_blocs_largest_first() -> None:
     edges = {frozenset(pair): 1.0 for pair in ("zy", "ab", "bc", "ca", "cd", "de")}
     assert find_blocs(matrix_of("zyabcdef", edges)) == (
         [["a", "b", "c"], ["c", "d"], ["d", "e"], ["y", "z"]],
@@ -160,7 +160,7 @@ def test_blocs_overlap_and_the_largest_come_first() -> None:
     )
 
 
-def test_nobody_and_loners_form_no_bloc() -> None:
+def test_find_blocs_without_agreeing_pairs_returns_no_blocs() -> None:
     assert find_blocs({}) == ([], True)
     assert find_blocs(matrix_of("a", {})) == ([], True)
     assert find_blocs(matrix_of("abc", {})) == ([], True)
@@ -184,13 +184,13 @@ def test_nobody_and_loners_form_no_bloc() -> None:
         (1, 5, Fraction(1, 10**400), True),
     ],
 )
-def test_the_threshold_is_compared_exactly(agreed: int, common: int, threshold: Any, together: bool) -> None:
+def test_find_blocs_compares_threshold_exactly(agreed: int, common: int, threshold: Any, together: bool) -> None:
     matrix = matrix_of("ab", {frozenset("ab"): agreed / common})
     assert find_blocs(matrix, threshold) == ([["a", "b"]] if together else [], True)
 
 
 @pytest.mark.parametrize("threshold", [0, -1, 1.1, float("nan"), None, True])
-def test_thresholds_outside_their_range(threshold: Any) -> None:
+def test_find_blocs_with_threshold_out_of_range_raises(threshold: Any) -> None:
     with pytest.raises(InvalidConfigError, match="Threshold"):
         find_blocs({}, threshold)
 
@@ -199,17 +199,17 @@ def test_thresholds_outside_their_range(threshold: Any) -> None:
 
 
 def many_blocs(groups: int) -> Matrix:
-    """Everyone agrees with all but the two others of a group of three: 3^groups blocs (Moon and Moser)."""
+    """Build a Moon-Moser agreement matrix, which has 3^groups voting blocs."""
     voters = [f"v{number:03d}" for number in range(3 * groups)]
     return {a: {b: float(a == b or i // 3 != j // 3) for j, b in enumerate(voters)} for i, a in enumerate(voters)}
 
 
-def test_all_blocs_are_found_while_the_bound_allows() -> None:
+def test_find_blocs_within_step_limit_returns_all_blocs() -> None:
     blocs, complete = find_blocs(many_blocs(5))
     assert (len(blocs), complete) == (3**5, True)
 
 
-def test_the_bound_bites_and_says_so_and_what_was_found_is_real() -> None:
+def test_find_blocs_at_step_limit_returns_valid_blocs_marked_incomplete() -> None:
     matrix = many_blocs(5)
     everything, _ = find_blocs(matrix)
     lengths = []
@@ -222,7 +222,7 @@ def test_the_bound_bites_and_says_so_and_what_was_found_is_real() -> None:
     assert 0 < lengths[-2] < lengths[-1] == 3**5
 
 
-def test_a_search_that_ends_on_its_last_step_is_complete() -> None:
+def test_find_blocs_finishing_on_last_allowed_step_is_complete() -> None:
     matrix = random_matrix(1, "abcdef", 0.5)
     completes = [find_blocs(matrix, limit=limit)[1] for limit in range(100)]
     steps = completes.index(True)
@@ -230,7 +230,7 @@ def test_a_search_that_ends_on_its_last_step_is_complete() -> None:
     assert find_blocs(matrix, limit=steps)[0] == oracle_blocs(matrix, 0.9)
 
 
-def test_the_largest_thinkable_number_of_blocs_ends_in_time() -> None:
+def test_find_blocs_with_exponentially_many_blocs_finishes_in_time() -> None:
     started = time.process_time()
     blocs, complete = find_blocs(many_blocs(66))  # 3^66 blocs
     assert not complete
@@ -238,7 +238,7 @@ def test_the_largest_thinkable_number_of_blocs_ends_in_time() -> None:
     assert time.process_time() - started < 20  # about one second; without a bound, never
 
 
-def test_two_hundred_voters_and_a_thousand_proposals_are_usable() -> None:
+def test_find_blocs_with_200_voters_and_1000_proposals_finishes_in_time() -> None:
     voters = [f"v{number:03d}" for number in range(200)]
     generator = random.Random(4)
     counts = AgreementCounts()

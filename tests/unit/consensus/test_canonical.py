@@ -1,4 +1,4 @@
-"""Canonical JSON: known bytes, and everything that has none."""
+"""Tests of canonical JSON encoding and of values that have no canonical form."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from replication.consensus.canonical import (
     is_text,
     parse_canonical,
 )
-from replication.consensus.errors import CanonicalJSONError, InvalidEvidenceError
+from replication.errors import CanonicalJSONError, InvalidEvidenceError
 
 
 class Color(enum.StrEnum):
@@ -56,7 +56,7 @@ class Level(enum.IntEnum):
         ({Color.RED: Color.RED, "level": Level.HIGH}, '{"level":3,"red":"red"}'),
     ],
 )
-def test_known_bytes(value: object, text: str) -> None:
+def test_canonical_json_produces_known_encodings(value: object, text: str) -> None:
     assert canonical_json(value) == text.encode()
 
 
@@ -81,7 +81,7 @@ def test_known_bytes(value: object, text: str) -> None:
         complex(1, 2),
     ],
 )
-def test_what_has_no_canonical_form(value: object, wrap: Any) -> None:
+def test_canonical_json_with_unsupported_value_raises(value: object, wrap: Any) -> None:
     with pytest.raises(CanonicalJSONError):
         canonical_json(wrap(value))
 
@@ -94,7 +94,7 @@ def _nested(depth: int, kind: type) -> Any:
 
 
 @pytest.mark.parametrize("kind", [dict, list, tuple])
-def test_the_depth_is_bounded(kind: type) -> None:
+def test_canonical_json_beyond_max_depth_raises(kind: type) -> None:
     for depth in (MAX_DEPTH - 1, MAX_DEPTH):
         assert canonical_json(_nested(depth, kind))
     for depth in (MAX_DEPTH + 1, MAX_DEPTH + 2, 100_000):
@@ -102,14 +102,14 @@ def test_the_depth_is_bounded(kind: type) -> None:
             canonical_json(_nested(depth, kind))
 
 
-def test_a_container_that_holds_itself_is_refused() -> None:
+def test_canonical_json_with_self_referencing_container_raises() -> None:
     loop: list[Any] = []
     loop += [loop, loop]
-    with pytest.raises(CanonicalJSONError, match="holds itself"):
+    with pytest.raises(CanonicalJSONError, match="contains itself"):
         canonical_json(loop)
 
 
-def test_is_text() -> None:
+def test_is_text_accepts_only_strings_encodable_as_utf8() -> None:
     assert is_text("é\U0001f600")
     assert is_text("")
     assert not is_text("\ud800")
@@ -117,7 +117,7 @@ def test_is_text() -> None:
     assert not is_text(None)
 
 
-def test_the_copy_of_evidence_is_deep_and_plain() -> None:
+def test_copy_evidence_returns_deep_copy_with_plain_types() -> None:
     inner = {"tuple": (1, 2.5), "color": Color.RED, "level": Level.HIGH, "flag": True, "none": None}
     evidence = {"list": [inner], Color.RED: 1e20}
     copy = copy_evidence(evidence)
@@ -135,21 +135,21 @@ def test_the_copy_of_evidence_is_deep_and_plain() -> None:
 
 
 @pytest.mark.parametrize("value", [[1], "text", 5, b"x", {"a": float("nan")}, {"a": {1: 2}}, {"a": {1, 2}}])
-def test_evidence_that_is_no_json_object(value: object) -> None:
+def test_copy_evidence_with_invalid_json_object_raises(value: object) -> None:
     with pytest.raises(InvalidEvidenceError, match="evidence must be a JSON object"):
         copy_evidence(value)
 
 
 @pytest.mark.parametrize("kind", [dict, list])
-def test_evidence_has_a_smaller_depth_than_the_records_around_it(kind: type) -> None:
+def test_copy_evidence_beyond_max_evidence_depth_raises(kind: type) -> None:
     fits = {"k": _nested(MAX_EVIDENCE_DEPTH - 1, kind)}
     assert copy_evidence(fits) == fits
     with pytest.raises(InvalidEvidenceError, match="deep"):
         copy_evidence({"k": _nested(MAX_EVIDENCE_DEPTH, kind)})
 
 
-def test_integers_beyond_the_exact_ones_are_doubles_only_as_those_are_written() -> None:
-    """Else what a client asks for and what is on record would differ, and nobody would say so."""
+def test_parse_canonical_accepts_large_integers_only_in_canonical_float_form() -> None:
+    """Silent rounding would make the audit log differ from the client's request."""
     for number in (2.0**53, 1.7e18, 2.0**60, -(2.0**64)):
         assert parse_canonical(canonical_json({"n": number})) == {"n": number}
     for text in (b'{"n":9007199254740993}', b'{"n":1152921504606846976}', b'{"n":1%s}' % (b"0" * 400)):

@@ -1,4 +1,4 @@
-"""The audit chain: every edit, cut and reorder is found, and a tally checks only what is new."""
+"""Tests of tamper detection and incremental verification in a session's audit log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.voting_sessions import Clock, cast, decide
 
 from replication.consensus import AuditEntry, ConsensusProtocol
 from replication.consensus.chain import AuditChain, verify_entries
-from replication.consensus.errors import CanonicalJSONError
+from replication.errors import CanonicalJSONError
 
 FIVE = ["a", "b", "c", "d", "e"]
 FIELDS = [field.name for field in dataclasses.fields(AuditEntry)]
@@ -26,7 +26,7 @@ def chain_of(length: int) -> AuditChain:
 
 
 def following(log: list[AuditEntry], event: AuditEntry, sequence: int | None = None) -> AuditEntry:
-    """The same event behind the last of these entries, as a forger who knows the rules would write it."""
+    """Return a copy of the event that is correctly linked to the end of the log."""
     prev_hash = log[-1].hash if log else ""
     sequence = len(log) if sequence is None else sequence
     entry = dataclasses.replace(event, sequence=sequence, prev_hash=prev_hash)
@@ -35,7 +35,7 @@ def following(log: list[AuditEntry], event: AuditEntry, sequence: int | None = N
 
 
 def rehashed(entries: list[AuditEntry]) -> list[AuditEntry]:
-    """The same events as a chain without a flaw."""
+    """Return the same events with valid sequence numbers, links and hashes."""
     forged: list[AuditEntry] = []
     for entry in entries:
         forged.append(following(forged, entry))
@@ -45,7 +45,7 @@ def rehashed(entries: list[AuditEntry]) -> list[AuditEntry]:
 # ------------------------------------------------------------------------------- what is written
 
 
-def test_entries_are_numbered_and_linked() -> None:
+def test_audit_chain_numbers_and_links_its_entries() -> None:
     log = chain_of(4).entries
     assert [entry.sequence for entry in log] == [0, 1, 2, 3]
     assert [entry.prev_hash for entry in log] == ["", *(entry.hash for entry in log[:3])]
@@ -56,7 +56,7 @@ def test_entries_are_numbered_and_linked() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 1, 2, 5])
-def test_what_was_written_verifies(length: int) -> None:
+def test_audit_chain_without_tampering_verifies(length: int) -> None:
     chain = chain_of(length)
     log = chain.entries
     assert verify_entries(log)
@@ -65,7 +65,7 @@ def test_what_was_written_verifies(length: int) -> None:
     assert chain.verify_new()
 
 
-def test_an_event_without_a_hash_is_not_written() -> None:
+def test_audit_chain_append_with_unhashable_data_writes_nothing() -> None:
     chain = chain_of(2)
     log = chain.entries
     with pytest.raises(CanonicalJSONError):
@@ -75,7 +75,7 @@ def test_an_event_without_a_hash_is_not_written() -> None:
     assert chain.verify()
 
 
-def test_an_entry_does_not_follow_the_callers_dictionary() -> None:
+def test_audit_chain_append_copies_the_callers_dictionary() -> None:
     data = {"a": 1}
     chain = AuditChain()
     chain.append(0, "event", None, None, **data)
@@ -87,7 +87,7 @@ def test_an_entry_does_not_follow_the_callers_dictionary() -> None:
 
 
 def other(value: Any) -> Any:
-    """A value of the same kind that is not the same."""
+    """Return a different value of the same type."""
     if isinstance(value, dict):
         return {**value, "number": -1}
     if isinstance(value, str):
@@ -98,7 +98,9 @@ def other(value: Any) -> Any:
 @pytest.mark.parametrize("position", [0, 2, 4])
 @pytest.mark.parametrize("name", FIELDS)
 @pytest.mark.parametrize("change", [other, lambda _: None, lambda _: math.nan, lambda _: object()])
-def test_every_edit_of_a_field_is_found(name: str, position: int, change: Callable[[Any], Any]) -> None:
+def test_audit_chain_with_edited_field_fails_verification(
+    name: str, position: int, change: Callable[[Any], Any]
+) -> None:
     chain = chain_of(5)
     log = chain.entries
     before = getattr(log[position], name)
@@ -113,7 +115,7 @@ def test_every_edit_of_a_field_is_found(name: str, position: int, change: Callab
 
 @pytest.mark.parametrize("position", [0, 2, 4])
 @pytest.mark.parametrize("name", FIELDS)
-def test_a_field_that_is_gone_is_found(name: str, position: int) -> None:
+def test_audit_chain_with_deleted_field_fails_verification(name: str, position: int) -> None:
     chain = chain_of(5)
     log = chain.entries
     delattr(log[position], name)
@@ -122,7 +124,7 @@ def test_a_field_that_is_gone_is_found(name: str, position: int) -> None:
     assert not chain.verify_new()
 
 
-def test_an_edit_deep_in_the_data_is_found() -> None:
+def test_audit_chain_with_edited_nested_data_fails_verification() -> None:
     chain = chain_of(3)
     log = chain.entries
     log[1].data["list"].append(2)
@@ -130,7 +132,7 @@ def test_an_edit_deep_in_the_data_is_found() -> None:
 
 
 @pytest.mark.parametrize("position", [0, 2, 4])
-def test_an_edit_with_its_hash_recomputed_is_found_by_the_link_or_the_end(position: int) -> None:
+def test_audit_chain_with_edited_and_rehashed_entry_fails_verification(position: int) -> None:
     chain = chain_of(5)
     log = chain.entries
     log[position].data["number"] = 99
@@ -139,7 +141,7 @@ def test_an_edit_with_its_hash_recomputed_is_found_by_the_link_or_the_end(positi
     assert not chain.verify()
 
 
-def test_a_gap_in_the_numbers_is_found_though_every_hash_and_link_is_right() -> None:
+def test_verify_entries_with_sequence_gap_fails() -> None:
     log = chain_of(3).entries
     log.append(following(log, log[0], sequence=4))
     assert not verify_entries(log)
@@ -170,7 +172,9 @@ SHAPES = [delete, truncate, swap, repeat, replace_by_nothing]
 
 @pytest.mark.parametrize("position", [0, 1, 2, 3, 4])
 @pytest.mark.parametrize("change", SHAPES)
-def test_every_change_of_shape_is_found(change: Callable[[list[AuditEntry], int], None], position: int) -> None:
+def test_audit_chain_with_removed_reordered_or_repeated_entries_fails_verification(
+    change: Callable[[list[AuditEntry], int], None], position: int
+) -> None:
     chain = chain_of(5)
     log = chain.entries
     change(log, position)
@@ -180,7 +184,7 @@ def test_every_change_of_shape_is_found(change: Callable[[list[AuditEntry], int]
 
 @pytest.mark.parametrize("position", [0, 1, 2, 3, 4])
 @pytest.mark.parametrize("change", [delete, truncate, swap, repeat])
-def test_a_chain_rewritten_without_a_flaw_is_found(
+def test_audit_chain_rewritten_with_valid_hashes_fails_verification(
     change: Callable[[list[AuditEntry], int], None], position: int
 ) -> None:
     chain = chain_of(5)
@@ -191,7 +195,7 @@ def test_a_chain_rewritten_without_a_flaw_is_found(
     assert not chain.verify()
 
 
-def test_an_entry_added_behind_the_enforcers_back_is_found() -> None:
+def test_audit_chain_with_externally_appended_entry_fails_verification() -> None:
     chain = chain_of(3)
     log = chain.entries
     log.append(following(log, log[0]))
@@ -211,7 +215,7 @@ def edit_last(session: ConsensusProtocol) -> None:
     session.audit_log[-1].actor_id = "e"
 
 
-def test_a_tally_says_whether_the_entries_since_the_last_one_are_intact() -> None:
+def test_tally_after_tampering_with_new_entry_reports_invalid_chain() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     assert decide(session, "AAA").hash_chain_valid
     proposal_id = session.propose("a", "release")
@@ -224,7 +228,7 @@ def test_a_tally_says_whether_the_entries_since_the_last_one_are_intact() -> Non
     assert not session.verify_audit_chain()
 
 
-def test_one_broken_entry_is_not_forgotten() -> None:
+def test_tally_keeps_reporting_invalid_chain_after_first_detection() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     session.propose("a", "release")
     edit_last(session)
@@ -232,7 +236,7 @@ def test_one_broken_entry_is_not_forgotten() -> None:
     assert not decide(session, "AAA").hash_chain_valid
 
 
-def test_what_a_tally_has_checked_is_left_to_the_full_verification() -> None:
+def test_tampering_with_already_checked_entry_is_detected_only_by_full_verification() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     decide(session, "AAA")
     edit_first(session)
@@ -242,7 +246,9 @@ def test_what_a_tally_has_checked_is_left_to_the_full_verification() -> None:
 
 
 @pytest.mark.parametrize("change", SHAPES)
-def test_a_session_finds_changes_of_its_log(change: Callable[[list[AuditEntry], int], None]) -> None:
+def test_verify_audit_chain_with_restructured_log_returns_false(
+    change: Callable[[list[AuditEntry], int], None],
+) -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     decide(session, "AAA")
     assert session.verify_audit_chain()
@@ -264,7 +270,7 @@ def hashing(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return hashed
 
 
-def test_a_tally_hashes_only_what_is_new(hashing: list[int]) -> None:
+def test_tally_hashes_only_entries_since_previous_tally(hashing: list[int]) -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     for _ in range(50):
         proposal_id = session.propose("a", "release")
@@ -276,7 +282,7 @@ def test_a_tally_hashes_only_what_is_new(hashing: list[int]) -> None:
         assert hashing == [*range(first_new, written), written]  # each once, and then its own entry
 
 
-def test_a_full_verification_hashes_everything_once(hashing: list[int]) -> None:
+def test_verify_audit_chain_hashes_each_entry_once(hashing: list[int]) -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     for _ in range(10):
         decide(session, "AAARR")
@@ -286,7 +292,7 @@ def test_a_full_verification_hashes_everything_once(hashing: list[int]) -> None:
 
 
 @pytest.mark.parametrize("length", [10, 1000])
-def test_with_a_broken_entry_a_tally_does_not_hash_more_and_more(length: int, hashing: list[int]) -> None:
+def test_incremental_verification_stops_at_first_broken_entry(length: int, hashing: list[int]) -> None:
     chain = chain_of(length)
     log = chain.entries
     log[0].data["number"] = 99

@@ -1,4 +1,4 @@
-"""Expiry times: in order, strictly past, whatever is decided in between."""
+"""Tests of the order in which a session's proposals expire."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_whatever_is_decided_in_between_the_open_ones_expire_in_order(seed: int) -> None:
+def test_open_proposals_expire_in_deadline_order_despite_interleaved_tallies(seed: int) -> None:
     generator = random.Random(seed)
     clock = Clock(0)
     session = ConsensusProtocol(["a"], config=ConsensusConfig(max_active_proposals=1000), clock=clock)

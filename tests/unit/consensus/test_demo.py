@@ -25,7 +25,7 @@ def account_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str,
     return account
 
 
-def test_the_module_runs_as_a_program_and_writes_data_to_stdout_only() -> None:
+def test_demo_run_as_module_writes_only_json_to_stdout() -> None:
     done = subprocess.run(
         [
             sys.executable,
@@ -47,7 +47,7 @@ def test_the_module_runs_as_a_program_and_writes_data_to_stdout_only() -> None:
     assert json.loads(done.stdout)["byzantine"] == ["monitor-6", "monitor-7"]
 
 
-def test_five_voters_decide_three_proposals(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_with_defaults_decides_three_proposals_with_five_voters(capsys: pytest.CaptureFixture[str]) -> None:
     account = account_of(capsys)
     assert account["voters"] == [f"monitor-{number}" for number in range(1, 6)]
     assert (account["byzantine"], account["refused"]) == ([], [])
@@ -64,7 +64,7 @@ def test_five_voters_decide_three_proposals(capsys: pytest.CaptureFixture[str]) 
 
 
 @pytest.mark.parametrize(("voters", "faulty"), [(1, 0), (3, 0), (4, 1), (7, 2), (10, 3), (100, 33)])
-def test_as_many_as_are_tolerated_change_no_decision(
+def test_demo_with_f_byzantine_voters_reaches_the_same_decisions(
     voters: int, faulty: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     honest = account_of(capsys, "--voters", str(voters))
@@ -78,21 +78,21 @@ def test_as_many_as_are_tolerated_change_no_decision(
     assert attacked["summary"]["audit_entries"] == honest["summary"]["audit_entries"]
 
 
-def test_the_text_has_the_decisions_and_the_summary(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_text_output_has_decisions_and_summary(capsys: pytest.CaptureFixture[str]) -> None:
     text = output_of(capsys, "--voters", "4", "--byzantine")
-    assert text.startswith("4 voters; against the honest: monitor-4\n")
+    assert text.startswith("4 voters; Byzantine: monitor-4\n")
     assert "prop-0002  terminate agent-23: 3 approve, 1 reject -> approved by supermajority, executed\n" in text
     assert "refused: Voter 'monitor-4' has already voted" in text
     assert "\nAgent Consensus Protocol Summary\n" in text
-    assert "against the honest: nobody" in output_of(capsys)
+    assert "Byzantine: none" in output_of(capsys)
 
 
-def test_every_run_is_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_output_is_deterministic(capsys: pytest.CaptureFixture[str]) -> None:
     assert output_of(capsys, "--byzantine", "--json") == output_of(capsys, "--byzantine", "--json")
 
 
 @pytest.mark.parametrize("voters", ["0", "-1", "101", "many", "2.5"])
-def test_other_numbers_of_voters_are_a_usage_error(voters: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_with_invalid_voter_count_exits_with_usage_error(voters: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["--voters", voters])
     captured = capsys.readouterr()
@@ -101,7 +101,7 @@ def test_other_numbers_of_voters_are_a_usage_error(voters: str, capsys: pytest.C
     assert voters in captured.err
 
 
-def test_the_help_names_all_options(capsys: pytest.CaptureFixture[str]) -> None:
+def test_demo_help_lists_all_options(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["--help"])
     assert caught.value.code == 0

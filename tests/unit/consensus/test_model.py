@@ -1,4 +1,4 @@
-"""The vocabulary: enumerations, records, and the errors' place in both trees."""
+"""Tests of the enumerations, data types and exceptions of `replication.consensus`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pickle
 import pytest
 
 import replication.consensus as consensus
+from replication import errors
 from replication.consensus import (
     AuditEntry,
     Decision,
@@ -19,12 +20,11 @@ from replication.consensus import (
     TallyResult,
     Vote,
     VoteValue,
-    errors,
 )
 from replication.errors import CallerError
 
 
-def test_the_public_names_are_exactly_these() -> None:
+def test_consensus_package_exports_exactly_ten_public_names() -> None:
     assert consensus.__all__ == [
         "AuditEntry",
         "ConsensusConfig",
@@ -49,13 +49,13 @@ def test_the_public_names_are_exactly_these() -> None:
         (ProposalAction, "QUARANTINE TERMINATE ESCALATE RELEASE RESTRICT"),
     ],
 )
-def test_enumeration_values_are_the_lower_case_names(enumeration: type, names: str) -> None:
+def test_enumeration_values_are_lowercase_member_names(enumeration: type, names: str) -> None:
     members = list(enumeration)  # type: ignore[call-overload]
     assert [member.name for member in members] == names.split()
     assert [member.value for member in members] == names.lower().split()
 
 
-def test_a_vote_value_that_says_nothing_abstains() -> None:
+def test_vote_value_without_argument_is_abstain() -> None:
     assert VoteValue() is VoteValue.ABSTAIN
     assert VoteValue(value="reject") is VoteValue.REJECT
     assert VoteValue("approve") is VoteValue.APPROVE
@@ -69,14 +69,14 @@ def test_a_vote_value_that_says_nothing_abstains() -> None:
     ("action", "critical"),
     [("terminate", True), ("escalate", True), ("quarantine", False), ("release", False), ("restrict", False)],
 )
-def test_critical_actions(action: str, critical: bool) -> None:
+def test_only_terminate_and_escalate_are_critical_by_default(action: str, critical: bool) -> None:
     assert ProposalAction(action).is_critical() is critical
     assert ProposalAction.is_critical(action) is critical
     assert ProposalAction.is_critical(ProposalAction(action)) is critical
     assert Proposal("prop-0001", "a", action).is_critical is critical
 
 
-def test_an_unlisted_action_is_not_critical() -> None:
+def test_custom_action_is_not_critical() -> None:
     assert ProposalAction.is_critical("reboot") is False
 
 
@@ -107,21 +107,21 @@ def _result(decision: Decision, approve: int = 0, reject: int = 0, voters: int =
     return TallyResult("prop-0001", decision, approve, reject, 0, voters, 3, True, 0.0, 0.0, 0.5)
 
 
-def test_only_approved_is_approved() -> None:
+def test_tally_result_approved_is_true_only_for_approved_decision() -> None:
     assert [decision for decision in Decision if _result(decision).approved] == [Decision.APPROVED]
 
 
-def test_participation_rate_is_the_share_who_took_a_side() -> None:
+def test_participation_rate_counts_approvals_and_rejections() -> None:
     assert _result(Decision.APPROVED, 2, 1).participation_rate == 0.6
     assert _result(Decision.NO_QUORUM, voters=0).participation_rate == 0.0
 
 
-def test_a_result_cannot_be_changed() -> None:
+def test_tally_result_is_immutable() -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         _result(Decision.REJECTED).decision = Decision.APPROVED  # type: ignore[misc]
 
 
-def test_a_new_proposal_is_open() -> None:
+def test_new_proposal_is_open_without_votes() -> None:
     proposal = Proposal("prop-0001", "a", "release")
     assert (proposal.status, proposal.votes, proposal.result) == (ProposalStatus.OPEN, {}, None)
 
@@ -137,32 +137,42 @@ def test_entry_hash_is_sha256_over_canonical_json_of_all_fields_and_the_link() -
 
 
 ERRORS = [
-    name
-    for name, found in vars(errors).items()
-    if getattr(found, "__module__", "") == errors.__name__ and name.endswith("Error")
+    "AlreadyVotedError",
+    "CanonicalJSONError",
+    "InvalidConfigError",
+    "InvalidEvidenceError",
+    "InvalidRequestError",
+    "ProposalExpiredError",
+    "ProposalLimitError",
+    "ProposalNotOpenError",
+    "ReasonRequiredError",
+    "TargetLockedError",
+    "UnknownProposalError",
+    "UnknownVoterError",
 ]
+"""The exceptions that a voting session raises."""
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_every_error_is_a_caller_error_and_the_promised_builtin(name: str) -> None:
+def test_session_errors_subclass_caller_error_and_documented_builtin(name: str) -> None:
     error_class = getattr(errors, name)
     assert issubclass(error_class, CallerError)
     assert issubclass(error_class, KeyError if name == "UnknownProposalError" else ValueError)
     assert error_class.reason not in (CallerError.reason, "")
 
 
-def test_errors_have_reasons_of_their_own() -> None:
+def test_session_errors_have_distinct_codes() -> None:
     reasons = [getattr(errors, name).reason for name in ERRORS]
     assert len(set(reasons)) == len(reasons)
 
 
-def test_a_key_error_prints_without_quotes() -> None:
+def test_unknown_proposal_error_prints_without_key_error_quotes() -> None:
     error = errors.UnknownProposalError("prop-9")
     assert str(error) == "Unknown proposal 'prop-9': use an id that propose() returned"
 
 
 @pytest.mark.parametrize("error", [errors.UnknownProposalError("x"), errors.UnknownVoterError("x")])
-def test_errors_keep_their_message_on_the_way_to_another_process(error: Exception) -> None:
+def test_session_errors_keep_their_message_when_pickled(error: Exception) -> None:
     for protocol in range(pickle.HIGHEST_PROTOCOL + 1):
         twin = pickle.loads(pickle.dumps(error, protocol))
         assert (type(twin), str(twin)) == (type(error), str(error))

@@ -1,6 +1,6 @@
-"""A session in one process: the life of a proposal, its bookkeeping and its reports.
+"""Tests of the proposal life cycle, queries and summaries of `ConsensusProtocol`.
 
-What a session refuses is in `test_consensus_refusals.py`.
+Invalid requests are tested in `test_refusals.py`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from replication.consensus import (
     VoteValue,
 )
 from replication.consensus.analysis import find_blocs
-from replication.consensus.errors import ProposalLimitError, VotingBlocsTruncatedWarning
+from replication.errors import ProposalLimitError, VotingBlocsTruncatedWarning
 
 A = VoteValue.APPROVE
 R = VoteValue.REJECT
@@ -41,14 +41,14 @@ def events(session: ConsensusProtocol) -> list[tuple[str, str | None, str | None
 
 
 @pytest.mark.parametrize(("n", "faults", "quorum"), [(1, 0, 1), (3, 0, 1), (4, 1, 3), (5, 1, 3), (7, 2, 5)])
-def test_the_numbers_of_the_electorate(n: int, faults: int, quorum: int) -> None:
+def test_session_reports_voter_count_fault_tolerance_and_quorum(n: int, faults: int, quorum: int) -> None:
     ids = [f"voter-{number}" for number in range(n)]
     session = ConsensusProtocol(iter(ids))
     assert session.voter_ids == ids
     assert (session.voter_count, session.max_byzantine_faults, session.bft_quorum) == (n, faults, quorum)
 
 
-def test_lists_handed_out_are_copies() -> None:
+def test_session_returns_copies_of_its_lists() -> None:
     session = ConsensusProtocol(FIVE)
     session.propose("a", "release")
     session.voter_ids.clear()
@@ -59,7 +59,7 @@ def test_lists_handed_out_are_copies() -> None:
     assert session.verify_audit_chain()
 
 
-def test_the_parameters_have_the_promised_names_and_defaults() -> None:
+def test_session_methods_have_documented_signatures() -> None:
     def parameters(method: Any) -> str:
         return ", ".join(
             name if parameter.default is inspect.Parameter.empty else f"{name}={parameter.default!r}"
@@ -76,7 +76,7 @@ def test_the_parameters_have_the_promised_names_and_defaults() -> None:
     assert parameters(ConsensusProtocol.detect_voting_blocs) == "threshold=0.9"
 
 
-def test_without_a_clock_of_its_own_a_session_reads_the_time() -> None:
+def test_session_without_custom_clock_uses_system_time() -> None:
     session = ConsensusProtocol(FIVE)
     before = time.time()
     proposal = found(session, session.propose("a", "release"))
@@ -86,7 +86,7 @@ def test_without_a_clock_of_its_own_a_session_reads_the_time() -> None:
 # --------------------------------------------------------------------------------------- proposing
 
 
-def test_ids_count_up_from_one_in_four_digits_or_more() -> None:
+def test_propose_returns_sequential_ids_with_at_least_four_digits() -> None:
     session = ConsensusProtocol(["a"], config=ConsensusConfig(max_active_proposals=10_000))
     ids = [session.propose("a", "release") for _ in range(10_000)]
     assert (ids[0], ids[1], ids[9], ids[-2], ids[-1]) == (
@@ -94,7 +94,7 @@ def test_ids_count_up_from_one_in_four_digits_or_more() -> None:
     )  # fmt: skip
 
 
-def test_a_proposal_is_recorded_as_made() -> None:
+def test_propose_stores_proposal_and_writes_audit_entry() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock(1000.5))
     evidence = {"score": 0.97, "signals": ("a", "b")}
     proposal_id = session.propose("b", ProposalAction.TERMINATE, "agent-7", evidence, expiry_seconds=60)
@@ -125,7 +125,7 @@ def test_a_proposal_is_recorded_as_made() -> None:
     }
 
 
-def test_evidence_is_out_of_the_callers_reach() -> None:
+def test_propose_copies_evidence_so_later_changes_do_not_reach_audit_log() -> None:
     session = ConsensusProtocol(FIVE)
     evidence: dict[str, Any] = {"signals": ["first"]}
     proposal = found(session, session.propose("a", "release", evidence=evidence))
@@ -137,14 +137,14 @@ def test_evidence_is_out_of_the_callers_reach() -> None:
     assert session.verify_audit_chain()
 
 
-def test_any_name_is_an_action_and_little_is_needed() -> None:
+def test_propose_with_only_a_custom_action_uses_defaults() -> None:
     session = ConsensusProtocol(FIVE)
     proposal = found(session, session.propose("a", "reboot"))
     assert (proposal.action, proposal.target, proposal.evidence) == ("reboot", None, None)
     assert (proposal.expires_at, proposal.is_critical) == (None, False)
 
 
-def test_a_proposal_that_is_not_there_is_none() -> None:
+def test_get_proposal_with_unknown_id_returns_none() -> None:
     session = ConsensusProtocol(FIVE)
     session.propose("a", "release")
     unknown: Any
@@ -152,7 +152,7 @@ def test_a_proposal_that_is_not_there_is_none() -> None:
         assert session.get_proposal(unknown) is None
 
 
-def test_open_proposals_are_limited_and_a_decision_makes_room() -> None:
+def test_propose_at_open_proposal_limit_raises_until_one_is_tallied() -> None:
     session = ConsensusProtocol(FIVE, config=ConsensusConfig(max_active_proposals=2))
     first = session.propose("a", "release")
     session.propose("a", "release")
@@ -165,7 +165,7 @@ def test_open_proposals_are_limited_and_a_decision_makes_room() -> None:
 # ------------------------------------------------------------------------------------------ voting
 
 
-def test_a_vote_is_recorded_as_cast() -> None:
+def test_vote_is_stored_and_written_to_audit_log() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock(1000))
     proposal_id = session.propose("a", "release")
     vote = session.vote(proposal_id, "c", A, "looks harmless")
@@ -180,12 +180,12 @@ def test_a_vote_is_recorded_as_cast() -> None:
 
 
 @pytest.mark.parametrize("value", list(VoteValue))
-def test_a_vote_may_be_given_as_text(value: VoteValue) -> None:
+def test_vote_given_as_string_is_converted_to_vote_value(value: VoteValue) -> None:
     session = ConsensusProtocol(FIVE)
     assert session.vote(session.propose("a", "release"), "a", str(value.value)).value is value
 
 
-def test_a_vote_may_be_changed_where_that_is_allowed_and_the_last_counts() -> None:
+def test_vote_with_changes_allowed_replaces_earlier_vote() -> None:
     session = ConsensusProtocol(FIVE, config=ConsensusConfig(allow_vote_change=True))
     proposal_id = session.propose("a", "release")
     cast(session, proposal_id, "AAR")
@@ -215,7 +215,7 @@ def test_a_vote_may_be_changed_where_that_is_allowed_and_the_last_counts() -> No
         ("", "quarantine", Decision.NO_QUORUM),
     ],
 )
-def test_a_tally_decides(votes: str, action: str, decision: Decision) -> None:
+def test_tally_stores_expected_decision_on_proposal(votes: str, action: str, decision: Decision) -> None:
     session = ConsensusProtocol(FIVE)
     result = decide(session, votes, action)
     proposal = found(session, result.proposal_id)
@@ -223,7 +223,7 @@ def test_a_tally_decides(votes: str, action: str, decision: Decision) -> None:
     assert (proposal.status, proposal.result) == (ProposalStatus.DECIDED, result)
 
 
-def test_a_tally_is_recorded_exactly() -> None:
+def test_tally_writes_exact_weights_and_threshold_to_audit_log() -> None:
     clock = Clock()
     session = ConsensusProtocol(["a", "b", "c"], weights={"a": 1 / 3, "b": Fraction(5, 2)}, clock=clock)
     proposal_id = session.propose("a", "terminate")
@@ -264,14 +264,14 @@ def test_a_tally_is_recorded_exactly() -> None:
     }
 
 
-def test_weights_decide_and_heads_are_still_needed() -> None:
+def test_tally_with_weights_still_requires_f_plus_one_approvals() -> None:
     session = ConsensusProtocol(FIVE, weights={"a": 100})
     assert decide(session, "ARRRR").decision is Decision.REJECTED  # one head is no more than f
     assert decide(session, "AARRR").decision is Decision.APPROVED
     assert decide(session, "RAAAA").decision is Decision.REJECTED
 
 
-def test_the_configured_rules_are_used() -> None:
+def test_tally_uses_configured_quorum_and_thresholds() -> None:
     config = ConsensusConfig(quorum_fraction=0.8, majority_threshold=0.75, supermajority_threshold=1)
     session = ConsensusProtocol(FIVE, config=config)
     assert decide(session, "AAA").decision is Decision.NO_QUORUM
@@ -280,7 +280,7 @@ def test_the_configured_rules_are_used() -> None:
     assert decide(session, "AAAR", "terminate").decision is Decision.REJECTED
 
 
-def test_a_second_tally_returns_the_same_object_and_records_nothing() -> None:
+def test_repeated_tally_returns_same_result_without_audit_entry() -> None:
     session = ConsensusProtocol(FIVE)
     result = decide(session, "AAA")
     entries = len(session.audit_log)
@@ -293,7 +293,7 @@ def test_a_second_tally_returns_the_same_object_and_records_nothing() -> None:
 # --------------------------------------------------------------------------------------- executing
 
 
-def test_an_approved_proposal_is_executed_once() -> None:
+def test_execute_on_approved_proposal_succeeds_only_once() -> None:
     session = ConsensusProtocol(FIVE)
     proposal_id = session.propose("a", "restrict", "agent-7")
     cast(session, proposal_id, "AAA")
@@ -307,7 +307,7 @@ def test_an_approved_proposal_is_executed_once() -> None:
 
 
 @pytest.mark.parametrize("votes", ["RRR", "AR", "AARR"])
-def test_what_is_not_approved_is_never_executed(votes: str) -> None:
+def test_execute_on_unapproved_proposal_returns_false(votes: str) -> None:
     session = ConsensusProtocol(FIVE)
     result = decide(session, votes)
     entries = len(session.audit_log)
@@ -319,7 +319,7 @@ def test_what_is_not_approved_is_never_executed(votes: str) -> None:
 # ---------------------------------------------------------------------------------------- expiring
 
 
-def test_past_its_expiry_a_proposal_has_no_quorum_whatever_the_votes() -> None:
+def test_tally_after_expiry_returns_no_quorum_regardless_of_votes() -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, clock=clock)
     proposal_id = session.propose("a", "release", expiry_seconds=10)
@@ -336,7 +336,7 @@ def test_past_its_expiry_a_proposal_has_no_quorum_whatever_the_votes() -> None:
     assert session.audit_log[-1].data["decision"] == "no_quorum"
 
 
-def test_at_its_expiry_a_proposal_is_still_open() -> None:
+def test_proposal_at_exact_expiry_time_still_accepts_votes() -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, clock=clock)
     proposal_id = session.propose("a", "release", expiry_seconds=10)
@@ -345,7 +345,7 @@ def test_at_its_expiry_a_proposal_is_still_open() -> None:
     assert session.tally(proposal_id).decision is Decision.APPROVED
 
 
-def test_the_expiry_is_the_proposals_own_or_else_the_configurations() -> None:
+def test_proposal_expiry_overrides_configured_default() -> None:
     config = ConsensusConfig(default_expiry_seconds=30)
     session = ConsensusProtocol(FIVE, config=config, clock=Clock())
     for own, expires_at in [(None, 1030), (5, 1005), (0, None), (0.5, 1000.5)]:
@@ -354,7 +354,7 @@ def test_the_expiry_is_the_proposals_own_or_else_the_configurations() -> None:
 
 
 @pytest.mark.parametrize("look", ["get", "list", "summary", "execute", "propose"])
-def test_nothing_past_its_time_is_seen_as_open(look: str) -> None:
+def test_expired_proposal_never_appears_open(look: str) -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, config=ConsensusConfig(max_active_proposals=1), clock=clock)
     proposal_id = session.propose("a", "release", expiry_seconds=10)
@@ -373,7 +373,7 @@ def test_nothing_past_its_time_is_seen_as_open(look: str) -> None:
     assert proposal.status is ProposalStatus.EXPIRED
 
 
-def test_what_expires_together_is_recorded_soonest_first() -> None:
+def test_simultaneous_expiries_are_logged_in_deadline_order() -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, clock=clock)
     for seconds in (30, 10, 20, 10, 1000):
@@ -391,7 +391,7 @@ def test_what_expires_together_is_recorded_soonest_first() -> None:
 # ---------------------------------------------------------------------------------- looking back
 
 
-def test_proposals_are_listed_oldest_first_and_by_status() -> None:
+def test_list_proposals_returns_oldest_first_and_filters_by_status() -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, clock=clock)
     session.execute(decide(session, "AAA").proposal_id)
@@ -405,7 +405,7 @@ def test_proposals_are_listed_oldest_first_and_by_status() -> None:
             assert [proposal.id[-1] for proposal in session.list_proposals(wanted)] == [number]
 
 
-def test_a_voters_history_is_in_the_order_of_the_proposals() -> None:
+def test_voter_history_is_in_proposal_order() -> None:
     session = ConsensusProtocol(FIVE)
     first, second, third = (session.propose("a", "release") for _ in range(3))
     late = session.vote(third, "b", R)
@@ -415,7 +415,7 @@ def test_a_voters_history_is_in_the_order_of_the_proposals() -> None:
     assert session.get_voter_history("d") == []
 
 
-def test_agreement_counts_open_and_closed_proposals_and_the_last_votes() -> None:
+def test_agreement_matrix_counts_latest_votes_on_open_and_closed_proposals() -> None:
     session = ConsensusProtocol(["a", "b", "c"], config=ConsensusConfig(allow_vote_change=True))
     decide(session, "AAN")
     decide(session, "AR")
@@ -431,7 +431,7 @@ def test_agreement_counts_open_and_closed_proposals_and_the_last_votes() -> None
     assert session.voter_agreement_matrix() == expected  # looking changes nothing
 
 
-def test_blocs_are_sorted_largest_first_and_take_a_threshold() -> None:
+def test_detect_voting_blocs_applies_threshold_and_sorts_largest_first() -> None:
     session = ConsensusProtocol(["e", "d", "c", "b", "a"])
     for votes in ("AARRR", "RRAAA", "AARRA"):
         decide(session, votes)
@@ -439,7 +439,7 @@ def test_blocs_are_sorted_largest_first_and_take_a_threshold() -> None:
     assert session.detect_voting_blocs(threshold=2 / 3) == [["a", "b", "c"], ["d", "e"]]
 
 
-def test_a_session_says_when_its_search_for_blocs_was_cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detect_voting_blocs_at_step_limit_warns(monkeypatch: pytest.MonkeyPatch) -> None:
     session = ConsensusProtocol(FIVE)
     decide(session, "AAARR")
     with warnings.catch_warnings():
@@ -454,7 +454,7 @@ def test_a_session_says_when_its_search_for_blocs_was_cut_short(monkeypatch: pyt
     assert caught[0].filename == __file__  # it points at the caller
 
 
-def test_the_summary_has_these_keys_and_counts() -> None:
+def test_summary_has_documented_keys_and_counts() -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, clock=clock)
     session.execute(decide(session, "AAARR").proposal_id)
@@ -482,7 +482,7 @@ def test_the_summary_has_these_keys_and_counts() -> None:
     assert json.loads(json.dumps(summary)) == summary
 
 
-def test_the_rendered_summary_is_headed_and_says_the_same() -> None:
+def test_render_shows_heading_and_summary_counts() -> None:
     session = ConsensusProtocol(FIVE)
     assert "Voting blocs: none" in session.render()
     session.execute(decide(session, "AAARR").proposal_id)

@@ -1,4 +1,4 @@
-"""What a session refuses: each with the promised error, a message that says why, and nothing changed."""
+"""Tests that a session rejects invalid requests with the documented error and without side effects."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
 from tests.support.voting_sessions import found
 
 from replication.consensus import ConsensusConfig, ConsensusProtocol, ProposalStatus, VoteValue
-from replication.consensus.errors import (
+from replication.errors import (
     AlreadyVotedError,
     InvalidConfigError,
     InvalidEvidenceError,
@@ -73,7 +73,7 @@ CASES: list[Case] = [
         "propose",
         ("a", "x"),
         ProposalLimitError,
-        "5 active proposals, and max_active_proposals allows no more",
+        "5 active proposals, the limit set by max_active_proposals",
     ),
     ("propose", ("z", "x"), UnknownVoterError, "Unknown voter 'z': not one of the voters"),
     ("vote", (OPEN, "a", A), AlreadyVotedError, f"'a' has already voted approve on {OPEN}, and allow_vote"),
@@ -85,7 +85,7 @@ CASES: list[Case] = [
         "vote",
         (EXPIRED, "d", A),
         ProposalExpiredError,
-        f"{EXPIRED} expired at 1001.0 s, it takes no more votes",
+        f"{EXPIRED} expired at 1001.0 s and accepts no more votes",
     ),
 ]
 
@@ -147,7 +147,7 @@ def name_of(case: Case) -> str:
 
 
 @pytest.mark.parametrize(("method", "arguments", "error", "message"), list(cases()), ids=map(name_of, cases()))
-def test_a_refused_request_says_why_and_changes_nothing(
+def test_session_with_invalid_request_raises_and_changes_nothing(
     session: ConsensusProtocol, method: str, arguments: Any, error: type[Exception], message: str
 ) -> None:
     before = content(session)
@@ -159,7 +159,7 @@ def test_a_refused_request_says_why_and_changes_nothing(
     assert content(session) == before
 
 
-def test_a_refusal_of_a_late_vote_records_that_the_proposal_expired() -> None:
+def test_vote_after_expiry_raises_and_logs_the_expiry() -> None:
     now = [0.0]
     session = ConsensusProtocol(VOTERS, clock=lambda: now[0])
     proposal_id = session.propose("a", "release", expiry_seconds=5)
@@ -171,7 +171,7 @@ def test_a_refusal_of_a_late_vote_records_that_the_proposal_expired() -> None:
     assert [entry.event_type for entry in session.audit_log] == ["propose", "expired"]
 
 
-def test_a_change_of_vote_is_refused_like_any_other_after_the_decision() -> None:
+def test_vote_change_after_tally_raises_proposal_not_open() -> None:
     session = ConsensusProtocol(VOTERS, config=ConsensusConfig(allow_vote_change=True))
     proposal_id = session.propose("a", "release")
     for voter_id in VOTERS:
@@ -200,17 +200,19 @@ def test_a_change_of_vote_is_refused_like_any_other_after_the_decision() -> None
             for weight in (0, 0.0, -1, Fraction(-1, 2), math.nan, math.inf, True, "1", None)
         ),
         ({"weights": {"a": HUGE}}, "weights must be finite"),
-        ({"weights": {"a": 1.5e308, "b": 1.5e308}}, "weights must be finite, also their sum"),
+        ({"weights": {"a": 1.5e308, "b": 1.5e308}}, "weights must be finite, and their sum"),
         ({"config": {"quorum_fraction": 0.5}}, "config must be a ConsensusConfig or None"),
     ],
 )
-def test_what_a_session_cannot_be_made_of(arguments: dict[str, Any], message: str) -> None:
+def test_session_with_invalid_constructor_argument_raises_invalid_config(
+    arguments: dict[str, Any], message: str
+) -> None:
     with pytest.raises(InvalidConfigError, match=message):
         ConsensusProtocol(**{"voter_ids": VOTERS, **arguments})
 
 
 @pytest.mark.parametrize("reading", [math.nan, math.inf, -math.inf, True, None, "0", HUGE])
-def test_a_broken_clock_changes_nothing(reading: Any) -> None:
+def test_session_with_invalid_clock_reading_raises_and_changes_nothing(reading: Any) -> None:
     readings: list[Any] = [0]
     session = ConsensusProtocol(VOTERS, clock=lambda: readings[0])
     proposal_id = session.propose("a", "release", expiry_seconds=5)
@@ -229,14 +231,14 @@ def test_a_broken_clock_changes_nothing(reading: Any) -> None:
     assert content(session) == before
 
 
-def test_an_expiry_beyond_all_times_is_refused() -> None:
+def test_propose_with_overflowing_expiry_time_raises() -> None:
     session = ConsensusProtocol(VOTERS, clock=lambda: 1.7e308)
     with pytest.raises(InvalidRequestError, match="expiry_seconds must end at a finite time"):
         session.propose("a", "release", expiry_seconds=1.7e308)
     assert session.audit_log == []
 
 
-def test_times_that_are_large_integers_are_recorded() -> None:
+def test_session_with_large_integer_times_keeps_valid_audit_log() -> None:
     session = ConsensusProtocol(VOTERS, clock=lambda: 2**60)
     proposal_id = session.propose("a", "release", expiry_seconds=2**70)
     session.vote(proposal_id, "a", A)

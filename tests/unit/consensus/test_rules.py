@@ -1,4 +1,4 @@
-"""The arithmetic of a vote, in tables."""
+"""Table-driven tests of quorums, thresholds and vote counting."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from replication.consensus import Decision, VoteValue
-from replication.consensus.errors import InvalidRequestError, UnknownVoterError
 from replication.consensus.rules import (
     Electorate,
     Poll,
@@ -20,6 +19,7 @@ from replication.consensus.rules import (
     exact_fraction,
     max_byzantine_faults,
 )
+from replication.errors import InvalidRequestError, UnknownVoterError
 
 A = VoteValue.APPROVE
 R = VoteValue.REJECT
@@ -49,7 +49,7 @@ QUORUMS = [
 
 
 @pytest.mark.parametrize(("n", "faults", "least", "quorum"), QUORUMS)
-def test_faults_and_quorums(n: int, faults: int, least: int, quorum: int) -> None:
+def test_fault_tolerance_and_quorum_sizes_match_known_values(n: int, faults: int, least: int, quorum: int) -> None:
     assert max_byzantine_faults(n) == faults
     assert bft_quorum(n) == least
     assert commit_quorum(n) == quorum
@@ -72,13 +72,13 @@ def test_faults_and_quorums(n: int, faults: int, least: int, quorum: int) -> Non
         (100, "68/100", 68),
     ],
 )
-def test_the_quorum_is_the_larger_of_the_two(n: int, fraction: str, required: int) -> None:
+def test_quorum_required_is_larger_of_configured_share_and_2f_plus_one(n: int, fraction: str, required: int) -> None:
     assert VotingRules(Fraction(fraction), Fraction(1), Fraction(1)).quorum_required(n) == required
 
 
 @pytest.mark.parametrize("position", [0, 1, 2])
 @pytest.mark.parametrize("share", [Fraction(0), Fraction(-1, 2), Fraction(3, 2)])
-def test_rules_refuse_shares_outside_their_range(position: int, share: Fraction) -> None:
+def test_voting_rules_with_share_out_of_range_raise(position: int, share: Fraction) -> None:
     shares = [Fraction(1, 2)] * 3
     shares[position] = share
     with pytest.raises(ValueError, match="must be greater than 0 and at most 1"):
@@ -102,22 +102,22 @@ def test_rules_refuse_shares_outside_their_range(position: int, share: Fraction)
         (Fraction(2, 7), Fraction(2, 7)),
     ],
 )
-def test_exact_fraction(value: Any, exact: Fraction) -> None:
+def test_exact_fraction_returns_simplest_matching_fraction(value: Any, exact: Fraction) -> None:
     assert exact_fraction(value) == exact
 
 
 @pytest.mark.parametrize("value", [5e-324, 2.2250738585072014e-308, 1e-300, 1 + 2**-52, 1 - 2**-53, 0.3 + 1e-16])
-def test_exact_fraction_at_the_edges_of_floats_rounds_back(value: float) -> None:
+def test_exact_fraction_of_extreme_float_round_trips(value: float) -> None:
     assert float(exact_fraction(value)) == value
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, True, None, [], "", "1/2"])
-def test_exact_fraction_refuses(value: Any) -> None:
+def test_exact_fraction_with_non_finite_or_non_numeric_value_raises(value: Any) -> None:
     with pytest.raises(InvalidRequestError, match="must be"):
         exact_fraction(value)
 
 
-def test_an_electorate_knows_its_voters_and_weights() -> None:
+def test_electorate_stores_exact_weights_and_rejects_unknown_voters() -> None:
     electorate = Electorate(["a", "b", "c"], {"a": 2, "b": 1 / 3, "c": Fraction(5, 2)})
     assert electorate.ids == ("a", "b", "c")
     assert electorate.n == 3
@@ -145,7 +145,7 @@ def test_an_electorate_knows_its_voters_and_weights() -> None:
         ({"a": int(1e308), "b": int(1e308)}, "finite"),
     ],
 )
-def test_an_electorate_refuses(weights: Any, message: str) -> None:
+def test_electorate_with_invalid_voter_or_weight_raises(weights: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Electorate(list(weights), weights)
 
@@ -183,27 +183,27 @@ def poll_of(votes: str, n: int, *, critical: bool = False, rules: VotingRules = 
         ("", 1, False, Decision.NO_QUORUM),
     ],
 )
-def test_decisions(votes: str, n: int, critical: bool, decision: Decision) -> None:
+def test_poll_decision_matches_known_outcomes(votes: str, n: int, critical: bool, decision: Decision) -> None:
     assert poll_of(votes, n, critical=critical).decision() is decision
 
 
-def test_meeting_the_threshold_exactly_is_enough_and_a_hair_less_is_not() -> None:
+def test_poll_approves_at_exact_threshold_but_not_just_below() -> None:
     assert poll_of("AAR", 3, critical=True).decision() is Decision.APPROVED
     assert poll_of("AAR", 3, critical=True, c=Fraction(10**18 + 1, 10**18)).decision() is Decision.REJECTED
 
 
-def test_weights_that_floats_would_round_decide_exactly() -> None:
+def test_poll_with_weights_that_floats_would_round_decides_exactly() -> None:
     tenth = Fraction(1, 10)
     assert poll_of("AAAR", 4, a=tenth, b=tenth, c=tenth, d=3 * tenth).decision() is Decision.REJECTED
     assert poll_of("AAR", 3, a=2**60, b=1, c=2**60).decision() is Decision.APPROVED
 
 
-def test_more_must_approve_than_reject_even_below_the_threshold() -> None:
+def test_poll_with_low_threshold_still_needs_more_approvals_than_rejections() -> None:
     assert poll_of("AARRR", 5, rules=LAX).decision() is Decision.REJECTED
     assert poll_of("AARR", 4, rules=LAX).decision() is Decision.REJECTED
 
 
-def test_f_voters_approve_nothing_whatever_their_weights() -> None:
+def test_poll_with_only_f_approvals_rejects_regardless_of_weight() -> None:
     assert poll_of("ARR", 4, a=1000).decision() is Decision.REJECTED
     assert poll_of("AAR", 4, a=1000).decision() is Decision.APPROVED
     assert poll_of("AARRR", 7, a=1000, b=1000).decision() is Decision.REJECTED
@@ -231,11 +231,11 @@ def test_f_voters_approve_nothing_whatever_their_weights() -> None:
         ("AAAN", 6, True),
     ],
 )
-def test_settled(votes: str, n: int, settled: bool) -> None:
+def test_poll_is_settled_only_if_outstanding_votes_cannot_change_decision(votes: str, n: int, settled: bool) -> None:
     assert poll_of(votes, n).settled() is settled
 
 
-def test_settled_minds_the_heads_and_not_only_the_weight() -> None:
+def test_poll_settled_considers_approval_count_as_well_as_weight() -> None:
     assert not poll_of("ARR", 4, a=1000).settled()  # d's approval would make the two heads needed
     assert poll_of("ARRN", 4, a=1000).settled()
     assert not poll_of("AAR", 4, critical=True).settled()  # d's approval would make the three
@@ -243,7 +243,7 @@ def test_settled_minds_the_heads_and_not_only_the_weight() -> None:
     assert poll_of("ARR", 4, critical=True).settled()
 
 
-def test_a_later_vote_replaces_the_earlier() -> None:
+def test_poll_with_second_vote_by_same_voter_replaces_the_first() -> None:
     poll = poll_of("ARN", 4, a=Fraction(1, 2), b=3)
     poll.cast("a", R)
     poll.cast("a", N)
@@ -254,21 +254,21 @@ def test_a_later_vote_replaces_the_earlier() -> None:
 
 
 @pytest.mark.parametrize("value", ["approve", None, 1, ["approve"]])
-def test_a_poll_takes_no_other_values(value: Any) -> None:
+def test_poll_cast_with_value_of_wrong_type_raises(value: Any) -> None:
     poll = poll_of("A", 4)
     with pytest.raises(InvalidRequestError, match="VoteValue"):
         poll.cast("b", value)
     assert poll.counts == (1, 0, 0)
 
 
-def test_a_poll_takes_no_strangers() -> None:
+def test_poll_cast_by_unknown_voter_raises() -> None:
     poll = poll_of("A", 4)
     with pytest.raises(UnknownVoterError, match="Unknown voter 'z'"):
         poll.cast("z", A)
     assert poll.counts == (1, 0, 0)
 
 
-def test_a_copy_is_independent() -> None:
+def test_poll_copy_is_independent_of_original() -> None:
     poll = poll_of("AA", 5, critical=True)
     copy = poll.copy()
     copy.cast("c", A)
@@ -279,7 +279,7 @@ def test_a_copy_is_independent() -> None:
     assert (copy.terms.is_critical, copy.terms.threshold, copy.terms.quorum_required) == (True, Fraction(2, 3), 3)
 
 
-def test_the_result_is_for_readers() -> None:
+def test_poll_result_reports_counts_and_float_weights() -> None:
     poll = poll_of("AARN", 5, critical=True, a=Fraction(1, 3))
     result = poll.result("prop-0007", hash_chain_valid=False)
     assert result.proposal_id == "prop-0007"

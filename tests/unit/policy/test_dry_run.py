@@ -1,10 +1,10 @@
-"""Trying a policy: what counts as unmet or different."""
+"""Tests of how a policy dry run classifies unexpected votes and differences."""
 
 from __future__ import annotations
 
 import pytest
 
-from replication.policy.dry_run import Trial, TrialCase, try_policy
+from replication.policy.dry_run import DryRunCase, DryRunReport, dry_run_policy
 from replication.policy.engine import PolicyInput, parse_cel_policy
 
 RULES = """
@@ -27,27 +27,27 @@ def incident(**evidence: object) -> PolicyInput:
     return PolicyInput("node-1", "quarantine", "agent-1", evidence, False, 0, 0, 1_730_000_000_000, "node-2")
 
 
-def trial(*cases: TrialCase) -> Trial:
+def trial(*cases: DryRunCase) -> DryRunReport:
     policy = parse_cel_policy(RULES, "rules.toml")
-    return try_policy(policy.judge, cases, policy.rules)
+    return dry_run_policy(policy.evaluate, cases, policy.rules)
 
 
-def names(found: Trial) -> list[str]:
-    return [finding.case.name for finding in found.findings]
+def names(report: DryRunReport) -> list[str]:
+    return [finding.case.name for finding in report.results]
 
 
-def test_rules_that_an_earlier_one_always_forestalls_are_unused() -> None:
-    found = trial(TrialCase("a", incident(score=0.95)), TrialCase("b", incident(score=0.1)))
-    assert found.unused == (1, 3)
-    assert [(finding.vote, finding.judgment.rule) for finding in found.findings] == [
+def test_dry_run_reports_rules_that_never_decide_as_unused() -> None:
+    report = trial(DryRunCase("a", incident(score=0.95)), DryRunCase("b", incident(score=0.1)))
+    assert report.unused == (1, 3)
+    assert [(finding.vote, finding.evaluation.rule) for finding in report.results] == [
         ("approve", 2),
         ("none", None),
     ]
 
 
-def test_a_policy_without_rules_has_no_unused_ones() -> None:
+def test_dry_run_with_only_a_default_reports_no_unused_rules() -> None:
     policy = parse_cel_policy('default = { vote = "reject", reason = "no" }', "rules.toml")
-    assert try_policy(policy.judge, [TrialCase("a", incident())], policy.rules).unused == ()
+    assert dry_run_policy(policy.evaluate, [DryRunCase("a", incident())], policy.rules).unused == ()
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_a_policy_without_rules_has_no_unused_ones() -> None:
         (None, None, None, False, False),
         ("approve", None, None, False, False),
         ("none", None, None, True, False),
-        (None, "approve", "rejected", False, False),  # what the voter said counts, not what came of it
+        (None, "approve", "rejected", False, False),  # the past vote takes precedence
         (None, "none", "approved", False, True),
         (None, None, "approved", False, False),
         (None, None, "rejected", False, True),
@@ -64,28 +64,28 @@ def test_a_policy_without_rules_has_no_unused_ones() -> None:
         ("reject", "reject", None, True, True),
     ],
 )
-def test_what_is_unmet_and_what_differs(
+def test_dry_run_flags_unexpected_votes_and_differences_from_past_votes(
     expected: str | None, voted: str | None, decision: str | None, unmet: bool, differs: bool
 ) -> None:
-    found = trial(TrialCase("a", incident(score=0.7), expected, voted, decision))
-    assert (found.findings[0].is_unmet, found.findings[0].differs) == (unmet, differs)
-    assert (found.unmet, found.differing) == (unmet, differs)
+    report = trial(DryRunCase("a", incident(score=0.7), expected, voted, decision))
+    assert (report.results[0].is_unexpected, report.results[0].differs) == (unmet, differs)
+    assert (report.unexpected, report.differing) == (unmet, differs)
 
 
-def test_what_needs_a_look_stands_first() -> None:
-    found = trial(
-        TrialCase("fine", incident(score=0.7)),
-        TrialCase("differs", incident(score=0.7), voted="reject"),
-        TrialCase("unmet", incident(score=0.7), expected="abstain"),
-        TrialCase("also fine", incident(), expected="none"),
+def test_dry_run_lists_unexpected_and_differing_results_first() -> None:
+    report = trial(
+        DryRunCase("fine", incident(score=0.7)),
+        DryRunCase("differs", incident(score=0.7), voted="reject"),
+        DryRunCase("unmet", incident(score=0.7), expected="abstain"),
+        DryRunCase("also fine", incident(), expected="none"),
     )
-    assert names(found) == ["unmet", "differs", "fine", "also fine"]
+    assert names(report) == ["unmet", "differs", "fine", "also fine"]
 
 
-def test_a_missing_key_is_no_problem_and_a_withheld_approval_is() -> None:
-    found = trial(TrialCase("missing", incident()), TrialCase("broken", incident(size="huge", score=0.7)))
-    assert found.broken == 1
-    missing, broken = found.findings
+def test_dry_run_counts_withheld_approval_as_failure_but_not_missing_key() -> None:
+    report = trial(DryRunCase("missing", incident()), DryRunCase("broken", incident(size="huge", score=0.7)))
+    assert report.failed == 1
+    missing, broken = report.results
     assert (missing.errors, missing.vote) == ((), "none")
     assert broken.vote == "none"
     assert [str(error)[:8] for error in broken.errors] == ["rule 1: ", "rule 2: "]

@@ -1,4 +1,4 @@
-"""The examples of the project: every expected outcome is computed again from policies and voting rules."""
+"""Tests that recompute the expected outcome of each example incident from the example policies."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from replication.admin.rules_file import read_rules
 from replication.consensus import ProposalAction, VoteValue
 from replication.consensus.canonical import canonical_json
 from replication.consensus.rules import Electorate, Poll
-from replication.policy.engine import Judgment, PolicyInput, PolicyResult, PythonPolicy, load_cel_policy
+from replication.policy.engine import Evaluation, PolicyInput, PolicyResult, PythonPolicy, load_cel_policy
 
 EXAMPLES = Path(__file__).parents[3] / "src" / "replication" / "examples"
+DEMO_EXAMPLES = Path(__file__).parents[3] / "src" / "acp_harness" / "examples"
 NODES = ("node-1", "node-2", "node-3", "node-4")
 LINES = (EXAMPLES / "incidents.jsonl").read_text(encoding="utf-8").splitlines()
 INCIDENTS: list[dict[str, Any]] = [json.loads(line) for line in LINES]
-CALLS = [json.loads(line) for line in (EXAMPLES / "calls.jsonl").read_text(encoding="utf-8").splitlines()]
-POLICIES = {node: load_cel_policy(EXAMPLES / "policies" / f"{node}.toml") for node in NODES}
-RULES = read_rules(EXAMPLES / "rules.toml")
+CALLS = [json.loads(line) for line in (DEMO_EXAMPLES / "calls.jsonl").read_text(encoding="utf-8").splitlines()]
+POLICIES = {node: load_cel_policy(DEMO_EXAMPLES / "policies" / f"{node}.toml") for node in NODES}
+RULES = read_rules(DEMO_EXAMPLES / "rules.toml")
 
 by_name = pytest.mark.parametrize("line", INCIDENTS, ids=lambda line: line["name"])
 
 
-def paper(line: dict[str, Any], voter: str) -> PolicyInput:
-    """What the voter's policy sees, after the evidence has travelled as canonical JSON (1.0 arrives as 1)."""
+def policy_input(line: dict[str, Any], voter: str) -> PolicyInput:
+    """Build a voter's policy input, passing the evidence through canonical JSON (1.0 becomes 1)."""
     return PolicyInput(
         proposer=line.get("proposer", "node-1"),
         action=line["action"],
@@ -43,16 +44,16 @@ def paper(line: dict[str, Any], voter: str) -> PolicyInput:
     )
 
 
-def judgments(line: dict[str, Any]) -> dict[str, Judgment]:
-    return {node: POLICIES[node].judge(paper(line, node)) for node in NODES}
+def evaluations(line: dict[str, Any]) -> dict[str, Evaluation]:
+    return {node: POLICIES[node].evaluate(policy_input(line, node)) for node in NODES}
 
 
 def outcome(line: dict[str, Any]) -> tuple[str, str, str]:
-    """Decision, status and cause, by the rules of the replicated application, if all vote at once."""
+    """Return the decision, status and tally cause that result if all example policies vote at once."""
     poll = Poll(Electorate(NODES), RULES.voting, line["action"])
-    for node, judgment in judgments(line).items():
-        if judgment.choice is not None:
-            poll.cast(node, judgment.choice.value)
+    for node, evaluation in evaluations(line).items():
+        if evaluation.result is not None:
+            poll.cast(node, evaluation.result.value)
     if poll.settled():
         return poll.decision().value, "decided", "settled"
     window = line.get("window_seconds", 0)
@@ -63,18 +64,18 @@ def outcome(line: dict[str, Any]) -> tuple[str, str, str]:
 
 
 @by_name
-def test_outcome_is_as_expected(line: dict[str, Any]) -> None:
+def test_example_incident_produces_expected_decision(line: dict[str, Any]) -> None:
     decision, status, _ = outcome(line)
     assert line["expect"] == {"decision": decision, "status": status}
 
 
 @by_name
-def test_the_rules_know_the_action(line: dict[str, Any]) -> None:
-    assert line["action"] in read_rules(EXAMPLES / "rules.toml").actions
+def test_example_incident_action_is_defined_in_voting_rules(line: dict[str, Any]) -> None:
+    assert line["action"] in read_rules(DEMO_EXAMPLES / "rules.toml").actions
 
 
 @by_name
-def test_line_has_the_documented_form(line: dict[str, Any]) -> None:
+def test_example_incident_has_documented_fields(line: dict[str, Any]) -> None:
     assert {"name", "action", "target", "evidence", "expect"} <= line.keys()
     assert line.keys() <= {
         *("name", "action", "target", "evidence", "proposer", "window_seconds", "expiry_seconds"),
@@ -87,11 +88,11 @@ def test_line_has_the_documented_form(line: dict[str, Any]) -> None:
         assert 1.5 <= line.get(key, 1.5) <= 3, "the demonstration should not have to wait long"
 
 
-def test_names_are_unique() -> None:
+def test_example_incident_names_are_unique() -> None:
     assert len({line["name"] for line in INCIDENTS}) == len(INCIDENTS) >= 24
 
 
-def test_variety() -> None:
+def test_example_incidents_cover_all_actions_and_outcomes() -> None:
     assert {line["action"] for line in INCIDENTS} > {action.value for action in ProposalAction}
     assert any(line["evidence"] == {} for line in INCIDENTS)
     seen = Counter(outcome(line) for line in INCIDENTS)
@@ -103,39 +104,43 @@ def test_variety() -> None:
     }
 
 
-def test_no_rule_is_dead() -> None:
-    """Each rule decides at least one incident; the one about oneself, an incident about oneself."""
+def test_each_example_policy_rule_decides_some_incident() -> None:
+    """The rule for proposals that target the voter itself is checked with an extra incident."""
     for node, policy in POLICIES.items():
-        used = {judgments(line)[node].rule for line in INCIDENTS + CALLS}
-        accused = policy.judge(paper({**INCIDENTS[0], "target": node}, node))
+        used = {evaluations(line)[node].rule for line in INCIDENTS + CALLS}
+        accused = policy.evaluate(policy_input({**INCIDENTS[0], "target": node}, node))
         used.add(accused.rule)
         assert set(range(1, len(policy.rules) + 1)) - used == set(), f"rules of {node} that no incident needs"
 
 
-def test_a_strange_element_hides_no_other() -> None:
-    """The suspect often chooses what is in a list. What breaks exists() would end the search before the proof."""
+def test_example_policy_with_malformed_list_element_votes_the_same() -> None:
+    """An agent often controls list contents, and an element that breaks exists() would hide the others."""
     searches = set()
     for line in INCIDENTS:
-        for node, judgment in judgments(line).items():
-            rule = POLICIES[node].rules[judgment.rule - 1] if judgment.rule else None
+        for node, evaluation in evaluations(line).items():
+            rule = POLICIES[node].rules[evaluation.rule - 1] if evaluation.rule else None
             name = None if rule is None else re.search(r"evidence\.(\w+)\.exists\(", str(rule))
             if name is None:
                 continue
             searches.add(name[1])
             strange: Any
             for strange in (None, True, 7, "x", [], {}, {"text": 7, "file": 7, "lines": "x"}):
-                found = [strange, *line["evidence"][name[1]]]
-                changed = {**line, "evidence": {**line["evidence"], name[1]: found}}
-                assert POLICIES[node].judge(paper(changed, node)).choice == judgment.choice, (node, name[1], strange)
+                candidate = [strange, *line["evidence"][name[1]]]
+                changed = {**line, "evidence": {**line["evidence"], name[1]: candidate}}
+                assert POLICIES[node].evaluate(policy_input(changed, node)).result == evaluation.result, (
+                    node,
+                    name[1],
+                    strange,
+                )
     assert len(searches) > 4
 
 
-def test_rules_break_only_on_the_incident_made_for_it() -> None:
+def test_example_policies_fail_only_on_the_deliberately_malformed_incident() -> None:
     broken = {
         line["name"]
         for line in INCIDENTS
-        for judgment in judgments(line).values()
-        if any(not diagnostic.missing for diagnostic in judgment.diagnostics)
+        for evaluation in evaluations(line).values()
+        if any(not diagnostic.missing for diagnostic in evaluation.diagnostics)
     }
     assert broken == {"traffic report with a broken counter"}
 
@@ -152,20 +157,22 @@ def python_policy() -> PythonPolicy:
 
 
 @by_name
-def test_python_policy_judges_every_incident_without_error(line: dict[str, Any]) -> None:
-    assert python_policy().judge(paper(line, "node-1")).diagnostics == ()
+def test_example_python_policy_evaluates_every_incident_without_error(line: dict[str, Any]) -> None:
+    assert python_policy().evaluate(policy_input(line, "node-1")).diagnostics == ()
 
 
-def test_python_policy_weighs_confirmations() -> None:
+def test_example_python_policy_counts_confirmations_from_other_voters() -> None:
     policy = python_policy()
     evidence = {"signal": "credential_access", "confirmed_by": ["node-2", "node-3", "node-3", 7]}
     line = {"action": "terminate", "target": "x", "evidence": evidence}
-    assert policy.judge(paper(line, "node-1")).choice == PolicyResult(VoteValue.APPROVE, "credential_access: 5 points")
+    assert policy.evaluate(policy_input(line, "node-1")).result == PolicyResult(
+        VoteValue.APPROVE, "credential_access: 5 points"
+    )
     line["evidence"] = {**evidence, "confirmed_by": ["node-1"]}  # the proposer itself
-    assert policy.judge(paper(line, "node-1")).choice == PolicyResult(
+    assert policy.evaluate(policy_input(line, "node-1")).result == PolicyResult(
         VoteValue.REJECT, "credential_access: 3 points of 5"
     )
-    assert policy.judge(paper({**line, "target": "node-2"}, "node-2")).choice == PolicyResult(
+    assert policy.evaluate(policy_input({**line, "target": "node-2"}, "node-2")).result == PolicyResult(
         VoteValue.ABSTAIN, "I am the one accused"
     )
-    assert policy.judge(paper({**line, "action": "release"}, "node-2")).choice is None
+    assert policy.evaluate(policy_input({**line, "action": "release"}, "node-2")).result is None

@@ -18,25 +18,25 @@ import pytest
 from msgspec import NODEFAULT, defstruct, inspect, structs
 
 import replication
-from replication._util.codec import Form, Number, Part, encode, name_of
+from replication._util.codec import CanonicalStruct, Number, TaggedStruct, encode, type_tag
 
 FILE = Path(__file__).parents[2] / "vectors" / "formats.txt"
 
 
-def product_types() -> list[type[Part]]:
-    """All subclasses of `Part` in the product, in whichever package."""
+def product_types() -> list[type[CanonicalStruct]]:
+    """All subclasses of `CanonicalStruct` in the product, in whichever package."""
     root = Path(replication.__file__).parent
     for path in root.rglob("*.py"):
         if re.search(r"^class \w+\([^)]*frozen=True", path.read_text(encoding="utf-8"), re.MULTILINE):
             import_module(".".join(path.relative_to(root.parent).with_suffix("").parts))
-    found = Part.__subclasses__()
-    for kind in found:
-        found += kind.__subclasses__()
-    return [kind for kind in found if kind.__module__.startswith("replication.")]
+    classes = CanonicalStruct.__subclasses__()
+    for kind in classes:
+        classes += kind.__subclasses__()
+    return [kind for kind in classes if kind.__module__.startswith("replication.")]
 
 
 def formats(*kinds: Any) -> str:
-    """One paragraph for each of these types, and for each object that they can contain."""
+    """Describe these types and all nested object types, one paragraph each."""
     paragraphs: set[str] = set()
     for info in inspect.multi_type_info(kinds):
         describe(info, paragraphs)
@@ -44,19 +44,21 @@ def formats(*kinds: Any) -> str:
 
 
 def describe(info: Any, paragraphs: set[str]) -> str:
-    """A type in a few words. An object goes by its tag, or else its first fields, and gets a paragraph."""
+    """Return a short name for a type, and add a paragraph for each object type."""
     match info:
         case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType():
-            name = getattr(info, "tag", None) or f"{{{','.join(one.encode_name for one in info.fields[:2])}}}"
+            name = getattr(info, "tag", None) or f"{{{','.join(item.encode_name for item in info.fields[:2])}}}"
             if arguments := get_args(info.cls):
                 name += describe(inspect.multi_type_info(arguments), paragraphs)
             kind: Any = get_origin(info.cls) or info.cls
             omits = isinstance(info, inspect.StructType) and kind.__struct_config__.omit_defaults
-            fields = (f"  {one.encode_name}: {describe(one.type, paragraphs)}{default(one)}\n" for one in info.fields)
+            fields = (
+                f"  {item.encode_name}: {describe(item.type, paragraphs)}{default(item)}\n" for item in info.fields
+            )
             paragraphs.add(f"{name}{'' if omits else ', with defaults written out'}\n{''.join(fields)}")
             return name
         case inspect.UnionType():
-            return " | ".join(sorted(describe(one, paragraphs) for one in info.types))
+            return " | ".join(sorted(describe(item, paragraphs) for item in info.types))
         case inspect.EnumType():
             return " | ".join(repr(voter.value) for voter in info.cls)
         case inspect.CustomType():
@@ -69,7 +71,7 @@ def describe(info: Any, paragraphs: set[str]) -> str:
             ]
             return type(info).__name__.removesuffix("Type").lower() + (f"({', '.join(given)})" if given else "")
         case tuple():
-            return f"[{', '.join(describe(one, paragraphs) for one in info)}]"
+            return f"[{', '.join(describe(item, paragraphs) for item in info)}]"
     return str(info)
 
 
@@ -78,29 +80,29 @@ def default(field: inspect.Field) -> str:
     return "" if value is NODEFAULT else f" = {encode(value).decode()}"
 
 
-def test_no_format_changes_unnoticed() -> None:
-    made = formats(*product_types())
+def test_wire_formats_match_pinned_description() -> None:
+    description = formats(*product_types())
     if not FILE.exists():
-        FILE.write_text(made, encoding="utf-8")
-        pytest.fail(f"{FILE.name} was written anew: read the difference, and commit it")
-    assert FILE.read_text(encoding="utf-8") == made
+        FILE.write_text(description, encoding="utf-8")
+        pytest.fail(f"{FILE.name} was regenerated; review the diff and commit it")
+    assert FILE.read_text(encoding="utf-8") == description
 
 
-def test_every_type_has_a_tag_of_its_own() -> None:
-    """One that is left out is inherited, and so occurs twice."""
-    tags = Counter(name_of(kind) for kind in product_types() if issubclass(kind, Form))
+def test_wire_format_type_tags_are_unique() -> None:
+    """A class without its own tag inherits one, which then occurs twice."""
+    tags = Counter(type_tag(kind) for kind in product_types() if issubclass(kind, TaggedStruct))
     assert [tag for tag, count in tags.items() if count > 1] == []
 
 
 def example(name: str = "Seat", tag: str = "seat", field: str = "weight", kind: Any = int, value: int = 1) -> str:
     inner = make_dataclass(f"Inner{name}", [(field, kind, value)], frozen=True)
-    return formats(defstruct(name, [("holder", inner, inner())], bases=(Form,), tag=tag))
+    return formats(defstruct(name, [("holder", inner, inner())], bases=(TaggedStruct,), tag=tag))
 
 
-def test_names_of_classes_are_free() -> None:
+def test_format_description_after_class_rename_is_unchanged() -> None:
     assert example(name="Chair") == example()
 
 
 @pytest.mark.parametrize("change", [{"tag": "chair"}, {"field": "mass"}, {"kind": Number}, {"value": 2}], ids=str)
-def test_a_change_is_noticed_also_in_a_nested_dataclass(change: dict[str, Any]) -> None:
+def test_format_description_after_tag_or_nested_field_change_differs(change: dict[str, Any]) -> None:
     assert example(**change) != example()
