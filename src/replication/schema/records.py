@@ -598,7 +598,7 @@ def has_type(signed: Signed, kind: type[S]) -> TypeGuard[Signed[S]]: ...
 def has_type(signed: QuorumCertificate, kind: type[T]) -> TypeGuard[QuorumCertificate[T]]: ...
 
 
-def has_type(signed: Signed | QuorumCertificate, kind: type[Signable]) -> bool:
+def has_type(signed: Signed | QuorumCertificate, kind: type[Any]) -> bool:
     """Return whether the signed record is of the given class, without verifying any signature."""
     return isinstance(signed.record, kind)
 

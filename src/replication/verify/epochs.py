@@ -75,6 +75,11 @@ class EpochChain:
     """
 
     def __init__(self, genesis: Genesis) -> None:
+        """Start a chain at the first epoch of a cluster.
+
+        Args:
+            genesis: The cluster's genesis file, from `load_genesis`.
+        """
         self.genesis = genesis
         self.epochs = [genesis.epoch]
         self.ends: list[Header] = []

@@ -113,7 +113,7 @@ def test_cel_rule_with_supported_expression_matches(when: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("when", "said"),
+    ("when", "expected"),
     [
         ("evidence.s > 1", "not defined for values of these types"),
         ("evidence.s + 1 == 2", "string + int"),
@@ -296,7 +296,7 @@ GOOD = rule("true")
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("x = [", "test.toml is not valid TOML"),
         ("a = " + "[" * 5000 + "]" * 5000, "test.toml is not valid TOML"),

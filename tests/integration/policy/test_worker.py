@@ -166,7 +166,7 @@ class Slow(PolicyProcess):
     """A fake policy worker that approves inputs when released, and times out on inputs marked slow."""
 
     def __init__(self, kind: str) -> None:
-        self.kind = kind
+        self.kind = PolicyKind(kind)
         self.name = "slow"
         self.asked: list[list[str]] = []
         self.go = asyncio.Semaphore(0)

@@ -128,7 +128,7 @@ def test_overlapping_group_requirements_use_the_higher_number() -> None:
 
 
 @pytest.mark.parametrize(
-    ("approval", "said"),
+    ("approval", "expected"),
     [
         ({"groups": {f"g{number}": frozenset({"anna"}) for number in range(MAX_GROUPS + 1)}}, "32 groups"),
         ({"actions": {f"a{number}": ActionRules() for number in range(MAX_ACTIONS + 1)}}, "256 actions"),

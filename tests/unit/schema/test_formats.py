@@ -2,7 +2,7 @@
 
 The file has each tag, field, type, bound and default, and no name of a class. Renaming a class leaves it unchanged;
 anything that would change which bytes are written or accepted shows as a difference. If that is intended, delete the
-file and run this test: it writes a new one. Released formats may only grow: see deploy/releases.md.
+file and run this test: it writes a new one. Released formats may only grow: see deploy/docs/operate/upgrade.md.
 """
 
 from __future__ import annotations
