@@ -6,9 +6,10 @@ import os
 import re
 import shutil
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import starmap
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -29,7 +30,7 @@ from acp_harness.faults.report import RunView, load_run, write_report
 from acp_harness.faults.runner import IN_NAMESPACE_VARIABLE, execute_in_namespace, execute_plan, plan_run, read_plan
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory, with_nodes
 from replication.cli.main import ExitCode
-from replication.cli.output import CommandResult, note, styled, table, working
+from replication.cli.output import CommandResult, note, spinner, styled, table
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError, OperatorError
 
@@ -94,7 +95,7 @@ def run(
     run_all: Annotated[bool, typer.Option("--all", help="Run every scenario that `acp-harness list` shows.")] = False,
     nodes: Annotated[int | None, "Number of nodes. Default: the scenario's cluster size."] = None,
     seed: Annotated[int | None, typer.Option(help="Random seed. Default: the scenario's seed.", min=0)] = None,
-    bug: Annotated[str | None, "Name of a seeded bug to plant in every node, to test the harness itself."] = None,
+    bug: Annotated[str | None, "Name of a seeded bug to inject into every node, to test the harness itself."] = None,
     bugs: Annotated[bool, "Check that each seeded bug makes its scenario fail. Arguments are then bug names."] = False,
     runs: Annotated[int, typer.Option(help="Number of runs of each scenario, with consecutive seeds.", min=1)] = 1,
     resume: Annotated[bool, "Skip the runs that have already finished in --output-dir."] = False,
@@ -140,7 +141,7 @@ def run(
 
 
 def _run_seeded_bugs(names: Sequence[str], scenario_dir: Path | None, output_dir: Path | None) -> CommandResult:
-    """Run each seeded bug's scenario with the bug planted. The exit code is 7 if the expected check does not fail."""
+    """Run each seeded bug's scenario with the bug injected. The exit code is 7 if the expected check does not fail."""
     unknown = [name for name in names if name not in SCENARIO_BUGS]
     if unknown:
         raise CallerError(f"No scenario tests the seeded bug {unknown[0]!r:.60}. Use {', '.join(SCENARIO_BUGS)}.")
@@ -156,7 +157,7 @@ def _run_seeded_bugs(names: Sequence[str], scenario_dir: Path | None, output_dir
             if not any(check.name == expected_check and check.status is Status.FAILED for check in result.checks):
                 missed.append(name)
             violation = (result.reasons or ("NOT DETECTED",))[0]
-            rows.append((name, find_bug(name).what, result.name, f"{result.seconds:.0f} s", violation))
+            rows.append((name, find_bug(name).description, result.name, f"{result.seconds:.0f} s", violation))
     return CommandResult(
         results,
         table("Seeded bugs", ("bug", "description", "scenario", ">time", "detected by"), rows),
@@ -244,7 +245,7 @@ def _run_plan(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunR
     if plan.scenario.cluster.namespaces and IN_NAMESPACE_VARIABLE not in os.environ:
         return until_stopped(execute_in_namespace(plan, directory, keep=keep))
     note(title)
-    with working(title) as status_line:
+    with spinner(title) as status_line:
 
         def progress(text: str, *, transient: bool = False) -> None:
             if transient:
@@ -275,7 +276,7 @@ def _summarize(
         table("", COLUMNS, map(summary_row, results)),
         *(f"{result.name}: {line}" for result in results for line in _problems(result)),
         f"{', '.join(f'{count} {label}' for label, count in counts.items())} in {seconds:.0f} s",
-        f"nodes affected: {', '.join(f'{count} by {kind}' for kind, count in injections.items()) or 'none'}",
+        f"nodes affected: {', '.join(starmap(_describe_injections, injections.items())) or 'none'}",
         messages=messages,
         code=codes[status],
     )
@@ -287,14 +288,18 @@ def _problems(result: RunResult) -> list[str]:
     return violations or [f"{result.status.upper()}: {reason}" for reason in result.reasons]
 
 
-def _count_injections(results: Sequence[RunResult]) -> dict[str, int]:
-    """Count the nodes that each fault kind affected across all runs, with a separate count for coordinators."""
-    counts: Counter[str] = Counter()
+def _count_injections(results: Sequence[RunResult]) -> dict[str, Counter[str]]:
+    """Count, for each fault kind, the affected nodes across all runs and how many were targeted as coordinator."""
+    counts = defaultdict[str, Counter[str]](Counter)
     for log in (log for result in results for log in result.faults if log.took_effect):
-        fault = log.fault
-        counts[fault.kind] += len(log.voters)
-        counts[f"{fault.kind} (coordinator)"] += bool({"coordinator", "all"} & set(fault.targets))
-    return {kind: count for kind, count in sorted(counts.items()) if count}
+        counts[log.fault.kind]["nodes"] += len(log.voters)
+        counts[log.fault.kind]["coordinators"] += bool({"coordinator", "all"} & set(log.fault.targets))
+    return dict(sorted(counts.items()))
+
+
+def _describe_injections(kind: str, counts: Counter[str]) -> str:
+    coordinators = f" ({counts['coordinators']} as coordinator)" if counts["coordinators"] else ""
+    return f"{counts['nodes']} by {kind}{coordinators}"
 
 
 def _has_finished(plan: RunPlan, directory: Path) -> bool:

@@ -66,10 +66,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, ClassVar, Final
-
-if TYPE_CHECKING:
-    from replication.gate.gate import GateResult
+from typing import Any, ClassVar, Final, Protocol
 
 __all__ = [
     "AgentBlockedError",
@@ -178,6 +175,23 @@ class InvariantError(ReplicationError, reason="INVARIANT_VIOLATED"):
 # Gates, permits and verification
 
 
+class _GateResult(Protocol):
+    """The interface of `replication.GateResult`, which this module cannot import because the gate depends on it."""
+
+    @property
+    def agent(self) -> str: ...
+    @property
+    def status(self) -> str: ...
+    @property
+    def reason(self) -> str: ...
+    @property
+    def allowed(self) -> bool: ...
+    @property
+    def holds(self) -> tuple[Any, ...]: ...
+    @property
+    def restrictions(self) -> tuple[Mapping[str, Any], ...]: ...
+
+
 class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
     """The agent may not run, because it is quarantined or terminated, or because its status cannot be verified.
 
@@ -185,10 +199,10 @@ class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
     `acp up`) keeps the status list on this host up to date.
 
     Attributes:
-        result: The result of the gate check, with the agent's status and holds.
+        result: The `GateResult` of the check, with the agent's status and holds.
     """
 
-    def __init__(self, result: GateResult) -> None:
+    def __init__(self, result: _GateResult) -> None:
         """Create the error for a gate check that blocked an agent."""
         super().__init__(f"{result.agent} may not run: {result.reason}")
         self.result = result

@@ -284,7 +284,7 @@ def test_equivocation_check_with_conflicting_sent_statement_fails(
 def test_equivocation_check_without_statement_logs_examines_audit_logs(run: ScenarioRun) -> None:
     result = check_no_equivocation(run.run_data(sent_statements={"m1": None}))
     assert result.status is Status.PASSED
-    assert "only what is in the exports" in result.detail
+    assert "audit logs only" in result.detail
 
 
 def equivocation_entry(run: ScenarioRun, accused: str) -> Entry:

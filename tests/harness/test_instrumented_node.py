@@ -110,7 +110,7 @@ def test_disk_error_fault_makes_store_unusable(store: Path, error: str, fragment
     first, second = process.stdout.splitlines()
     assert first.startswith("StoreError")
     assert fragment in first
-    assert "not usable any more" in second
+    assert "no longer usable" in second
     assert ControlDirectory(store).effects("disk-error") == [f"{error} on write"]
 
 

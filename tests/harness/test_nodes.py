@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import re
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -11,8 +13,9 @@ import pytest
 
 from acp_harness.faults.cluster import measure_slowdown
 from acp_harness.faults.control import ControlDirectory
-from acp_harness.faults.nodes import Claim, NodeUnderTest
+from acp_harness.faults.nodes import CONNECTED_LOG_MARKER, SERVING_LOG_MARKER, STOPPING_LOG_MARKER, Claim, NodeUnderTest
 from acp_harness.faults.settings import Expectations
+from replication.node import peers, server
 
 SOON = 20.0
 
@@ -34,11 +37,11 @@ class ShellNode:
 
 
 @pytest.fixture
-def stand(node_dir: Path) -> Iterator[ShellNode]:
-    made = ShellNode(node_dir)
-    yield made
-    made.node.signal(signal.SIGCONT)
-    made.node.kill_now()
+def shell(node_dir: Path) -> Iterator[ShellNode]:
+    shell = ShellNode(node_dir)
+    yield shell
+    shell.node.signal(signal.SIGCONT)
+    shell.node.kill_now()
 
 
 def run(work: Callable[[], Awaitable[None]]) -> None:
@@ -49,9 +52,9 @@ def run(work: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-def test_node_stays_down_until_last_fault_releases_it(stand: ShellNode) -> None:
+def test_node_stays_down_until_last_fault_releases_it(shell: ShellNode) -> None:
     async def work() -> None:
-        node = stand.node
+        node = shell.node
         node.start()
         assert node.pid is not None
         assert await node.keep_down("one") is not None
@@ -67,10 +70,10 @@ def test_node_stays_down_until_last_fault_releases_it(stand: ShellNode) -> None:
 
 def test_exit_without_claim_is_recorded_as_unexpected(node_dir: Path) -> None:
     async def work() -> None:
-        stand = ShellNode(node_dir, "echo what went wrong; exit 9")
-        stand.node.start()
-        assert await stand.node.wait_for_exit(SOON)
-        (ended,) = stand.node.exits
+        shell = ShellNode(node_dir, "echo what went wrong; exit 9")
+        shell.node.start()
+        assert await shell.node.wait_for_exit(SOON)
+        (ended,) = shell.node.exits
         assert (ended.code, ended.expected) == (9, False)
         assert str(ended) == "exit code 9: what went wrong"
 
@@ -79,23 +82,23 @@ def test_exit_without_claim_is_recorded_as_unexpected(node_dir: Path) -> None:
 
 def test_exit_allowed_by_fault_is_recorded_as_expected(node_dir: Path) -> None:
     async def work() -> None:
-        stand = ShellNode(node_dir, "exit 9")
-        stand.node.allow_exit("fault")
-        assert await stand.node.wait_for_exit(SOON)
-        assert stand.node.exits[-1].expected
-        stand.node.release("fault")
-        assert not stand.node.is_claimed(*Claim)
-        assert await stand.node.wait_for_exit(SOON)
-        assert [ended.expected for ended in stand.node.exits] == [True, False], (
+        shell = ShellNode(node_dir, "exit 9")
+        shell.node.allow_exit("fault")
+        assert await shell.node.wait_for_exit(SOON)
+        assert shell.node.exits[-1].expected
+        shell.node.release("fault")
+        assert not shell.node.is_claimed(*Claim)
+        assert await shell.node.wait_for_exit(SOON)
+        assert [ended.expected for ended in shell.node.exits] == [True, False], (
             "releasing the claim restarted the process"
         )
 
     run(work)
 
 
-def test_paused_node_resumes_when_last_fault_releases_it(stand: ShellNode) -> None:
+def test_paused_node_resumes_when_last_fault_releases_it(shell: ShellNode) -> None:
     async def work() -> None:
-        node = stand.node
+        node = shell.node
         assert not node.pause("early")
         node.start()
         assert node.pause("one")
@@ -111,8 +114,8 @@ def test_paused_node_resumes_when_last_fault_releases_it(stand: ShellNode) -> No
 
 def test_paused_node_exits_cleanly_on_sigterm(node_dir: Path) -> None:
     async def work() -> None:
-        stand = ShellNode(node_dir, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.02; done")
-        node = stand.node
+        shell = ShellNode(node_dir, "trap 'exit 0' TERM; echo ready; while :; do sleep 0.02; done")
+        node = shell.node
         node.start()
         await until(lambda: "ready" in node.node_dir.log.read_text())
         node.pause("fault")
@@ -125,13 +128,21 @@ def test_paused_node_exits_cleanly_on_sigterm(node_dir: Path) -> None:
     run(work)
 
 
-def test_memory_and_state_are_reported_only_for_running_process(stand: ShellNode) -> None:
-    assert stand.node.memory_kib() is None
-    assert stand.node.state_letter() == ""
-    stand.node.start()
-    memory = stand.node.memory_kib()
+def test_memory_and_state_are_reported_only_for_running_process(shell: ShellNode) -> None:
+    assert shell.node.memory_kib() is None
+    assert shell.node.state_letter() == ""
+    shell.node.start()
+    memory = shell.node.memory_kib()
     assert memory is not None
     assert memory > 0
+
+
+@pytest.mark.parametrize("marker", [SERVING_LOG_MARKER, CONNECTED_LOG_MARKER, STOPPING_LOG_MARKER])
+def test_log_marker_matches_a_log_call_of_the_node(marker: bytes) -> None:
+    """The harness reads these events from a node's log, so rewording a log message must update its marker."""
+    source = inspect.getsource(server) + inspect.getsource(peers)
+    messages = re.findall(r'_log\.info\(\s*"([^"]*)"', source)
+    assert any(marker.decode().removeprefix("msg=") in message for message in messages)
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -1,4 +1,4 @@
-"""A finished drill in which nothing went wrong, and means to plant lies in it. Use it below `fast_signatures`."""
+"""The data of a successful fault scenario run, with helpers to add violations. Requires `fast_signatures`."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from typing import Any
 
 from tests.support.ledger_builder import LedgerBuilder
 
-from acp_harness.faults.checks import ExportedRecord, Material
-from acp_harness.faults.scenario import Bounds
+from acp_harness.faults.checks import AuditLogExport, RunData
+from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication._util.codec import encode
 from replication.schema.records import Entry, Signable, Signed
@@ -16,37 +16,37 @@ VOTERS = ("m1", "m2", "m3", "m4")
 
 
 class ScenarioRun:
-    """Four clients had a proposal decided each, one was carried out, some reads and a certificate: all as the record
-    has it.
-    """
+    """A consistent run with four decided proposals, one execution receipt, three reads and one decision certificate."""
 
     def __init__(self) -> None:
-        self.book = LedgerBuilder()
+        self.ledger = LedgerBuilder()
         self.operations: list[Operation] = []
-        self.said: dict[str, list[bytes]] = {voter: [] for voter in VOTERS}
-        proposals = [self.book.decide("quarantine", f"agent-{number}", by=voter) for number, voter in enumerate(VOTERS)]
-        self.book.block(self.book.receipt("m2", proposals[0]))
-        self.record = ExportedRecord(tuple(self.book.export()))
+        self.sent_statements: dict[str, list[bytes]] = {voter: [] for voter in VOTERS}
+        proposals = [
+            self.ledger.decide("quarantine", f"agent-{number}", by=voter) for number, voter in enumerate(VOTERS)
+        ]
+        self.ledger.block(self.ledger.receipt("m2", proposals[0]))
+        self.export = AuditLogExport(tuple(self.ledger.export()))
         for number in range(4):
             self.propose(number)
-        self.add("execute", {"proposal_id": "prop-0001"}, self.answer(0))
-        self.add("read", {"proposal_id": "prop-0002"}, self.answer(1), node="m2")
+        self.add("execute", {"proposal_id": "prop-0001"}, self.proposal_response(0))
+        self.add("read", {"proposal_id": "prop-0002"}, self.proposal_response(1), node="m2")
         self.add("head", {}, self.head(3), node="m2")
-        self.add("head", {}, self.head(len(self.record.headers) - 1), node="m2")
-        self.certificate = self.book.certificate(3).decode()
-        found = {"proposal_id": "prop-0003", "text": self.certificate, "problem": ""}
-        self.add("certificate", {"proposal_id": "prop-0003"}, found, node="m3")
+        self.add("head", {}, self.head(len(self.export.headers) - 1), node="m2")
+        self.certificate = self.ledger.certificate(3).decode()
+        response = {"proposal_id": "prop-0003", "text": self.certificate, "problem": ""}
+        self.add("certificate", {"proposal_id": "prop-0003"}, response, node="m3")
 
     def propose(self, number: int, **changes: Any) -> Operation:
-        """A client proposed and was told the decision."""
-        proposal = self.record.proposals[f"prop-{number + 1:04d}"]
+        """Add a successful propose operation, with `changes` applied to its response."""
+        proposal = self.export.proposals[f"prop-{number + 1:04d}"]
         request = {"request_id": proposal.request_id, "action": "quarantine", "target": f"agent-{number}", "score": 1}
-        return self.add("propose", request, {**self.answer(number), **changes})
+        return self.add("propose", request, {**self.proposal_response(number), **changes})
 
-    def answer(self, number: int) -> dict[str, Any]:
-        """What an honest node says about a proposal."""
+    def proposal_response(self, number: int) -> dict[str, Any]:
+        """Return a correct node's response for the proposal with the given zero-based index."""
         name = f"prop-{number + 1:04d}"
-        proposal = self.record.proposals[name]
+        proposal = self.export.proposals[name]
         return {
             "proposal_id": name,
             "digest": proposal.digest,
@@ -55,65 +55,66 @@ class ScenarioRun:
             "action": "quarantine",
             "target": f"agent-{number}",
             "decision": "approved",
-            "votes": {voter: value for about, voter, value in self.record.votes if about == name},
+            "votes": {voter: value for proposal_id, voter, value in self.export.votes if proposal_id == name},
             "receipts": 0,
         }
 
     def head(self, height: int) -> dict[str, Any]:
-        """What an honest node shows as its head after this block."""
-        header = self.record.headers[height]
+        """Return a correct node's audit log head after the block at `height`."""
+        header = self.export.headers[height]
         return {"height": height, "block_hash": header.hash, "audit_size": header.size, "audit_head": header.head}
 
     def add(
         self,
         kind: str,
         request: dict[str, Any],
-        answer: dict[str, Any],
+        response: dict[str, Any],
         *,
         node: str = "",
         outcome: OperationOutcome = OperationOutcome.OK,
     ) -> Operation:
-        """An operation after the last one; 100 ms from start to end."""
+        """Append an operation that starts after the previous operation and takes 100 ms."""
         start = 100.0 + 200.0 * len(self.operations)
         operation = Operation(
-            len(self.operations), "client", kind, node, request, start, start + 100.0, outcome, answer
+            len(self.operations), "client", kind, node, request, start, start + 100.0, outcome, response
         )
         self.operations.append(operation)
         return operation
 
-    def say(self, voter: str, *records: Signable) -> None:
-        """A voter has said something."""
-        self.said[voter] += [encode(Signed.by(voter, self.book.keys[voter], record)) for record in records]
+    def send_statements(self, voter: str, *records: Signable) -> None:
+        """Add statements that the voter has signed and sent."""
+        self.sent_statements[voter] += [encode(Signed.by(voter, self.ledger.keys[voter], record)) for record in records]
 
-    def material(self, **changes: Any) -> Material:
-        """The run as the checks get it."""
-        everything: dict[str, Any] = {
-            "genesis": self.book.genesis,
+    def run_data(self, **changes: Any) -> RunData:
+        """Return the run as input for the checks, with `changes` applied."""
+        fields: dict[str, Any] = {
+            "genesis": self.ledger.genesis,
             "operations": self.operations,
-            "records": dict.fromkeys(VOTERS, self.record),
-            "bounds": Bounds(decisions_after_healing=1, recover_seconds=5.0),
+            "exports": dict.fromkeys(VOTERS, self.export),
+            "expect": Expectations(decisions_after_healing=1, recovery_seconds=5.0),
             "healed_ms": 0.0,
             "end_ms": 2_000.0,
-            "said": self.said,
+            "sent_statements": self.sent_statements,
             "certificates": {("prop-0003", "m1"): self.certificate},
         }
-        return Material(**{**everything, **changes})
+        return RunData(**{**fields, **changes})
 
-    def with_record(self, **facts: Any) -> Material:
-        """The run in which the nodes' records say something else in these points."""
-        return self.material(records={"m1": planted(self.record, **facts)})
+    def with_export(self, **overrides: Any) -> RunData:
+        """Return the run data with a single export whose derived properties are overridden."""
+        return self.run_data(exports={"m1": tampered(self.export, **overrides)})
 
 
-def planted(record: ExportedRecord, **facts: Any) -> ExportedRecord:
-    """The same lines, of which something else is believed: the checks compare, and leave it to the judge whether it is
-    signed.
+def tampered(export: AuditLogExport, **overrides: Any) -> AuditLogExport:
+    """Return a copy of an export with overridden derived properties.
+
+    The lines are unchanged, so the export still verifies and only the checks that compare properties can fail.
     """
-    changed = ExportedRecord(record.lines)
-    vars(changed).update(facts)
+    changed = AuditLogExport(export.lines)
+    vars(changed).update(overrides)
     return changed
 
 
-def without(record: ExportedRecord, event_type: str) -> list[Entry]:
-    """The entries, but for the first of a type."""
-    place = next(place for place, entry in enumerate(record.entries) if entry.event_type == event_type)
-    return record.entries[:place] + record.entries[place + 1 :]
+def entries_without(export: AuditLogExport, event_type: str) -> list[Entry]:
+    """Return the export's entries without the first entry of the given event type."""
+    index = next(index for index, entry in enumerate(export.entries) if entry.event_type == event_type)
+    return export.entries[:index] + export.entries[index + 1 :]

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any
 
 from acp_harness.faults.control import ArmedFault, FaultControl
-from acp_harness.simulation.attacks import ACT_US, ATTACKS, Liar
-from acp_harness.simulation.coalition import Cabal
+from acp_harness.simulation.attacks import ACT_US, ATTACKS, ByzantineBehavior
+from acp_harness.simulation.coalition import Coalition
 from replication.errors import ReplicationError
 from replication.ledger.admission import split_evidence
 from replication.node.driver import Driver
@@ -23,7 +23,7 @@ from replication.ordering.messages import Message, Proposed
 from replication.schema.records import Commit, Prepare, Proposal, Signed
 
 
-class ByzantineNode(Liar):
+class ByzantineNode(ByzantineBehavior):
     """A running node, presented to attacks through the interface of a simulated host.
 
     This object also serves as the attacks' world and clock. It has only its own voter's key and the messages that this
@@ -49,14 +49,14 @@ class ByzantineNode(Liar):
         self.names = core.application.epoch.ids
         self.settings = core._settings
         self.seed = seed
-        self.guilty = frozenset({self.voter})
+        self.byzantine = frozenset({self.voter})
         self.keys = {self.voter: self.key}
         self.genesis = core.genesis
         self.by_voter = defaultdict[str, list[Any]](list)
         self.rng = random.Random(f"byzantine/{seed}/{self.voter}")
         self.local_ms = driver.clock
         self.fire = report_effect
-        self.cabal = Cabal(self)  # type: ignore[arg-type]  # implements the members that a coalition uses
+        self.coalition = Coalition(self)  # type: ignore[arg-type]  # implements the members that a coalition uses
         self._driver = driver
         self._fault = fault
         self._control = control
@@ -64,7 +64,7 @@ class ByzantineNode(Liar):
         self._tasks: set[asyncio.Future[None]] = set()
         self._next_us = 0
         self.attacks = [ATTACKS[name](self) for name in attacks]
-        self.lose_shame(core)
+        self.disable_self_checks(core)
         self.after(self.rng.randint(*ACT_US), self._act_periodically)
 
     @property
@@ -90,18 +90,18 @@ class ByzantineNode(Liar):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def instead(self, to: str, message: Message) -> list[Message]:
+    def intercept_outgoing(self, to: str, message: Message) -> list[Message]:
         if isinstance(message, Proposed):
-            self.cabal.keep(message.block)
-        return super().instead(to, message)
+            self.coalition.keep(message.block)
+        return super().intercept_outgoing(to, message)
 
-    def hears(self, sender: str, message: Message) -> bool:
+    def intercept_incoming(self, sender: str, message: Message) -> bool:
         """Pass an incoming message to the attacks, and return whether the node should receive it.
 
         Some attacks apply only while a block is being voted on. That phase lasts a few milliseconds and the periodic
         timer would miss it, so incoming votes also trigger the attacks.
         """
-        is_for_node = super().hears(sender, message)
+        is_for_node = super().intercept_incoming(sender, message)
         is_vote = isinstance(message, Signed) and isinstance(message.record, Prepare | Commit)
         if is_vote and self.now_us >= self._next_us:
             self._next_us = self.now_us + ACT_US[1]

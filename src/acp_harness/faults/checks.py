@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
-from acp_harness.simulation.checkers import Spoken
+from acp_harness.simulation.checkers import StatementHistory
 from replication._util.codec import decode
 from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
@@ -419,7 +419,7 @@ def check_no_equivocation(run_data: RunData) -> Findings:
     count = 0
     correct_voters = [voter for voter in run_data.genesis.epoch.ids if voter not in run_data.byzantine_voters]
     for voter in correct_voters:
-        spoken = Spoken()
+        history = StatementHistory()
         voted = dict[tuple[str, int, int], str]()
         statements = [decode(line, Signed) for line in run_data.sent_statements.get(voter) or ()]
         for export in run_data.exports.values():
@@ -431,7 +431,7 @@ def check_no_equivocation(run_data: RunData) -> Findings:
                 if voted.setdefault(vote.slot, vote.value) != vote.value:
                     yield f"{voter} cast conflicting votes on {vote.proposal[:16]}"
         for signed in statements:
-            for contradiction in spoken.contradictions(signed.record):
+            for contradiction in history.contradictions(signed.record):
                 yield f"{voter} {contradiction}"
         count += len(statements) + len(voted)
     source = "sent messages and audit logs" if any(run_data.sent_statements.values()) else "audit logs only"

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from acp_harness.bugs import Bug, planted
+from acp_harness.bugs import Bug, inject
 from acp_harness.faults.control import ControlDirectory
 from acp_harness.faults.namespaces import PORT, Namespaces
 from acp_harness.faults.nodes import NodeUnderTest
@@ -167,7 +167,7 @@ async def running(
         settings: The scenario's cluster settings.
         directory: The run directory.
         seed: The seed for the proxies' random delays and losses.
-        bug: A seeded bug to plant in every node, or None.
+        bug: A seeded bug to inject into every node, or None.
         proxies: Whether to route all connections through TCP proxies.
         instrumented: Whether a fault needs the hooks inside the node processes.
 
@@ -191,7 +191,7 @@ async def running(
     async with AsyncExitStack() as stack:
         links = await stack.enter_async_context(Links(addresses if proxies else {}, seed))
         networks = stack.enter_context(Namespaces(genesis.epoch.ids if settings.namespaces else ()))
-        environment = stack.enter_context(planted(bug))
+        environment = stack.enter_context(inject(bug.edits if bug else ()))
         observer = await stack.enter_async_context(AsyncClient.from_directory(cluster_dir, "viewer"))
         nodes = {}
         for voter in genesis.epoch.ids:

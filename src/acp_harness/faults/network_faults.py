@@ -22,7 +22,7 @@ from acp_harness.faults.settings import DAY, Milliseconds, UnitFraction
 from replication._util.files import write_private
 from replication.admin.ca import load_ca
 from replication.api.messages import ClusterStatus
-from replication.crypto.roles import Identity, Role
+from replication.crypto.roles import CertificateExpiredError, Identity, Role
 
 Direction = Literal["both", "outgoing", "incoming"]
 Period = Annotated[float, Meta(ge=0.02, le=600)]
@@ -312,7 +312,7 @@ class CertificateExpiry(ProcessFault):
         await node.keep_down(self.fault_id)
         refused = await run_until_exit(node)
         self.record_effect(f"{node.voter}: exited when restarted with the expired TLS certificate ({refused})")
-        if refused.code != OPERATOR_EXIT or "expired" not in refused.output:
+        if refused.code != OPERATOR_EXIT or CertificateExpiredError.reason not in refused.output:
             self.record_violation(
                 f"{node.voter} must refuse to start with an expired TLS certificate, but the result was {refused}"
             )

@@ -25,7 +25,7 @@ from acp_harness.faults.byzantine import ByzantineNode
 from acp_harness.faults.control import FaultControl
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.fault import Fault, Requirement
-from acp_harness.faults.nodes import Exit, NodeUnderTest
+from acp_harness.faults.nodes import CONNECTED_LOG_MARKER, Exit, NodeUnderTest
 from acp_harness.faults.process_faults import SHUTDOWN_SECONDS, ProcessFault
 from acp_harness.faults.settings import DAY, Milliseconds
 from acp_harness.simulation.attacks import ATTACKS, command_of
@@ -209,10 +209,10 @@ class Byzantine(InProcessFault):
         return ByzantineNode(self.control, self, self.attacks, self.seed, self.report_effect)
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
-        return self.attacker.instead(to, message)
+        return self.attacker.intercept_outgoing(to, message)
 
     def ignores(self, sender: str, message: Message) -> bool:
-        return not self.attacker.hears(sender, message)
+        return not self.attacker.intercept_incoming(sender, message)
 
     def serve(self, page: Pairs) -> Pairs:
         return self.attacker.served(page)
@@ -318,7 +318,7 @@ class Twin(Fault):
             code = child.poll()
             if code is not None:
                 self.record_effect(f"the twin of {node_dir.name} exited ({Exit(code, log_tail(node_dir, 1))})")
-            elif "stream is open" in log_tail(node_dir, 50):
+            elif CONNECTED_LOG_MARKER.decode() in log_tail(node_dir, 50):
                 self.record_effect(f"the twin of {node_dir.name} (pid {child.pid}) connected to a peer")
 
     async def heal(self) -> None:

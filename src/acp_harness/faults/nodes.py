@@ -27,6 +27,8 @@ STOP_SECONDS: Final = 10.0
 
 SERVING_LOG_MARKER: Final = b" is up at "
 """The text that a node logs when it starts serving."""
+CONNECTED_LOG_MARKER: Final = b"connected to peer"
+"""The text that a node logs when it opens a stream to a peer."""
 STOPPING_LOG_MARKER: Final = b"msg=stopping"
 """The text that a node logs when it begins to shut down."""
 

@@ -50,7 +50,7 @@ class RunPlan(Struct, frozen=True):
     seed: int
     schedule: tuple[FaultLog, ...]
     bug: str | None = None
-    """The name of the seeded bug to plant in every node, or None."""
+    """The name of the seeded bug to inject into every node, or None."""
 
 
 class RunResult(Struct, frozen=True, kw_only=True):

@@ -193,6 +193,8 @@ def _scalar(field: FieldDescriptor, value: Any, rng: Random) -> Any:
         return not value
     if field.type in (FieldDescriptor.TYPE_DOUBLE, FieldDescriptor.TYPE_FLOAT):
         return rng.choice((0.0, -1.0, 0.5, 1.5, float("nan"), float("inf"), 1e308))
+    if field.type == FieldDescriptor.TYPE_ENUM:
+        return rng.choice((*range(8), -1, 2**31 - 1))  # Includes numbers that the enum does not define.
     bits = 32 if field.cpp_type in (FieldDescriptor.CPPTYPE_UINT32, FieldDescriptor.CPPTYPE_INT32) else 64
     is_signed = field.cpp_type in (FieldDescriptor.CPPTYPE_INT32, FieldDescriptor.CPPTYPE_INT64)
     low, high = (-(2 ** (bits - 1)), 2 ** (bits - 1) - 1) if is_signed else (0, 2**bits - 1)

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 import pytest
 from msgspec import Meta, Raw
 
-from acp_harness.simulation.enumeration import WAYS, Offers, Sends
-from acp_harness.simulation.forge import Forger, kind_of, kinds
+from acp_harness.simulation.enumeration import ATTACKERS, Offers, Sends
+from acp_harness.simulation.message_generator import MessageGenerator, kind_of, kinds
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import Name, TaggedStruct, decode, encode, type_tag
 from replication.ordering.application import Body
@@ -32,17 +32,17 @@ class Gossip(TaggedStruct, frozen=True, tag="gossip"):
 
 
 @pytest.fixture
-def forger() -> Forger:
+def generator() -> MessageGenerator:
     key = FastKey("m1")
     heard = Signed.by("m0", FastKey("m0"), Prepare(CLUSTER, 3, 6, 17, "cd" * 32))
-    instance = Forger("m1", key, ("m0", "m1", "m2", "m3"))
-    instance.hear(heard)
+    instance = MessageGenerator("m1", key, ("m0", "m1", "m2", "m3"))
+    instance.observe(heard)
     return instance
 
 
-def test_forger_generates_valid_variations_of_new_message_type(forger: Forger) -> None:
+def test_forger_generates_valid_variations_of_new_message_type(generator: MessageGenerator) -> None:
     kind = kinds(Message | Gossip)["gossip"]
-    message = forger.make(kind)
+    message = generator.make(kind)
     assert decode(encode(message), Gossip) == message
     assert message.statement.signer == "m1"
     assert message.statement.verifies(FastKey("m1").public_key)
@@ -50,7 +50,7 @@ def test_forger_generates_valid_variations_of_new_message_type(forger: Forger) -
     assert (record.cluster, record.epoch, record.view, record.height) == (CLUSTER, 3, 6, 17), (
         "the statement refers to the current epoch, view and height"
     )
-    changes = forger.changes(kind, message)
+    changes = generator.changes(kind, message)
     assert {
         "statement.view at its next turn", "statement.block another", "rumors filled, each another view",
         "about another's", "tone long", "more nested", "more of exponents", "seen left out",
@@ -60,30 +60,30 @@ def test_forger_generates_valid_variations_of_new_message_type(forger: Forger) -
         assert decode(encode(changed), Gossip) == changed, name
 
 
-def test_forger_signs_modified_statement_again(forger: Forger) -> None:
-    message = forger.make(Gossip)
-    later = forger.changes(Gossip, message)["statement.view at its next turn"]()
+def test_forger_signs_modified_statement_again(generator: MessageGenerator) -> None:
+    message = generator.make(Gossip)
+    later = generator.changes(Gossip, message)["statement.view at its next turn"]()
     assert later.statement.record.view == 9, "the next view that m1 coordinates"
     assert later.statement.verifies(FastKey("m1").public_key)
 
 
-def test_forger_fills_list_up_to_size_limit(forger: Forger) -> None:
-    forger.room = 20_000
-    message = forger.make(Gossip)
-    many = forger.changes(Gossip, message)["rumors filled, each another view"]()
+def test_forger_fills_list_up_to_size_limit(generator: MessageGenerator) -> None:
+    generator.max_bytes = 20_000
+    message = generator.make(Gossip)
+    many = generator.changes(Gossip, message)["rumors filled, each another view"]()
     assert len({rumor.record.view for rumor in many.rumors}) == len(many.rumors) > 10
     assert 15_000 < len(encode(many)) < 25_000
 
 
-def test_forged_batch_matches_its_signed_merkle_root(forger: Forger) -> None:
+def test_forged_batch_matches_its_signed_merkle_root(generator: MessageGenerator) -> None:
     proposal = Proposal("m0", "r1", "quarantine", "agent", SaltedDigest("ab" * 32, 80), 0, 0, 1)
-    forger.hear(SignedBatch.by("m0", FastKey("m0"), CLUSTER, 3, (proposal,)))
-    message = forger.make(SignedBatch)
+    generator.observe(SignedBatch.by("m0", FastKey("m0"), CLUSTER, 3, (proposal,)))
+    message = generator.make(SignedBatch)
     assert (message.signer, message.proposals[0].proposer, message.matches_root) == ("m1", "m1", True)
     assert message.proposals[0].request_id != "r1"
-    expensive = forger.changes(SignedBatch, message)["proposals.evidence of exponents"]()
+    expensive = generator.changes(SignedBatch, message)["proposals.evidence of exponents"]()
     assert expensive.matches_root
-    assert [len(line) for line in forger.attachments(expensive)] == [expensive.proposals[0].evidence.length]
+    assert [len(line) for line in generator.attachments(expensive)] == [expensive.proposals[0].evidence.length]
     assert expensive.statement.verifies(FastKey("m1").public_key)
 
 
@@ -93,16 +93,16 @@ def test_enumeration_covers_every_message_and_command_type() -> None:
 
     assert names(Sends.kinds) == {type_tag(kind) for kind in MESSAGES}
     assert Offers.kinds.keys() == kinds(Body).keys()
-    assert len(WAYS) >= 8
+    assert len(ATTACKERS) >= 8
 
 
-def test_forged_message_of_every_type_can_be_decoded(forger: Forger) -> None:
+def test_forged_message_of_every_type_can_be_decoded(generator: MessageGenerator) -> None:
     for kind in Sends.kinds.values():
-        message = forger.make(kind)
+        message = generator.make(kind)
         assert read_message(encode(message)) == message
 
 
-def test_kind_of_forged_signed_message_matches_its_type_name(forger: Forger) -> None:
+def test_kind_of_forged_signed_message_matches_its_type_name(generator: MessageGenerator) -> None:
     for name, kind in kinds(Message).items():
         if "signed" in name:
-            assert kind_of(forger.make(kind)) == name
+            assert kind_of(generator.make(kind)) == name

@@ -1,0 +1,179 @@
+"""Fault scenarios on real clusters: selected built-in scenarios must pass, and deliberately failing runs must fail.
+
+`acp-harness run --all` runs every built-in scenario.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.support.real_cluster import running_cluster, until
+
+from acp_harness.__main__ import main
+from acp_harness.bugs import SCENARIO_BUGS
+from acp_harness.faults.report import load_run
+from replication.cli.main import ExitCode
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
+
+REPRESENTATIVE = ("coordinator-killed", "storage-tampered")
+"""The built-in scenarios whose output files are also examined."""
+
+QUICK_BUGS = sorted(
+    SCENARIO_BUGS.keys()
+    - {"votes-unsigned", "sign-state-not-kept", "requests-repeated", "nobody-is-behind", "pages-believed"}
+)
+"""The seeded bugs that are detected quickly. `acp-harness run --bugs` tests all seeded bugs."""
+
+HEAD = """
+name = "custom"
+group = "process"
+description = "A short scenario to which each test adds its faults."
+[workload]
+duration_seconds = 2
+timeout_seconds = 2
+"""
+
+
+def run_scenario(capsys: pytest.CaptureFixture[str], *arguments: str | Path) -> tuple[int, Any]:
+    """Run `acp-harness run`, and return its exit code and the result of its only run."""
+    code = main(["run", *map(str, arguments), "--json"])
+    captured = capsys.readouterr()
+    assert captured.out, captured.err
+    return code, json.loads(captured.out)["runs"][0]
+
+
+@pytest.mark.parametrize("name", REPRESENTATIVE)
+def test_built_in_scenario_passes_and_writes_its_files(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = tmp_path / "run"
+    code, run = run_scenario(capsys, name, "--output-dir", directory)
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    assert all(fault["effects"] and not fault["problem"] for fault in run["plan"]["schedule"])
+    assert all(check["status"] == "passed" for check in run["checks"])
+    assert any(operation.is_decided for operation in load_run(directory).operations)
+    assert sorted(path.name for path in (directory / "exports").iterdir()) == [
+        f"node-{number}.jsonl" for number in range(1, 5)
+    ]
+    assert not (directory / "cluster").exists()  # no keys are left behind
+
+
+def test_repeated_kills_lose_no_acknowledged_write(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The kills target the coordinator, random nodes, and all nodes at once."""
+    code, run = run_scenario(capsys, "process-kills", "--output-dir", tmp_path / "run")
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    assert sum(bool(fault["effects"]) for fault in run["plan"]["schedule"]) > 10
+
+
+@pytest.mark.parametrize("name", QUICK_BUGS)
+def test_scenario_with_seeded_bug_fails(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Each seeded bug removes one safety check from all nodes."""
+    code = main(["run", "--bugs", name, "--output-dir", str(tmp_path / "run"), "--json"])
+    (result,) = json.loads(capsys.readouterr().out).values()
+    assert (code, result["status"]) == (ExitCode.OK, "failed"), result["reasons"]
+
+
+@pytest.mark.parametrize("name", ["voter-double-votes", "coordinator-equivocates"])
+def test_equivocation_proof_against_byzantine_node_verifies(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The cluster is restarted after the run, and `acp audit equivocations` verifies both signatures locally."""
+    code, run = run_scenario(capsys, name, "--output-dir", tmp_path / "run", "--keep-cluster")
+    assert (code, run["status"]) == (ExitCode.OK, "passed"), run["reasons"]
+    byzantine_voter = run["plan"]["schedule"][0]["voters"][0]
+    directory = tmp_path / "run" / "cluster"
+    with running_cluster(directory) as cluster:
+        result = cluster.acp("audit", "equivocations", "--json")
+        assert result.code == ExitCode.OK, result.err
+        assert {(item["data"]["accused"], item["verified"]) for item in result.json} == {(byzantine_voter, True)}
+        cluster.verify()
+
+
+def test_link_down_scenario_passes_with_network_namespaces(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], not_run: Any
+) -> None:
+    code, run = run_scenario(capsys, "network-link-down", "--output-dir", tmp_path / "run")
+    if run["status"] == "not run" and "network namespaces" in run["reasons"][0]:
+        not_run(run["reasons"][0])
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+
+
+def test_scenario_with_ineffective_fault_is_not_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    scenario = tmp_path / "nothing.toml"
+    # node-5 does not exist, so the fault has no commands to censor.
+    fault = '[[faults]]\nkind = "censor"\ntarget = "node-2"\nauthors = ["node-5"]\n'
+    scenario.write_text(HEAD + fault + "start_seconds = 0.5\nduration_seconds = 1\n")
+    code, run = run_scenario(capsys, scenario, "--output-dir", tmp_path / "run")
+    assert (code, run["status"]) == (ExitCode.CONFLICT, "not run")
+    assert run["reasons"] == ["fault 1 (censor) had no observable effect"]
+
+
+def test_scenario_that_kills_too_many_nodes_fails_liveness_check(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    scenario = tmp_path / "too-many.toml"
+    # The coordinator is spared. Otherwise a block that only it had committed would fail the durability check too.
+    fault = '[[faults]]\nkind = "kill"\ntarget = ["node-3", "node-4"]\nstart_seconds = 0.5\npermanent = true\n'
+    scenario.write_text(HEAD + fault + "[expect]\nrecovery_seconds = 4\n")
+    code, run = run_scenario(capsys, scenario, "--output-dir", tmp_path / "run")
+    assert (code, run["status"]) == (ExitCode.VERIFICATION, "failed")
+    failed = {check["name"] for check in run["checks"] if check["status"] == "failed"}
+    assert failed == {"liveness"}
+
+
+def test_scenario_without_signature_recording_runs_uninstrumented_nodes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    scenario = tmp_path / "plain.toml"
+    fault = '[[faults]]\nkind = "pause"\ntarget = "follower"\nstart_seconds = 0.5\nduration_seconds = 1\n'
+    scenario.write_text(HEAD + fault + "[cluster]\nrecord_signatures = false\n")
+    code, run = run_scenario(capsys, scenario, "--output-dir", tmp_path / "run", "--keep-cluster")
+    assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
+    assert run["metrics"]["statements_logged"] == 0
+    assert (tmp_path / "run" / "cluster" / "node-1" / "node.log").exists()
+
+
+def node_pids(directory: Path) -> list[int]:
+    """Return the PIDs of the processes whose command line names a node directory in this run directory."""
+    pids = []
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit():
+            with contextlib.suppress(OSError):
+                if f"{directory}/cluster/node-".encode() in (entry / "cmdline").read_bytes():
+                    pids.append(int(entry.name))
+    return pids
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "code"),
+    [
+        ("coordinator-killed", signal.SIGTERM, ExitCode.INTERRUPTED),
+        ("network-link-down", signal.SIGINT, ExitCode.INTERRUPTED),
+        ("coordinator-killed", signal.SIGKILL, -signal.SIGKILL),
+    ],
+)
+def test_interrupted_run_leaves_no_node_process_behind(
+    name: str, number: signal.Signals, code: int, tmp_path: Path
+) -> None:
+    directory = tmp_path / "run"
+    command = [sys.executable, "-m", "acp_harness", "run", name, "--output-dir", str(directory)]
+    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
+    try:
+        until(lambda: len(node_pids(directory)) == 4 or child.poll() is not None, seconds=120)
+        if child.poll() is not None and name == "network-link-down":
+            return  # This machine cannot create network namespaces.
+        child.send_signal(number)
+        child.communicate(timeout=120)
+        assert child.returncode == code
+        until(lambda: not node_pids(directory), seconds=120)
+    finally:
+        child.kill()
+        child.wait()
