@@ -7,6 +7,7 @@ parsed. `verify.genesis_file` reads the file from disk.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
@@ -22,8 +23,8 @@ from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
 
-_FIRST_FORMAT: Final = b'"type": "genesis"\n}\n'
-"""The last bytes of a genesis file in the obsolete format, whose clusters required fewer approvals."""
+_FIRST_FORMAT: Final = re.compile(rb'^  "type": "genesis",?$', re.MULTILINE)
+"""The type tag of a genesis file in the obsolete format, whose clusters required fewer approvals."""
 
 
 class GenesisError(OperatorError, reason="GENESIS_REFUSED"):
@@ -109,7 +110,7 @@ def parse_genesis(raw: bytes) -> Genesis:
         GenesisError: The file is malformed, has an obsolete format, or contains an invalid key, proof of possession or
             voting rule.
     """
-    if raw.endswith(_FIRST_FORMAT):
+    if _FIRST_FORMAT.search(raw):
         raise GenesisError(
             "the genesis file was created by an earlier version that required fewer approvals, so its audit "
             "log is not valid in this version. Create a new cluster in another directory with `acp up`, `acp "

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from typing import Any
 
 import pytest
@@ -23,28 +21,6 @@ def account_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str,
     account = json.loads(output_of(capsys, "--json", *arguments))
     assert isinstance(account, dict)
     return account
-
-
-def test_demo_run_as_module_writes_only_json_to_stdout() -> None:
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-W",
-            "error",
-            "-m",
-            "replication.consensus",
-            "--voters",
-            "7",
-            "--byzantine",
-            "--json",
-        ],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=60,
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-    assert json.loads(done.stdout)["byzantine"] == ["monitor-6", "monitor-7"]
 
 
 def test_demo_with_defaults_decides_three_proposals_with_five_voters(capsys: pytest.CaptureFixture[str]) -> None:

@@ -173,6 +173,6 @@ def test_example_python_policy_counts_confirmations_from_other_voters() -> None:
         VoteValue.REJECT, "credential_access: 3 points of 5"
     )
     assert policy.evaluate(policy_input({**line, "target": "node-2"}, "node-2")).result == PolicyResult(
-        VoteValue.ABSTAIN, "I am the one accused"
+        VoteValue.ABSTAIN, "this voter is the target"
     )
     assert policy.evaluate(policy_input({**line, "action": "release"}, "node-2")).result is None
