@@ -65,7 +65,7 @@ class VoteValue(StrEnum, metaclass=_AbstainByDefault):
 
     if TYPE_CHECKING:  # type checkers read the default from here, not from the metaclass
 
-        def __new__(cls, value: object = "abstain") -> Self: ...
+        def __new__(cls, value: object = "abstain") -> Self: ...  # noqa: D102
 
 
 VOTE_VALUES: Final = {str(value): value for value in VoteValue}

@@ -78,6 +78,7 @@ class ConsensusProtocol(VotingSession):
         *,
         clock: Callable[[], float] = time.time,
     ) -> None:
+        """Create a session with no proposals. The class description explains the arguments."""
         config = ConsensusConfig() if config is None else config
         if not isinstance(config, ConsensusConfig):
             raise InvalidConfigError(f"config must be a ConsensusConfig or None, got {short_repr(config)}")

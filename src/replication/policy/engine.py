@@ -209,6 +209,7 @@ class CelPolicy:
     kind: Final = PolicyKind.CEL
 
     def __init__(self, rules: tuple[tuple[Expression, PolicyResult | None], ...], default: PolicyResult | None) -> None:
+        """Create a policy from parsed CEL rules."""
         # A top-level import would slow every node's startup, and one in `evaluate` would use up the CPU time limit.
         import cel
 
@@ -275,6 +276,7 @@ class PythonPolicy:
     rules: Final = ()
 
     def __init__(self, function: Callable[[PolicyInput], object]) -> None:
+        """Create a policy that calls a Python function."""
         self._function = function
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation:

@@ -13,7 +13,7 @@ from fractions import Fraction
 from typing import Any
 
 import pytest
-from tests.support.voting_sessions import Clock, cast, decide, found
+from tests.support.voting_sessions import Clock, cast, decide, require_proposal
 
 from replication.consensus import (
     ConsensusConfig,
@@ -79,7 +79,7 @@ def test_session_methods_have_documented_signatures() -> None:
 def test_session_without_custom_clock_uses_system_time() -> None:
     session = ConsensusProtocol(FIVE)
     before = time.time()
-    proposal = found(session, session.propose("a", "release"))
+    proposal = require_proposal(session, session.propose("a", "release"))
     assert before <= proposal.created_at <= time.time()
 
 
@@ -98,7 +98,7 @@ def test_propose_stores_proposal_and_writes_audit_entry() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock(1000.5))
     evidence = {"score": 0.97, "signals": ("a", "b")}
     proposal_id = session.propose("b", ProposalAction.TERMINATE, "agent-7", evidence, expiry_seconds=60)
-    assert found(session, proposal_id) == Proposal(
+    assert require_proposal(session, proposal_id) == Proposal(
         id="prop-0001",
         proposer_id="b",
         action="terminate",
@@ -111,7 +111,7 @@ def test_propose_stores_proposal_and_writes_audit_entry() -> None:
         votes={},
         result=None,
     )
-    assert type(found(session, proposal_id).action) is str
+    assert type(require_proposal(session, proposal_id).action) is str
     (entry,) = session.audit_log
     assert (entry.event_type, entry.proposal_id, entry.actor_id, entry.timestamp) == (
         "propose", "prop-0001", "b", 1000.5,
@@ -128,7 +128,7 @@ def test_propose_stores_proposal_and_writes_audit_entry() -> None:
 def test_propose_copies_evidence_so_later_changes_do_not_reach_audit_log() -> None:
     session = ConsensusProtocol(FIVE)
     evidence: dict[str, Any] = {"signals": ["first"]}
-    proposal = found(session, session.propose("a", "release", evidence=evidence))
+    proposal = require_proposal(session, session.propose("a", "release", evidence=evidence))
     evidence["signals"].append("later")
     assert proposal.evidence == {"signals": ["first"]}
     assert proposal.evidence is not None
@@ -139,7 +139,7 @@ def test_propose_copies_evidence_so_later_changes_do_not_reach_audit_log() -> No
 
 def test_propose_with_only_a_custom_action_uses_defaults() -> None:
     session = ConsensusProtocol(FIVE)
-    proposal = found(session, session.propose("a", "reboot"))
+    proposal = require_proposal(session, session.propose("a", "reboot"))
     assert (proposal.action, proposal.target, proposal.evidence) == ("reboot", None, None)
     assert (proposal.expires_at, proposal.is_critical) == (None, False)
 
@@ -171,7 +171,7 @@ def test_vote_is_stored_and_written_to_audit_log() -> None:
     vote = session.vote(proposal_id, "c", A, "looks harmless")
     assert (vote.voter_id, vote.value, vote.timestamp, vote.reason) == ("c", A, 1000, "looks harmless")
     assert vote.hash == vote.compute_hash()
-    assert found(session, proposal_id).votes == {"c": vote}
+    assert require_proposal(session, proposal_id).votes == {"c": vote}
     entry = session.audit_log[-1]
     assert (entry.event_type, entry.proposal_id, entry.actor_id) == ("vote", proposal_id, "c")
     assert entry.data == {
@@ -189,10 +189,10 @@ def test_vote_with_changes_allowed_replaces_earlier_vote() -> None:
     session = ConsensusProtocol(FIVE, config=ConsensusConfig(allow_vote_change=True))
     proposal_id = session.propose("a", "release")
     cast(session, proposal_id, "AAR")
-    first = found(session, proposal_id).votes["a"]
+    first = require_proposal(session, proposal_id).votes["a"]
     second = session.vote(proposal_id, "a", R, "on reflection")
     assert session.audit_log[-1].data["replaces"] == first.hash
-    assert list(found(session, proposal_id).votes) == ["a", "b", "c"]
+    assert list(require_proposal(session, proposal_id).votes) == ["a", "b", "c"]
     result = session.tally(proposal_id)
     assert (result.approve_count, result.reject_count, result.decision) == (1, 2, Decision.REJECTED)
     assert session.get_voter_history("a") == [(proposal_id, second)]
@@ -218,7 +218,7 @@ def test_vote_with_changes_allowed_replaces_earlier_vote() -> None:
 def test_tally_stores_expected_decision_on_proposal(votes: str, action: str, decision: Decision) -> None:
     session = ConsensusProtocol(FIVE)
     result = decide(session, votes, action)
-    proposal = found(session, result.proposal_id)
+    proposal = require_proposal(session, result.proposal_id)
     assert result.decision is decision
     assert (proposal.status, proposal.result) == (ProposalStatus.DECIDED, result)
 
@@ -245,7 +245,7 @@ def test_tally_writes_exact_weights_and_threshold_to_audit_log() -> None:
         is_critical=True,
         hash_chain_valid=True,
     )
-    assert found(session, proposal_id).decided_at == 1005
+    assert require_proposal(session, proposal_id).decided_at == 1005
     entry = session.audit_log[-1]
     assert (entry.event_type, entry.actor_id, entry.timestamp) == ("tally", None, 1005)
     assert entry.data == {
@@ -300,7 +300,7 @@ def test_execute_on_approved_proposal_succeeds_only_once() -> None:
     assert session.execute(proposal_id) is False  # not decided yet
     session.tally(proposal_id)
     assert session.execute(proposal_id) is True
-    assert found(session, proposal_id).status is ProposalStatus.EXECUTED
+    assert require_proposal(session, proposal_id).status is ProposalStatus.EXECUTED
     assert session.audit_log[-1].data == {"action": "restrict", "target": "agent-7"}
     assert session.execute(proposal_id) is False
     assert [event for event, *_ in events(session)].count("execute") == 1
@@ -312,7 +312,7 @@ def test_execute_on_unapproved_proposal_returns_false(votes: str) -> None:
     result = decide(session, votes)
     entries = len(session.audit_log)
     assert session.execute(result.proposal_id) is False
-    assert found(session, result.proposal_id).status is ProposalStatus.DECIDED
+    assert require_proposal(session, result.proposal_id).status is ProposalStatus.DECIDED
     assert len(session.audit_log) == entries
 
 
@@ -326,7 +326,7 @@ def test_tally_after_expiry_returns_no_quorum_regardless_of_votes() -> None:
     cast(session, proposal_id, "RRRRR")
     clock.now = 1010.001
     result = session.tally(proposal_id)
-    proposal = found(session, proposal_id)
+    proposal = require_proposal(session, proposal_id)
     assert result.decision is Decision.NO_QUORUM
     assert (result.reject_count, result.quorum_met) == (5, True)
     assert (proposal.status, proposal.decided_at) == (ProposalStatus.EXPIRED, 1010.001)
@@ -349,7 +349,7 @@ def test_proposal_expiry_overrides_configured_default() -> None:
     config = ConsensusConfig(default_expiry_seconds=30)
     session = ConsensusProtocol(FIVE, config=config, clock=Clock())
     for own, expires_at in [(None, 1030), (5, 1005), (0, None), (0.5, 1000.5)]:
-        proposal = found(session, session.propose("a", "release", expiry_seconds=own))
+        proposal = require_proposal(session, session.propose("a", "release", expiry_seconds=own))
         assert proposal.expires_at == expires_at
 
 
@@ -358,10 +358,10 @@ def test_expired_proposal_never_appears_open(look: str) -> None:
     clock = Clock()
     session = ConsensusProtocol(FIVE, config=ConsensusConfig(max_active_proposals=1), clock=clock)
     proposal_id = session.propose("a", "release", expiry_seconds=10)
-    proposal = found(session, proposal_id)
+    proposal = require_proposal(session, proposal_id)
     clock.now = 1011
     if look == "get":
-        found(session, proposal_id)
+        require_proposal(session, proposal_id)
     elif look == "list":
         assert session.list_proposals("open") == []
     elif look == "summary":
@@ -384,7 +384,7 @@ def test_simultaneous_expiries_are_logged_in_deadline_order() -> None:
     assert [proposal_id for event, proposal_id, _ in events(session) if event == "expired"] == [
         "prop-0002", "prop-0004", "prop-0001",
     ]  # fmt: skip
-    assert found(session, "prop-0003").result is decided
+    assert require_proposal(session, "prop-0003").result is decided
     assert session.verify_audit_chain()
 
 

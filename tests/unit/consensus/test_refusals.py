@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from tests.support.bad_names import BAD_ACTIONS, BAD_TARGETS
-from tests.support.voting_sessions import found
+from tests.support.voting_sessions import require_proposal
 
 from replication.consensus import ConsensusConfig, ConsensusProtocol, ProposalStatus, VoteValue
 from replication.errors import (
@@ -166,7 +166,7 @@ def test_vote_after_expiry_raises_and_logs_the_expiry() -> None:
     now[0] = 5.5
     with pytest.raises(ProposalExpiredError):
         session.vote(proposal_id, "a", A)
-    proposal = found(session, proposal_id)
+    proposal = require_proposal(session, proposal_id)
     assert (proposal.status, proposal.votes) == (ProposalStatus.EXPIRED, {})
     assert [entry.event_type for entry in session.audit_log] == ["propose", "expired"]
 
@@ -242,5 +242,5 @@ def test_session_with_large_integer_times_keeps_valid_audit_log() -> None:
     session = ConsensusProtocol(VOTERS, clock=lambda: 2**60)
     proposal_id = session.propose("a", "release", expiry_seconds=2**70)
     session.vote(proposal_id, "a", A)
-    assert found(session, proposal_id).expires_at == 2.0**70 + 2.0**60
+    assert require_proposal(session, proposal_id).expires_at == 2.0**70 + 2.0**60
     assert session.verify_audit_chain()

@@ -7,7 +7,7 @@ from fractions import Fraction
 from typing import Any
 
 import pytest
-from tests.support.voting_sessions import found
+from tests.support.voting_sessions import require_proposal
 
 from replication.consensus import ConsensusConfig, ConsensusProtocol, Decision, VoteValue
 from replication.consensus.approval import MAX_ACTIONS, MAX_GROUPS, ActionRules, ApprovalRules, GroupRule
@@ -40,7 +40,7 @@ def test_vote_without_required_reason_raises_unless_abstaining() -> None:
             with pytest.raises(ReasonRequiredError, match="needs a reason") as refused:
                 voting.vote(proposal, "ben", value, reason)
             assert (refused.value.reason, isinstance(refused.value, ValueError)) == ("REASON_REQUIRED", True)
-    assert (len(voting.audit_log), found(voting, proposal).votes) == (before, {})
+    assert (len(voting.audit_log), require_proposal(voting, proposal).votes) == (before, {})
     voting.vote(proposal, "ben", A, "it scans ports")
     voting.vote(proposal, "cleo", N)
     voting.vote(voting.propose("anna", "release"), "ben", A)  # the action's own rule
@@ -83,7 +83,7 @@ def test_proposal_targeting_all_agents_needs_supermajority() -> None:
                 voting.vote(proposal, voter, A if voter in VOTERS[:3] else R)
             result = voting.tally(proposal)
             assert (result.decision, result.is_critical) == (expected, target == "*")
-            assert found(voting, proposal).is_critical is (target == "*")
+            assert require_proposal(voting, proposal).is_critical is (target == "*")
 
 
 @pytest.mark.parametrize("counts", [True, False])
