@@ -142,7 +142,7 @@ def test_verify_page_with_superseded_and_released_proposals_matches_python_verif
 def test_verify_page_with_approval_after_shortened_window_rejects_certificate(
     page: Page, rule_window_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.ledger.state.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
+    monkeypatch.setattr("replication.ledger.apply.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
     builder = LedgerBuilder(rules=ClusterRules(default_window_ms=rule_window_ms), key=real_key)
     proposal = builder.proposal(window_ms=200)
     builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m1 m2", reject="m3"))
