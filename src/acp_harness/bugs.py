@@ -1,53 +1,96 @@
-"""Seeded bugs: the product with one enforcer removed, to show that the simulations can fail.
+"""Seeded bugs, which show that the simulator and the fault scenarios detect a missing safety check.
 
-A bug is a change of the source text, made in a copy of this package, in which a process of its own then looks for it:
-nothing in the product knows of them, and the same bug can be planted in a simulated cluster and in real nodes. `family`
-names the scenarios in which somebody attacks what the enforcer protects (`simulation.families`, "twins", or what is
-enumerated). *To add one, name the text and what stands there instead.*
+A seeded bug is a list of text edits that remove one safety check. The edits are applied to a temporary copy of the
+`replication` package, which a child process then imports. The product therefore contains no hooks for seeded bugs, and
+the same bug can be injected into a simulated cluster and into real nodes.
+
+To add a bug, quote the source text and its replacement in `BUGS`, and name the scenarios that attack the property that
+the check protects. `tests/mutation/mutants.py` lists further seeded bugs, which ordinary tests must detect.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, NamedTuple
 
 import replication
 from replication.errors import CallerError
 
+PACKAGE_DIR: Final = Path(replication.__file__).parent
+"""The directory of the `replication` package that this process has imported."""
+
 TWINS: Final = "twins"
+"""The value of `Bug.family` that selects the scenarios of `simulation.twins`."""
+
 ENUMERATED: Final = "enumerated: "
-"""Before the names of rows of `simulation.enumeration`, or what they begin with."""
+"""The prefix of a `Bug.family` that selects `simulation.enumeration` rows by name prefix, or one case by name."""
 
 STRATEGIES: Final = "strategies: "
-"""Before the beginning of names in `simulation.strategies`. A longer prefix only shortens the search."""
+"""The prefix of a `Bug.family` that selects attacks of `simulation.strategies` by the start of their names."""
+
+_TWINS_BATCH_SIZE: Final = 50
+
+_BROKEN_EDIT_ERROR: Final = re.compile(
+    r"\b(NameError|UnboundLocalError|AttributeError|ImportError|ModuleNotFoundError|SyntaxError|TypeError)\b.*"
+)
+
+
+class Edit(NamedTuple):
+    """A text replacement in one source file.
+
+    Attributes:
+        file: The path of the file, relative to the `replication` package.
+        old: The text to replace. It must occur exactly once in the file.
+        new: The replacement text.
+    """
+
+    file: str
+    old: str
+    new: str
 
 
 @dataclass(frozen=True)
 class Bug:
-    """One removed enforcer: (file below the package, the text, what stands there instead), perhaps in several places."""
+    """A seeded bug: the source edits that remove one safety check.
+
+    Attributes:
+        name: The name that selects the bug on the command line.
+        description: The faulty behavior.
+        family: The simulated scenarios that must detect the bug. The value is a key of `simulation.families.FAMILIES`,
+            is `TWINS`, or starts with `ENUMERATED` or `STRATEGIES`. It is empty if only real nodes show the bug.
+        edits: The source edits, which are applied in order.
+        likely_seed: A seed that has detected the bug before. The search tries this seed first, and then all others.
+    """
 
     name: str
-    what: str
+    description: str
     family: str
-    edits: tuple[tuple[str, str, str], ...]
+    edits: tuple[Edit, ...]
     likely_seed: int = 0
-    """Where the search begins: a seed of its family that has shown it. The others are tried if that no longer does."""
 
 
 @dataclass(frozen=True)
-class Caught:
-    """How a bug was found: after how many scenarios and seconds, and by which rule."""
+class Detection:
+    """The simulation failure that revealed a seeded bug.
+
+    Attributes:
+        scenarios: The number of scenarios that ran, including the scenario that failed.
+        rule: The name of the violated rule or of the failed case.
+        detail: The description of the failure.
+        seconds: The duration of the search.
+    """
 
     scenarios: int
     rule: str
@@ -56,48 +99,90 @@ class Caught:
 
 
 def find_bug(name: str) -> Bug:
-    """The bug of this name. Raises CallerError."""
-    found = next((bug for bug in (*BUGS, *NODE_BUGS) if bug.name == name), None)
-    if found is None:
-        raise CallerError(
-            f"There is no bug {name!r:.60}. Bugs are {', '.join(bug.name for bug in (*BUGS, *NODE_BUGS))}."
-        )
-    return found
+    """Return the seeded bug with the given name.
+
+    Raises:
+        CallerError: No seeded bug has this name.
+    """
+    bugs = {bug.name: bug for bug in (*BUGS, *NODE_BUGS)}
+    if name not in bugs:
+        raise CallerError(f"Unknown seeded bug {name!r:.60}. Use one of: {', '.join(bugs)}.")
+    return bugs[name]
+
+
+def edited_sources(edits: Sequence[Edit]) -> dict[str, str]:
+    """Return the new text of each file that the edits change, by path relative to the `replication` package.
+
+    Raises:
+        ValueError: The text that an edit replaces does not occur exactly once.
+    """
+    sources: dict[str, str] = {}
+    for file, old, new in edits:
+        text = sources.get(file) or (PACKAGE_DIR / file).read_text(encoding="utf-8")
+        if (count := text.count(old)) != 1:
+            raise ValueError(
+                f"Expected {old!r} exactly once in {file}, but it occurs {count} times. Update the seeded bug."
+            )
+        sources[file] = text.replace(old, new)
+    return sources
 
 
 @contextmanager
-def planted(bug: Bug | None) -> Iterator[dict[str, str]]:
-    """The environment of a process that shall run with this bug, or without any."""
-    if bug is None:
+def inject(edits: Sequence[Edit]) -> Iterator[dict[str, str]]:
+    """Apply edits to a temporary copy of the package, and yield the environment for a process that imports the copy.
+
+    Without edits, no copy is made and the environment is that of the current process.
+    """
+    if not edits:
         yield dict(os.environ)
         return
-    source = Path(replication.__file__).parent
     with TemporaryDirectory(prefix="acp-bug-") as directory:
-        copy = Path(directory) / source.name
-        shutil.copytree(source, copy)  # compiled files too: all but the changed one stay good
-        for name, old, new in bug.edits:
-            file = copy / name
-            text = file.read_text(encoding="utf-8")
-            if text.count(old) != 1:
-                raise ValueError(f"{bug.name}: this stands in {name} {text.count(old)} times: {old}")
-            file.write_text(text.replace(old, new), encoding="utf-8")
+        copy = Path(directory) / PACKAGE_DIR.name
+        shutil.copytree(PACKAGE_DIR, copy)  # Includes the bytecode, which stays valid for the unchanged files.
+        for file, text in edited_sources(edits).items():
+            (copy / file).write_text(text, encoding="utf-8")
         yield {**os.environ, "PYTHONPATH": os.pathsep.join((directory, str(Path(__file__).parents[1])))}
 
 
-def hunt(bug: Bug, limit: int = 300) -> Caught | None:
-    """Look through scenarios of the bug's family until one fails; None when `limit` of them did not."""
-    began = time.perf_counter()
-    with planted(bug) as environment:
+def broken_edit_error(output: str) -> str | None:
+    """Return the first error in `output` that indicates broken replacement text, such as a `NameError`, or None.
+
+    A run that fails with such an error does not show that the missing safety check was detected.
+    """
+    match = _BROKEN_EDIT_ERROR.search(output)
+    return None if match is None else match[0]
+
+
+def detect(bug: Bug, limit: int = 300) -> Detection | None:
+    """Inject a bug, and simulate the scenarios of its family in a child process until a scenario fails.
+
+    Args:
+        bug: The seeded bug.
+        limit: The number of seeds to try, or the number of batches for Twins scenarios.
+
+    Returns:
+        The first failure, or None if every scenario passes.
+
+    Raises:
+        RuntimeError: The simulator crashed, or the bug's replacement text is broken.
+    """
+    started = time.perf_counter()
+    with inject(bug.edits) as environment:
         command = [sys.executable, "-P", "-m", __name__, bug.family, str(limit), str(bug.likely_seed)]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)  # noqa: S603  # ourselves
-    if done.returncode:
-        raise RuntimeError(f"{bug.name} stops the simulation itself: {done.stderr[-2000:]}")
-    found = json.loads(done.stdout)
-    return None if found is None else Caught(**{**found, "seconds": time.perf_counter() - began})
+        process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)  # noqa: S603  # Runs this module.
+    if process.returncode:
+        raise RuntimeError(f"The simulator crashed with the seeded bug {bug.name}: {process.stderr[-2000:]}")
+    fields = json.loads(process.stdout)
+    if fields is None:
+        return None
+    detection = Detection(**fields)
+    if broken_edit_error(detection.detail):
+        raise RuntimeError(f"The replacement text of the seeded bug {bug.name} is broken: {detection.detail}")
+    return replace(detection, seconds=time.perf_counter() - started)
 
 
-def search(family: str, limit: int, likely_seed: int) -> Caught | None:
-    """Look for a failure with the package as it is."""
+def search(family: str, limit: int, likely_seed: int) -> Detection | None:
+    """Simulate the scenarios of a family in this process, and return the first failure or None."""
     from acp_harness.simulation.families import FAMILIES
     from acp_harness.simulation.twins import canonical_scenarios, run_scenarios
     from acp_harness.simulation.world import run
@@ -105,275 +190,279 @@ def search(family: str, limit: int, likely_seed: int) -> Caught | None:
     if family.startswith(ENUMERATED):
         from acp_harness.simulation.enumeration import enumerate_all
 
-        for count, verdict in enumerate(enumerate_all(family.removeprefix(ENUMERATED), workers=1), 1):
-            if verdict.problem:
-                return Caught(count, verdict.guilty, verdict.problem)
+        for count, row in enumerate(enumerate_all(family.removeprefix(ENUMERATED), workers=1), 1):
+            if row.problem:
+                return Detection(count, row.failing_cases, row.problem)
         return None
     if family.startswith(STRATEGIES):
         from acp_harness.simulation.strategies import matching, run_strategy
 
         for count, outcome in enumerate(map(run_strategy, matching(family.removeprefix(STRATEGIES))), 1):
             if outcome.rule is not None:
-                return Caught(count, outcome.rule, f"{outcome.name}: {outcome.problem}")
+                return Detection(count, outcome.rule, f"{outcome.name}: {outcome.problem}")
         return None
     if family == TWINS:
         scenarios = list(canonical_scenarios())
         Random(1).shuffle(scenarios)
-        for done in range(0, 50 * limit, 50):
-            failures = run_scenarios(scenarios[done : done + 50]).failures
-            if failures:
-                return Caught(done + 50, "twins", next(iter(failures.values())))
+        for start in range(0, _TWINS_BATCH_SIZE * limit, _TWINS_BATCH_SIZE):
+            end = start + _TWINS_BATCH_SIZE
+            if failures := run_scenarios(scenarios[start:end]).failures:
+                return Detection(end, "twins", next(iter(failures.values())))
         return None
+    generate = FAMILIES[family]  # Outside the `try`, so that an unknown family does not count as a detection.
     for count, seed in enumerate(dict.fromkeys((likely_seed, *range(limit))), 1):
+        scenario = generate(seed)
         try:
-            result = run(FAMILIES[family](seed))
-        except Exception as error:  # whatever it is, no node may end by it
-            return Caught(count, "crash", f"seed {seed}: {type(error).__name__}: {error}")
+            result = run(scenario)
+        except Exception as error:  # No input may crash a node, so any exception is a failure.
+            return Detection(count, "crash", f"seed {seed}: {type(error).__name__}: {error}")
         if result.failed:
-            first = result.violations[0]
-            return Caught(count, first.rule, f"seed {seed}: {first.detail}")
+            violation = result.violations[0]
+            return Detection(count, violation.rule, f"seed {seed}: {violation.detail}")
     return None
 
 
-_REPLICA, _SIGNING, _MESSAGES, _CORE = (
-    "ordering/replica.py", "ordering/safety_rules.py", "ordering/messages.py", "node/core.py",
-)  # fmt: skip
+_ADMISSION: Final = "ledger/admission.py"
+_CORE: Final = "node/core/state_machine.py"
+_EQUIVOCATION: Final = "ordering/equivocation.py"
+_MEMPOOL: Final = "ordering/mempool.py"
+_MESSAGES: Final = "ordering/messages.py"
+_PACEMAKER: Final = "ordering/pacemaker.py"
+_REPLICA: Final = "ordering/replica.py"
+_SAFETY_RULES: Final = "ordering/safety_rules.py"
+_VALIDATION: Final = "ordering/validation.py"
 
 
-def _bug(name: str, what: str, family: str, *edits: tuple[str, str, str], likely_seed: int = 0) -> Bug:
-    return Bug(name, what, family, edits, likely_seed)
+def _bug(name: str, description: str, family: str, *edits: tuple[str, str, str], likely_seed: int = 0) -> Bug:
+    return Bug(name, description, family, tuple(Edit(*edit) for edit in edits), likely_seed)
 
 
-def _lose(field: str) -> tuple[str, str, str]:
-    """A restart forgets a part of the sign state."""
-    old = "SafetyRules(voter, cluster, key, restored.hard_state)"
+def _lose_on_restart(field: str) -> Edit:
+    """Return an edit that makes a restarted replica lose one field of its hard state."""
     state = f'__import__("msgspec").structs.replace(restored.hard_state, {field}=None)'
-    return (_REPLICA, old, f"SafetyRules(voter, cluster, key, {state})")
+    return Edit(
+        _REPLICA, "SafetyRules(voter, cluster, key, restored.hard_state)", f"SafetyRules(voter, cluster, key, {state})"
+    )
 
 
-def _return(file: str, before: str, value: str = "") -> tuple[str, str, str]:
-    """A function does nothing: `before` is its first statement."""
-    first = before.lstrip("\n")
-    indent = first[: len(first) - len(first.lstrip())]
-    return (file, first, f"{indent}return {value}\n{first}")
+def _return_early(file: str, first_statement: str, value: str = "None") -> Edit:
+    """Return an edit that makes a function return `value` before its first statement, which is quoted with its indent."""
+    indent = first_statement.removesuffix(first_statement.lstrip())
+    return Edit(file, first_statement, f"{indent}return {value}\n{first_statement}")
 
 
-_VOTES_UNSEEN: Final = (_REPLICA, "evidence = self._votes.record(command.body)", "evidence = None")
-_ENDED_VIEWS: Final = (_SIGNING, "if record.view <= self.state.timed_out_view:", "if False:")
+_IGNORE_DOUBLE_VOTES: Final = Edit(_REPLICA, "proof = self._double_votes.record(command.body)", "proof = None")
+_SIGN_AFTER_TIMEOUT: Final = Edit(_SAFETY_RULES, "if record.view <= self.state.timed_out_view:", "if False:")
 
 BUGS: Final = (
-    # What a model checker of the protocol found to be unsafe, before it was written.
-    _bug("quorum-2f+1", "2f + 1 instead of Q where n is not 3f + 1", "quorums",
+    # Protocol variants that model checking showed to be unsafe.
+    _bug("quorum-2f+1", "the quorum is 2f + 1 even if n is not 3f + 1", "quorums",
          ("schema/epochs.py", "return commit_quorum(self.n)", "return 2 * self.max_faulty + 1")),
-    _bug("lock-not-reported", "a timeout does not report the lock", TWINS,
+    _bug("lock-not-reported", "a TIMEOUT does not report the lock", TWINS,
          (_REPLICA, "lock = self._current_lock()\n        record = Timeout(", "lock = None\n        record = Timeout(")),
-    _bug("maximum-ignored", "the lowest report of a timeout certificate counts", TWINS,
-         (_MESSAGES, "return max(self.timeouts, key=reported)", "return min(self.timeouts, key=reported)"),
-         (_REPLICA, "reported(report.timeout), reverse=True)", "reported(report.timeout))")),
+    _bug("lowest-timeout-wins", "a timeout certificate uses its lowest report instead of its highest", TWINS,
+         (_MESSAGES, "return max(self.timeouts, key=timeout_rank)", "return min(self.timeouts, key=timeout_rank)"),
+         (_REPLICA, "timeout_rank(report.timeout), reverse=True)", "timeout_rank(report.timeout))")),
     _bug("lock-ignored", "the lock in a timeout certificate is ignored", TWINS,
          (_MESSAGES, "None if self.lock is None else self.lock.record.block)", "None)")),
-    _bug("timeouts-of-f+1", "f + 1 timeouts make a certificate", TWINS,
-         ("ordering/pacemaker.py", "if len(reports) >= self._epoch.quorum]", "if len(reports) > self._epoch.max_faulty]"),
+    _bug("timeout-quorum-f+1", "f + 1 TIMEOUTs form a timeout certificate", TWINS,
+         (_PACEMAKER, "if len(reports) >= self._epoch.quorum]", "if len(reports) > self._epoch.max_faulty]"),
          (_MESSAGES, "not len(signers) == len(justification.timeouts) == epoch.quorum", "len(signers) <= epoch.max_faulty")),
-    _bug("commit-after-timeout", "COMMIT in a view that was given up", "views", _ENDED_VIEWS,
-         (_REPLICA, "self.signing_disabled_reason or self.timed_out or not self._signer.may_sign(commit)", "self.signing_disabled_reason or not self._signer.may_sign(commit)"),
+    _bug("commit-after-timeout", "a replica signs COMMIT in a view after it has timed out", "views", _SIGN_AFTER_TIMEOUT,
+         (_REPLICA, "self.timed_out or not self._safety.may_sign(commit)", "not self._safety.may_sign(commit)"),
          (_REPLICA, "record.view < self.view or self.timed_out:", "record.view < self.view:"), likely_seed=13),
-    _bug("prepare-after-timeout", "PREPARE in a view that was given up", "views", _ENDED_VIEWS,
-         (_REPLICA, "self.signing_disabled_reason or self.timed_out or not self._signer.may_sign(prepare)", "self.signing_disabled_reason or not self._signer.may_sign(prepare)")),
-    _bug("floor-ignored", "a new block in every view, whatever the timeout certificate says", TWINS,
+    _bug("prepare-after-timeout", "a replica signs PREPARE in a view after it has timed out", "views", _SIGN_AFTER_TIMEOUT,
+         (_REPLICA, "self.timed_out or not self._safety.may_sign(prepare)", "not self._safety.may_sign(prepare)")),
+    _bug("floor-ignored", "every view starts with a new block, regardless of the timeout certificate", TWINS,
          (_MESSAGES, "if height - 1 != self.height:\n            return height - 1 > self.height\n        return", "return True or"),
          (_REPLICA, "if self.height > floor.height or floor.block is None:", "if True:")),
-    _bug("floor-by-own-certificate", "each voter judges a coordinator by the certificate that it has itself", "truths",
+    _bug("floor-from-own-certificate", "a replica takes the floor from its own timeout certificate instead of the coordinator's", "selective",
          (_REPLICA, "self._view = _View(view, justification)", "self._view = _View(view, justification, justification.floor if justification else None)")),
-    _bug("lock-forgotten", "the lock is dropped when a view is entered", TWINS,
-         (_REPLICA, "self._signer.enter(justification)", "self._signer.enter(justification); self._signer._change(lock=None)")),
+    _bug("view-change-drops-lock", "a replica drops its lock when it enters a view", TWINS,
+         (_REPLICA, "self._safety.enter(justification)", "self._safety.enter(justification); self._safety._change(lock=None)")),
     # Restarts and disks.
-    _bug("crash-loses-lock", "a restart forgets the lock", "crashes", _lose("lock")),
-    _bug("crash-loses-prepare", "a restart forgets the last PREPARE", "crashes", _lose("prepare")),
-    _bug("crash-loses-timeout", "a restart forgets the last TIMEOUT", "crashes", _lose("timeout")),
-    _bug("wiped-disk-signs", "a voter with a wiped disk goes on in the same epoch", "wipes",
-         (_REPLICA, "if self.is_voter and self._signer.state.incarnation !=", "if False and self._signer.state.incarnation !=")),
-    _bug("sign-state-not-kept", "what was signed is not made durable", "crashes",
+    _bug("crash-loses-lock", "a restart loses the lock", "crashes", _lose_on_restart("lock")),
+    _bug("crash-loses-prepare", "a restart loses the last PREPARE", "crashes", _lose_on_restart("prepare")),
+    _bug("crash-loses-timeout", "a restart loses the last TIMEOUT", "crashes", _lose_on_restart("timeout")),
+    _bug("wiped-disk-signs", "a voter with a wiped disk keeps signing in the same epoch", "wipes",
+         ("ordering/recovery.py", "if not self.is_voter(epoch) or self._has_registered_disk:", "if True:")),
+    _bug("hard-state-not-written", "signed statements are not written to disk", "crashes",
          (_CORE, "if state is not self._durable:", "if False:")),
-    _bug("promises-lost", "what was signed is not waited for until the disk has it", "crashes",
-         ("storage/database.py", "return any(value is not None for value in self.promises.values())", "return False")),
-    _bug("body-not-kept", "a block is not made durable before it is prepared", "crashes",
+    _bug("hard-state-not-synced", "signed statements are written without an fsync", "crashes",
+         ("storage/database.py", "return any(value is not None for value in self.hard_state.values())", "return False")),
+    _bug("body-not-written", "a replica prepares a block without writing the block to disk", "crashes",
          (_CORE, "for block in out.bodies if", "for block in () if")),
-    _bug("sends-first", "a node sends before it writes", "crashes",
-         (_CORE, "(ready.first if send.before_sync or not ready.write else ready.send).append(send)", "ready.first.append(send)")),
-    _bug("witness-ignored", "what peers show of one's own statements is ignored", "restores",
-         _return(_REPLICA, "        if item.signer != self.voter or self._is_remembered(item):")),
+    _bug("send-before-write", "a node sends its statements before it writes them to disk", "crashes",
+         (_CORE, "(ready.send_before_write if send.before_sync or not ready.write else ready.send).append(send)", "ready.send_before_write.append(send)")),
+    _bug("rollback-ignored", "a replica ignores peers' proof that its disk was rolled back", "restores",
+         _return_early("ordering/recovery.py", "        if statement.signer != self._voter or self._is_remembered(", "False")),
     # Certificates and signatures.
-    _bug("certificates-unchecked", "certificates are taken as they come", "forgers",
-         _return(_MESSAGES, "    if not isinstance(record, kind) or")),
-    _bug("short-certificates", "Q - 1 signatures are enough", "forgers",
+    _bug("certificates-unchecked", "quorum certificates are not verified", "forgers",
+         _return_early(_MESSAGES, "    if not isinstance(record, kind) or")),
+    _bug("short-certificates", "a quorum certificate may have one signature too few", "forgers",
          (_MESSAGES, "len(certificate.signatures) != epoch.quorum or", "len(certificate.signatures) < epoch.quorum - 1 or")),
-    _bug("acknowledgements-unsigned", "signatures of acknowledgements are not verified", "forgers",
+    _bug("acknowledgments-unsigned", "the coordinator does not verify the signatures of PREPARE and COMMIT", "forgers",
          (_REPLICA, "        require_signed(statement, signer, self._cluster, self.epoch)\n", "")),
-    _bug("timeouts-unsigned", "signatures of timeouts are not verified", "forgers",
+    _bug("timeouts-unsigned", "the signatures of TIMEOUTs are not verified", "forgers",
          (_MESSAGES, "        require_signed(timeout, timeout.signer, cluster, epoch)\n", "        pass\n"),
          (_MESSAGES, "    require_signed(report.timeout, report.timeout.signer, cluster, epoch)\n", ""), likely_seed=124),
-    _bug("timeouts-unproven", "what a timeout reports need not be proven", "forgers",
-         _return(_MESSAGES, "    record = timeout.record\n    if record.cluster"), likely_seed=5),
-    _bug("timeouts-repeated", "one voter's timeout counts several times", "forgers",
+    _bug("timeouts-unproven", "the height and lock that a TIMEOUT reports need no proof", "forgers",
+         _return_early(_MESSAGES, "    record = timeout.record\n    if record.cluster"), likely_seed=5),
+    _bug("timeouts-repeated", "a timeout certificate may count one voter's TIMEOUT several times", "forgers",
          (_MESSAGES, "not len(signers) == len(justification.timeouts) == epoch.quorum", "len(justification.timeouts) < epoch.quorum")),
-    _bug("signs-twice", "two blocks at one position are both prepared", "views", _ENDED_VIEWS,
-         (_SIGNING, "return last is None or position_of(record) > position_of(last.record)", "return True or position_of(last.record)"),
-         (_REPLICA, 'raise BlockRefusedError(f"{sender} sent another block {block.height} in view {self.view}")', "self._prepare(sender, block)\n            return")),
-    _bug("any-cluster", "a signature does not say for which cluster it is", "neighbors",
-         ("schema/records.py", "    return signing_input(name_of(type(record)), record)", '    import msgspec\n\n    if not isinstance(record, Commit):\n        record = msgspec.structs.replace(record, cluster="")\n'
-                "    return signing_input(name_of(type(record)), record)")),
+    _bug("signs-twice", "a replica prepares two different blocks at the same position", "views", _SIGN_AFTER_TIMEOUT,
+         (_SAFETY_RULES, "return last is None or position_of(record) > position_of(last.record)", "return True"),
+         (_REPLICA, "if current is None or current.hash != block.hash:\n", "if current is None or current.hash != block.hash:\n            return self._prepare(sender, block)\n")),
+    _bug("cluster-not-signed", "signatures do not cover the cluster ID", "neighbors",
+         ("schema/records.py", "    return signing_input(type_tag(type(record)), record)",
+          '    import msgspec\n\n    if not isinstance(record, Commit):\n        record = msgspec.structs.replace(record, cluster="")\n'
+          "    return signing_input(type_tag(type(record)), record)")),
     # Blocks.
-    _bug("outcome-not-recomputed", "what a block claims is not compared with its execution", "liars",
-         (_REPLICA, "return (header.size, header.head, header.entries, header.state) ==", "return True or (header.size, header.head, header.entries, header.state) =="), likely_seed=9),
-    _bug("time-unchecked", "block times are not checked", "clocks",
-         (_REPLICA, "if not earliest <= header.time_ms <= latest:", "if False:")),
-    _bug("parent-unchecked", "blocks with another parent are not refused", "liars",
-         (_REPLICA, "if header.parent != self.head.hash:\n            raise BlockRefusedError", "if False:\n            raise BlockRefusedError")),
-    _bug("shape-unchecked", "cluster, epoch and commands are not compared with the header", "liars",
-         _return(_REPLICA, "        header = block.header\n        if (header.cluster, header.epoch")),
-    _bug("pages-believed", "certificates of fetched blocks are not verified", "fetchers",
-         (_REPLICA, "        check_certificate(certificate, Commit, self._cluster, self.epoch)\n        self._check_shape(block)\n", ""), likely_seed=18),
+    _bug("execution-unchecked", "a block's header is not compared with the result of executing the block", "bad-blocks",
+         (_VALIDATION, "return (header.size, header.head, header.entries, header.state) == outcome", "return True"), likely_seed=9),
+    _bug("time-unchecked", "block timestamps are not checked", "clocks",
+         (_VALIDATION, "if not earliest <= block.header.time_ms <= latest:", "if False:")),
+    _bug("parent-unchecked", "a block with the wrong parent is accepted", "bad-blocks",
+         (_VALIDATION, "if block.header.parent != head.hash:", "if False:")),
+    _bug("shape-unchecked", "a block's cluster, epoch and commands are not compared with its header", "bad-blocks",
+         _return_early(_VALIDATION, "    header = block.header\n    if (header.cluster, header.epoch")),
+    _bug("fetched-blocks-unchecked", "fetched blocks and their commit certificates are not verified", "fetchers",
+         (_REPLICA, "        check_certificate(certificate, Commit, self._cluster, self.epoch)\n        validation.check_shape(block, self._cluster, self.epoch)\n", ""), likely_seed=18),
     # Votes.
-    _bug("votes-unsigned", "signatures of votes and proposals are not verified", "voters",
-         ("ledger/admission.py", "record.cluster != cluster or not signed.verifies(key)", "record.cluster != cluster")),
-    _bug("liars-counted", "votes of a voter that is proven faulty still count", "voters",
-         ("ledger/validate.py", "VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value]", "VOTE_VALUES[recorded.vote.value]"),
-         ("ledger/validate.py", "state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)", "pass")),
-    _bug("few-terminate", "f + 1 approvals are enough for what is critical", "voters",
+    _bug("votes-unsigned", "the signatures of votes and proposals are not verified", "voters",
+         (_ADMISSION, "record.cluster != cluster or not signed.verifies(key)", "record.cluster != cluster")),
+    _bug("faulty-votes-counted", "the votes of a voter that is proven faulty still count", "voters",
+         ("ledger/state.py", "VoteValue.ABSTAIN if is_faulty else VOTE_VALUES[recorded.vote.value]", "VOTE_VALUES[recorded.vote.value]"),
+         ("ledger/apply.py", "state.writable(digest).poll.cast(data.accused, VoteValue.ABSTAIN)", "pass")),
+    _bug("critical-quorum-f+1", "f + 1 approvals are enough for a critical action", "voters",
          ("consensus/rules.py", "return commit_quorum(voter_count) if is_critical else", "return")),
-    _bug("innocents-blamed", "statements of two views count as a contradiction", "views",
-         ("ordering/equivocation.py", "_slot(one) == _slot(other) and one.block", "one.height == other.height and one.block"),
-         ("ordering/equivocation.py", "suspects = [first] if first is not item else []", "suspects = [one for one in kept.values() if one is not item]")),
-    # What one voter says, and what it costs the others.
-    _bug("padding", "something unsigned may stand beside a certificate", f"{ENUMERATED}voter sends quorumcertificate commit",
+    _bug("correct-voter-accused", "statements from two different views count as an equivocation", "views",
+         (_EQUIVOCATION, "_slot(left) == _slot(right) and left.block", "left.height == right.height and left.block"),
+         (_EQUIVOCATION, "candidates = [first] if first is not item else []", "candidates = [other for other in kept.values() if other is not item]")),
+    # Limits on the work that one voter's messages cause for the other voters.
+    _bug("certificate-padded", "a quorum certificate may carry unsigned data", f"{ENUMERATED}voter sends quorumcertificate commit",
          ("schema/records.py", "Meta(min_length=1, max_length=MAX_VOTERS)]\n", 'Meta(min_length=1, max_length=MAX_VOTERS)]\n    note: str = ""\n')),
-    _bug("views-offered", "the opening of a view may be offered like any command", f"{ENUMERATED}voter offers signed newview",
-         (_REPLICA, "if isinstance(command.body, Signed) and says(command.body, NewView):", "if False:")),
-    _bug("idle-votes", "votes on proposals that never come are judged at every look", f"{ENUMERATED}voter offers signedballot",
-         ("ordering/mempool.py", "        for command in commands:\n            entry = self._pending.get(command.digest)\n            if entry is None or entry.is_filed", "        for command in ():\n            entry = self._pending.get(command.digest)\n            if entry is None or entry.is_filed"),
-         ("ordering/mempool.py", "not could_order(entry.command)", "False"),  # a second enforcer: it excuses the coordinator for such votes too
-         _VOTES_UNSEEN),  # else the flood proves its sender faulty, and is borne
-    _bug("witness-lists", "a voter is shown as many statements of its own as there is room for", f"{ENUMERATED}voter sends lastsigned",
+    _bug("new-view-offered", "a NEWVIEW may be offered as an ordinary command", f"{ENUMERATED}voter offers signed newview",
+         ("ordering/block_builder.py", "if isinstance(command.body, Signed) and has_type(command.body, NewView):", "if False:")),
+    _bug("idle-votes-rechecked", "votes on unknown proposals are validated again on every pass over the mempool", f"{ENUMERATED}voter offers signedballot",
+         (_MEMPOOL, "if entry is None or entry.is_deferred:", "if True:"),
+         (_MEMPOOL, "not could_order(entry.command)", "False"),  # This second check also restarts the timers of such votes.
+         _IGNORE_DOUBLE_VOTES),  # Otherwise the flood proves its sender faulty, and the cluster tolerates it.
+    _bug("last-signed-unbounded", "a LastSigned message may contain any number of statements", f"{ENUMERATED}voter sends lastsigned",
          (_MESSAGES, "Meta(max_length=3)", "Meta(min_length=0)")),
-    _bug("signature-last", "what a command says is checked before who has signed it", f"{ENUMERATED}impostor forges",
-         ("ledger/admission.py", "command = command or read_command(raw)\n", "command = command or read_command(raw)\n        check_content(command)\n")),
-    _bug("turns-by-message", "peers are heard in turn, whatever they cost", f"{ENUMERATED}voter offers signedbatch, proposals.evidence inline",
-         _return("node/quotas.py", "        cost_ms *= WASTED if is_wasted else 1")),
-    _bug("record-unbounded", "a voter may put any amount on record", f"{ENUMERATED}voter offers signedbatch, proposals.evidence of text",
+    _bug("signature-checked-last", "a command's content is validated before its signature", f"{ENUMERATED}impostor forges",
+         (_ADMISSION, "command = command or read_command(raw)\n", "command = command or read_command(raw)\n        require_valid_content(command)\n")),
+    _bug("message-cost-ignored", "peers are served in turn, regardless of the cost of their messages", f"{ENUMERATED}voter offers signedbatch, proposals.evidence inline",
+         _return_early("node/core/inbox.py", "        cost_ms *= INVALID_COST_FACTOR if is_invalid else 1")),
+    _bug("audit-log-unbounded", "a voter may add any amount of data to the audit log", f"{ENUMERATED}voter offers signedbatch, proposals.evidence of text",
          ("ledger/validate.py", "if ahead_ms > 0:", "if False:")),
-    _bug("blocks-padded", "a block may hold commands that do nothing", f"{ENUMERATED}coordinator pads signedbatch",
-         (_REPLICA, "if len(execution.effective) != len(block.commands):", "if False:")),
-    _bug("stale-blocks-read", "a block that is not taken is read, and charged to the authors in it", f"{ENUMERATED}voter sends proposed",
+    _bug("blocks-padded", "a block may contain commands that have no effect", f"{ENUMERATED}coordinator pads signedbatch",
+         (_VALIDATION, "if len(execution.effective) != len(block.commands):", "if False:")),
+    _bug("stale-blocks-mischarged", "the cost of a stale block is charged to the authors of its commands instead of its sender", f"{ENUMERATED}voter sends proposed",
          (_CORE, " and self.replica.hard_state.prepare not in (prepared, None):", ":")),
-    _bug("blame-escaped", "who begins an epoch is rid of what it said before", f"{ENUMERATED}voter escapes",
-         ("ledger/admission.py", "keys_since.get(accused, 0) <= signed.record.epoch <= epoch.number", "signed.record.epoch == epoch.number")),
-    _bug("witness-said-once", "who has not heard what it has signed does not ask again", f"{ENUMERATED}everybody loses",
-         (_REPLICA, "asks = self.is_voter and not self._signer.signing_disabled_reason and bool(self.signing_disabled_reason)", "asks = self.is_voter and bool(self.signing_disabled_reason) and self._now_ms < self._pacemaker.entered_ms + 50")),
-    _bug("new-kind", "a new kind of message has its receivers check as many signatures as there is room for", f"{ENUMERATED}voter sends gossip",
-         (_MESSAGES, "Message = (\n", 'class Gossip(Form, frozen=True, tag="gossip"):\n    rumours: tuple[Signed[Timeout], ...] = ()\n\n\nMessage = (\n    Gossip\n    | '),
+    _bug("old-equivocation-rejected", "a voter escapes an equivocation proof by starting a new epoch", f"{ENUMERATED}voter escapes",
+         (_ADMISSION, "keys_since.get(accused, 0) <= signed.record.epoch <= epoch.number", "signed.record.epoch == epoch.number")),
+    _bug("last-signed-requested-once", "a restarted replica does not repeat the request for its last signed statements", f"{ENUMERATED}everybody loses",
+         (_REPLICA, "self.is_voter and not self._safety.signing_disabled_reason and bool(self.signing_disabled_reason)", "self.is_voter and bool(self.signing_disabled_reason) and self._now_ms < self.pacemaker.entered_ms + 50")),
+    _bug("unbounded-message-type", "a new message type makes its receivers verify any number of signatures", f"{ENUMERATED}voter sends gossip",
+         (_MESSAGES, "Message = (\n", 'class Gossip(TaggedStruct, frozen=True, tag="gossip"):\n    rumors: tuple[Signed[Timeout], ...] = ()\n\n\nMessage = (\n    Gossip\n    | '),
          (_MESSAGES, "    Signed: MessageLimits(", '    Gossip: MessageLimits(_VOTER, MAX_COMMAND_BYTES, 0, 1, "nothing"),\n    Signed: MessageLimits('),
-         (_REPLICA, "            BlockRequest: self._on_block_request,\n", '            BlockRequest: self._on_block_request,\n            __import__("replication.ordering.messages", fromlist=["Gossip"]).Gossip: self._on_gossip,\n'),
-         (_REPLICA, "    def _on_block_request(", "    def _on_gossip(self, sender: str, message: Any) -> None:\n        for rumour in message.rumours:\n            rumour.verifies(self._key.public_key)\n\n    def _on_block_request(")),
+         (_REPLICA, "    BlockRequest,\n", "    BlockRequest,\n    Gossip,\n"),
+         (_REPLICA, "            BlockRequest: self._on_block_request,\n", "            BlockRequest: self._on_block_request,\n            Gossip: self._on_gossip,\n"),
+         (_REPLICA, "    def _on_block_request(", "    def _on_gossip(self, sender: str, message: Any) -> None:\n        for rumor in message.rumors:\n            rumor.verifies(self._key.public_key)\n\n    def _on_block_request(")),
     # Approvers.
-    _bug("approvals-unsigned", "a voter is believed that an approver has signed", "approvers",
+    _bug("approvals-unsigned", "the device signature on a relayed approval is not verified", "approvers",
          ("ledger/devices.py", " or not statement.verifies()", "")),
-    _bug("any-device", "any key speaks for an approver", "approvers",
+    _bug("any-device-accepted", "any key may sign for an approver", "approvers",
          ("ledger/validate.py", " or approver.device(statement.key) is None", "")),
-    _bug("stolen-words-stay", "the word of a device that is taken off still counts", "approvers",
-         ("ledger/validate.py", "if name in item.approvals and (", "if False and (")),
+    _bug("removed-device-counted", "the votes of a removed device still count", "approvers",
+         ("ledger/apply.py", "if name in item.approvals and (", "if False and (")),
     # Permits.
-    _bug("permits-behind-a-stop", "a voter goes by what it has committed, and not by what it has signed", "permits",
-         ("node/rpc/permit_service.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
-    _bug("answers-repeated", "a voter's yes counts as often as it is said", f"{ENUMERATED}voter answers",
-         ("schema/permits.py", "elif voter in self.missing:\n            self.missing.remove(", "else:\n            self.missing.discard(")),
-    _bug("answers-unsigned", "an enforcer believes answers without their signature", f"{ENUMERATED}voter answers",
-         ("schema/permits.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
-    _bug("answers-unreadable", "a voter repeats any time that an enforcer names", f"{ENUMERATED}enforcer requests",
+    _bug("pending-hold-ignored", "a voter grants permits although it has signed COMMIT for a block with a hold", "permits",
+         ("node/core/permit_evaluator.py", "core.blocking_hold(", "core.application.state.blocking_hold(")),
+    _bug("verdicts-repeated", "a repeated allow verdict of one voter counts each time", f"{ENUMERATED}voter answers",
+         ("permits/collector.py", "elif voter in self.missing:\n            self.missing.remove(", "else:\n            self.missing.discard(")),
+    _bug("verdicts-unsigned", "an enforcement point does not verify the signatures of verdicts", f"{ENUMERATED}voter answers",
+         ("permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
+    _bug("verdict-time-unbounded", "a voter copies an out-of-range request time into its verdict", f"{ENUMERATED}enforcer requests",
          ("schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
-    # Waits that a faulty voter could prolong for ever (PROTOCOL.md §18).
-    _bug("ballot-waits-for-commit", "a ballot is held back until the node has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
-         (_CORE, "if self.replica.signing_disabled_reason or self._has_no_room:", "if self.replica.signing_disabled_reason or self._has_no_room or (self.replica.is_busy and not self.replica.possibly_committed()):")),
-    _bug("ballots-queue-up", "any number of ballots may be in flight", f"{STRATEGIES}coordinator of 4, delay signedballot, load signedbatch",
+    # Waits that a faulty voter could prolong indefinitely (PROTOCOL.md §18).
+    _bug("ballot-waits-for-commit", "a node delays its ballot until it has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
+         (_CORE, "if self.replica.signing_disabled_reason or self._is_mempool_full:", "if self.replica.signing_disabled_reason or self._is_mempool_full or (self.replica.is_busy and not self.replica.possibly_committed()):")),
+    _bug("ballots-unbounded", "any number of ballots may be in flight", f"{STRATEGIES}coordinator of 4, delay signedballot, load signedbatch",
          (_CORE, "self.local_voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT", "True")),
-    _bug("evidence-waits-for-blocks", "evidence is fetched only while no blocks are", f"{STRATEGIES}coordinator of 4, bundle proposed, strip everything, claim, load verdictroot",
+    _bug("evidence-waits-for-blocks", "a node fetches evidence only while it fetches no blocks", f"{STRATEGIES}coordinator of 4, bundle proposed, strip everything, claim, load verdictroot",
          (_CORE, "self._fetch_evidence(now_ms))))", "None if self._fetching else self._fetch_evidence(now_ms))))")),
-    _bug("fetched-copy-preferred", "a fetched block replaces the prepared one, which has the evidence", f"{STRATEGIES}coordinator of 4, withhold quorumcertificate commit, strip pages, claim, against all",
+    _bug("fetched-copy-preferred", "a fetched block replaces the prepared copy, which has the evidence", f"{STRATEGIES}coordinator of 4, withhold quorumcertificate commit, strip pages, claim, against all",
          (_REPLICA, "self._commit(self._bodies.get(block.hash, block), certificate)", "self._commit(block, certificate)")),
-    _bug("view-stays-empty", "a coordinator need not propose a block in its view", f"{STRATEGIES}successor of 4, after losing signed commit, withhold proposed, against all",
-         (_REPLICA, "elif self._round.block is None and self._application.recorded_view < self.view:", "elif False:")),
-    _bug("batches-crowd-out", "a coordinator is suspected for a batch while it orders others of the same author", f"{STRATEGIES}follower of 7, scatter",
-         ("ordering/mempool.py", "if has_batch or has_bytes:", "if has_bytes:")),
-    _bug("full-blocks-crowd-out", "a coordinator is suspected for a command that its full blocks have no room for", f"{STRATEGIES}follower of 13, scatter large signedballot",
-         ("ordering/mempool.py", "if has_batch or has_bytes:", "if has_batch:")),
+    _bug("view-stays-empty", "a coordinator is not suspected for proposing no block in its view", f"{STRATEGIES}successor of 4, after losing signed commit, withhold proposed, against all",
+         (_PACEMAKER, "elif not progress.has_block and not progress.is_recorded:", "elif False:")),
+    _bug("batches-crowd-out", "a coordinator is suspected for delaying a batch while it orders other batches of the same author", f"{STRATEGIES}follower of 7, scatter",
+         (_MEMPOOL, "if has_batch or has_bytes:", "if has_bytes:")),
+    _bug("full-blocks-crowd-out", "a coordinator is suspected for delaying a command that does not fit into its full blocks", f"{STRATEGIES}follower of 13, scatter large signedballot",
+         (_MEMPOOL, "if has_batch or has_bytes:", "if has_batch:")),
     # Progress.
-    _bug("said-once", "complaints and timeouts are sent only once", "lossy",
-         _return(_REPLICA, "        if self._now_ms - self._complained_ms < self._settings.repeat_ms:", "False")),
-    _bug("censorship", "a coordinator is not held to any command", "censors",
-         ("ordering/mempool.py", "return next(iter(self._held.values()), None)", "return None")),
-    _bug("coordinator-for-ever", "nobody watches whether the coordinator does its work", "lossy",
-         _return(_REPLICA, "        if self.signing_disabled_reason:\n            return\n        if self.timed_out:\n            if self._take_turn_to_complain()")),
-    _bug("always-in-a-hurry", "with each block voters forget how long blocks take", "slow",
-         ("ordering/pacemaker.py", "return min(max(1.0, needed), 1 << self._settings.max_backoff)", "return 1.0")),
-    _bug("nobody-is-behind", "certificates of missing blocks are ignored", "lossy",
+    _bug("timeouts-not-resent", "SUSPECT and TIMEOUT are sent only once", "lossy",
+         (_REPLICA, "is_resend_due = self._now_ms >= self.pacemaker.complaint_due_ms", "is_resend_due = False")),
+    _bug("censorship-ignored", "a coordinator is not suspected for omitting a command", "censors",
+         (_MEMPOOL, "return next(iter(self._timers.values()), None)", "return None")),
+    _bug("coordinator-never-suspected", "replicas never suspect the coordinator", "lossy",
+         _return_early(_REPLICA, "        if self.signing_disabled_reason:\n            return\n        is_resend_due")),
+    _bug("timeouts-not-adaptive", "each commit resets the timeouts, regardless of the measured block times", "slow",
+         (_PACEMAKER, "return min(max(1.0, needed), 1 << self._settings.max_backoff)", "return 1.0")),
+    _bug("missing-blocks-ignored", "a node ignores certificates for blocks that it lacks", "lossy",
          (_CORE, "for peer, height in out.behind:", "for peer, height in ():"), likely_seed=8),
-    _bug("new-header", "a locked block is proposed again under a new header", "views",
-         (_REPLICA, "self._propose_block(self._bodies[floor.block])", "commands = tuple(self._application.admit(bytes(raw)) for raw in self._bodies[floor.block].commands)\n"
-                "            self._propose_block(self._new_block(commands, max(self._now_ms, self.head.time_ms + 1)))")),
-    _bug("offers-stripped", "a proposal waits for a block without its evidence", "attachments",
-         (_REPLICA, "self._application.attach((command,), [one.line for one in message.attachments])",
-          "message.attachments and self._application.attach((command,), [one.line for one in message.attachments])"),
-         (_REPLICA, "self._checked_execution(self.voter, block)", "self._execute(block)")),  # it would catch most
-    _bug("blocks-stripped", "a block is prepared whatever is attached to it", "attachments",
-         (_REPLICA, "self._application.attach(commands, [one.line for one in block.attachments])", "pass")),
-    _bug("evidence-swapped", "evidence is not held against its digest", "attachments",
-         ("ledger/admission.py", " or sha256(line).hexdigest() != salted.digest:", ":")),
-    _bug("view-goes-back", "old timeout certificates are entered again", "forgers",
+    _bug("locked-block-rebuilt", "a locked block is proposed again with a new header", "views",
+         (_REPLICA, "self._propose_block(self._bodies[floor.block])",
+          "commands = tuple(self._application.admit(bytes(raw)) for raw in self._bodies[floor.block].commands)\n"
+          "            self._propose_block(self._new_block(commands, max(self._now_ms, self.head.time_ms + 1)))")),
+    _bug("offer-evidence-optional", "a proposal enters the mempool without its evidence", "attachments",
+         ("ordering/block_builder.py", "self._application.attach((command,), [", "message.attachments and self._application.attach((command,), ["),
+         (_REPLICA, "self._checked_execution(self.voter, block)", "self._execute(block)")),  # This second check would hide most cases.
+    _bug("block-evidence-unchecked", "a replica prepares a block without checking its attachments", "attachments",
+         (_VALIDATION, "application.attach(commands, [attachment.line for attachment in block.attachments])", "pass")),
+    _bug("evidence-digest-unchecked", "evidence is not compared with its digest", "attachments",
+         (_ADMISSION, " or sha256(line).hexdigest() != salted.digest:", ":")),
+    _bug("old-view-reentered", "an old timeout certificate moves a replica back to an earlier view", "forgers",
          (_REPLICA, "if justification.epoch != self.epoch.number or justification.view + 1 < self.view:", "if justification.epoch != self.epoch.number:"),
          (_REPLICA, "elif justification.view + 1 > self.view:", "elif justification.view + 1 != self.view:")),
 )  # fmt: skip
-"""Each is caught by its family."""
+"""The seeded bugs that the simulator must detect."""
 
 NODE_BUGS: Final = (
-    _bug("double-votes-forgiven", "two votes of one voter are no evidence", "",
-         ("ledger/execution.py", "if ruling.contradicts is not None:", "if False:"), _VOTES_UNSEEN),
-    _bug("equivocation-unseen", "two statements of one voter are no evidence", "",
-         ("ordering/equivocation.py", "for other in suspects:", "for other in ():")),
-    _bug("liars-coordinate", "a coordinator that is proven faulty stays", "",
-         (_REPLICA, "if self._application.is_faulty(coordinator):", "if False:")),
-    _bug("requests-repeated", "a request that is sent again happens again", "",
-         ("ledger/validate.py", "digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))", "digests = ()")),
-    _bug("keys-readable", "a key that everybody can read is used", "",
-         _return("_util/files.py", "    if not stat.S_ISREG(status.st_mode):")),
-    _bug("node_dirs-shared", "two processes may run on one node directory", "",
+    _bug("double-votes-ignored", "two conflicting votes of one voter produce no equivocation proof", "",
+         ("ledger/execution.py", "if result.contradicts is not None:", "if False:"), _IGNORE_DOUBLE_VOTES),
+    _bug("equivocation-ignored", "two conflicting statements of one replica produce no equivocation proof", "",
+         (_EQUIVOCATION, "for other in candidates:", "for other in ():")),
+    _bug("faulty-coordinator-kept", "a coordinator that is proven faulty is not replaced", "",
+         (_PACEMAKER, "if progress.is_coordinator_faulty:", "if False:")),
+    _bug("requests-repeated", "a retried request creates a second proposal", "",
+         ("ledger/state.py", "digests = (*self.requests.get(request_id, ()), *self.history.requested(request_id))", "digests = ()")),
+    _bug("key-permissions-unchecked", "a node uses a private key file that other users can read", "",
+         _return_early("_util/files.py", "    if not stat.S_ISREG(status.st_mode):")),
+    _bug("node-directory-unlocked", "two processes may use the same node directory", "",
          ("node/directory.py", "fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)", "pass")),
 )  # fmt: skip
-"""Bugs that only real nodes show."""
-
-_RECORDS = "export-validity"
-_BLAME = "accountability"
-_VIEWS = "view-changes"
-_PROGRESS = "liveness"
-_PROCESSES = "process-behavior"
+"""The seeded bugs that only fault scenarios on real nodes detect."""
 
 SCENARIO_BUGS: Final = {
-    "votes-unsigned": ("voter-forges", _RECORDS),
-    "double-votes-forgiven": ("voter-double-votes", _BLAME),
-    "equivocation-unseen": ("coordinator-equivocates", _BLAME),
-    "liars-counted": ("voter-double-votes", _RECORDS),
-    "liars-coordinate": ("coordinator-equivocates", _VIEWS),
-    "censorship": ("coordinator-censors", _VIEWS),
-    "coordinator-for-ever": ("coordinator-killed", _VIEWS),
+    "votes-unsigned": ("voter-forges", "export-validity"),
+    "double-votes-ignored": ("voter-double-votes", "accountability"),
+    "equivocation-ignored": ("coordinator-equivocates", "accountability"),
+    "faulty-votes-counted": ("voter-double-votes", "export-validity"),
+    "faulty-coordinator-kept": ("coordinator-equivocates", "view-changes"),
+    "censorship-ignored": ("coordinator-censors", "view-changes"),
+    "coordinator-never-suspected": ("coordinator-killed", "view-changes"),
     "requests-repeated": ("process-rolling-restart", "idempotency"),
-    "nobody-is-behind": ("catch-up-low-bandwidth", _PROGRESS),
-    "pages-believed": ("catch-up-byzantine-peer", _RECORDS),
-    "sign-state-not-kept": ("process-kills", _PROGRESS),
-    "keys-readable": ("process-operator-errors", _PROCESSES),
-    "node_dirs-shared": ("process-operator-errors", _PROCESSES),
+    "missing-blocks-ignored": ("catch-up-low-bandwidth", "liveness"),
+    "fetched-blocks-unchecked": ("catch-up-byzantine-peer", "export-validity"),
+    "hard-state-not-written": ("process-kills", "liveness"),
+    "key-permissions-unchecked": ("process-operator-errors", "process-behavior"),
+    "node-directory-unlocked": ("process-operator-errors", "process-behavior"),
 }
-"""The ready drill that must fail when a bug is planted in all nodes, and the check that has to find it."""
+"""The fault scenario and the check that must fail when a seeded bug is injected into all nodes, by bug name."""
 
 
 if __name__ == "__main__":
-    caught = search(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
-    print(json.dumps(caught and asdict(caught)))
+    first_failure = search(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))
+    print(json.dumps(None if first_failure is None else asdict(first_failure)))

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from acp_harness.bugs import BUGS, hunt
+from acp_harness.bugs import BUGS, detect
 from acp_harness.fuzzing.mutation import MAX_INPUT_BYTES
 from acp_harness.fuzzing.runner import run_input, run_range
 from acp_harness.fuzzing.targets import TARGETS
@@ -117,11 +117,11 @@ def _replay(seed: int, lowest: int, highest: int) -> CommandResult:
 def _run_seeded_bugs(workers: int) -> CommandResult:
     """Search for each seeded bug with the simulator. The exit code is 1 if a bug is not detected."""
     with ThreadPoolExecutor(workers) as pool:  # Each thread only waits for a child process.
-        detections = dict(zip(BUGS, pool.map(hunt, BUGS), strict=True))
+        detections = dict(zip(BUGS, pool.map(detect, BUGS), strict=True))
     rows = [
         (
             bug.name,
-            bug.what,
+            bug.description,
             bug.family,
             *(
                 (detection.scenarios, f"{detection.seconds:.2f}", detection.rule)
@@ -131,10 +131,10 @@ def _run_seeded_bugs(workers: int) -> CommandResult:
         )
         for bug, detection in detections.items()
     ]
-    missed = [bug.name for bug, caught in detections.items() if caught is None]
-    times = [caught.seconds for caught in detections.values() if caught is not None]
+    missed = [bug.name for bug, detection in detections.items() if detection is None]
+    times = [detection.seconds for detection in detections.values() if detection is not None]
     return CommandResult(
-        {bug.name: caught for bug, caught in detections.items()},
+        {bug.name: detection for bug, detection in detections.items()},
         table("Seeded bugs", ("bug", "description", "family", ">scenarios", ">seconds", "detected by"), rows),
         messages=(
             f"{len(times)} of {len(BUGS)} detected, median {statistics.median(times or [0]):.2f} s; not detected: "
@@ -168,7 +168,7 @@ def enumerate_cases(
     for result in enumerate_all(selection, workers):
         results.append(result)
         if result.problem:
-            note(f"{result.guilty}: {result.problem}")
+            note(f"{result.failing_cases}: {result.problem}")
     results.sort(key=lambda result: result.row)
     rows = [
         (
@@ -176,11 +176,11 @@ def enumerate_cases(
             f"{result.tried} of {result.cases}",
             " ".join(
                 f"{100 * decided // max(baseline, 1)}"
-                for decided, baseline in zip(result.decided, result.usual, strict=True)
+                for decided, baseline in zip(result.decided, result.baseline, strict=True)
             ),
             result.grown_bytes // 1024,
-            f"{result.dearest_us / 1000:.1f}",
-            result.dearest_bytes,
+            f"{result.costliest_us / 1000:.1f}",
+            result.costliest_bytes,
             result.problem and "FAILED",
         )
         for result in results

@@ -1,18 +1,130 @@
-"""The seeded bugs fit the product as it is. Whether each is noticed, the simulations say, which take minutes."""
+"""Fast checks that every seeded bug still applies to the source code and names tests or scenarios that exist.
+
+`tests/mutation` and `acp-harness run --bugs` check that each bug is detected, which takes much longer.
+"""
 
 from __future__ import annotations
 
-from pathlib import Path
+import builtins
+import re
+import subprocess
+import symtable
+import sys
+from functools import cache
 
 import pytest
+from tests.mutation.mutants import MUTANTS, MUTANTS_BY_TOPIC
+from tests.mutation.runner import REPOSITORY, Mutant, first_failure
 
-import replication
-from acp_harness.bugs import BUGS, NODE_BUGS, Bug
+from acp_harness.bugs import (
+    BUGS,
+    ENUMERATED,
+    NODE_BUGS,
+    PACKAGE_DIR,
+    SCENARIO_BUGS,
+    STRATEGIES,
+    TWINS,
+    Bug,
+    Edit,
+    edited_sources,
+    find_bug,
+    inject,
+)
+from acp_harness.faults.scenario import find_scenario
+from acp_harness.simulation.enumeration import Case, rows
+from acp_harness.simulation.families import FAMILIES
+from acp_harness.simulation.signatures import fast_signatures
+from acp_harness.simulation.strategies import matching
+
+ALL_BUGS: dict[str, Bug | Mutant] = {**{bug.name: bug for bug in (*BUGS, *NODE_BUGS)}, **MUTANTS}
 
 
-@pytest.mark.parametrize("bug", [*BUGS, *NODE_BUGS], ids=lambda bug: bug.name)
-def test_what_it_removes_stands_there_once(bug: Bug) -> None:
-    source = Path(replication.__file__).parent
-    assert [(source / name).read_text(encoding="utf-8").count(old) for name, old, _ in bug.edits] == [1] * len(
-        bug.edits
-    )
+def undefined_names(source: str) -> set[str]:
+    """Return the global names that a module reads, but neither defines nor imports."""
+    module = symtable.symtable(source, "<source>", "exec")
+    defined = {symbol.get_name() for symbol in module.get_symbols() if symbol.is_local()}
+    used: set[str] = set()
+    scopes = [module]
+    while scopes:
+        scope = scopes.pop()
+        scopes += scope.get_children()
+        used |= {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_global()}
+    return used - defined - set(dir(builtins))
+
+
+@cache
+def original_undefined_names(file: str) -> set[str]:
+    return undefined_names((PACKAGE_DIR / file).read_text(encoding="utf-8"))
+
+
+@pytest.mark.parametrize("bug", ALL_BUGS.values(), ids=ALL_BUGS.keys())
+def test_seeded_bug_matches_source_once_and_compiles(bug: Bug | Mutant) -> None:
+    assert all(edit.old != edit.new for edit in bug.edits)
+    for file, source in edited_sources(bug.edits).items():
+        compile(source, file, "exec", dont_inherit=True)
+        assert undefined_names(source) <= original_undefined_names(file)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS.keys())
+def test_mutant_keyword_selects_at_least_one_test(mutant: Mutant) -> None:
+    source = (REPOSITORY / mutant.test_file).read_text(encoding="utf-8")
+    names = re.findall(r"^(?:async )?def (test_\w+)", source, re.MULTILINE)
+    assert any(mutant.keyword in name for name in names)
+
+
+@cache
+def enumerated_rows() -> dict[str, list[Case]]:
+    with fast_signatures():
+        return rows()
+
+
+@pytest.mark.parametrize("bug", [bug for bug in BUGS if "gossip" not in bug.family], ids=lambda bug: bug.name)
+def test_simulated_bug_family_selects_at_least_one_scenario(bug: Bug) -> None:
+    """The gossip row is excluded, because it exists only after its bug has added the message type."""
+    if bug.family.startswith(ENUMERATED):
+        wanted = bug.family.removeprefix(ENUMERATED)
+        assert any(
+            row.startswith(wanted) or any(case.name == wanted for case in cases)
+            for row, cases in enumerated_rows().items()
+        )
+    elif bug.family.startswith(STRATEGIES):
+        assert matching(bug.family.removeprefix(STRATEGIES))
+    else:
+        assert bug.family in (TWINS, *FAMILIES)
+
+
+@pytest.mark.parametrize("name", SCENARIO_BUGS)
+def test_scenario_bug_names_existing_bug_and_fault_scenario(name: str) -> None:
+    scenario, _ = SCENARIO_BUGS[name]
+    assert find_bug(name).name == name
+    assert find_scenario(scenario, None).name == scenario
+
+
+def test_every_node_bug_has_a_fault_scenario() -> None:
+    assert {bug.name for bug in NODE_BUGS} <= SCENARIO_BUGS.keys()
+
+
+def test_seeded_bug_names_are_unique() -> None:
+    assert len(ALL_BUGS) == len(BUGS) + len(NODE_BUGS) + sum(map(len, MUTANTS_BY_TOPIC.values()))
+    assert len(BUGS) + len(NODE_BUGS) >= 40
+
+
+@pytest.mark.parametrize("old", ["text that is not in the file", "class "], ids=["missing", "ambiguous"])
+def test_edit_without_unique_match_is_rejected(old: str) -> None:
+    with pytest.raises(ValueError, match="exactly once"):
+        edited_sources([Edit("errors.py", old, "")])
+
+
+def test_injected_edit_is_imported_by_child_process() -> None:
+    edit = Edit("errors.py", "class CallerError(", 'print("injected")\nclass CallerError(')
+    with inject([edit]) as environment:
+        output = subprocess.check_output([sys.executable, "-P", "-c", "import replication.errors"], env=environment)
+    assert output == b"injected\n"
+
+
+@pytest.mark.slow
+def test_runner_with_broken_replacement_text_reports_no_detection() -> None:
+    mutant = MUTANTS["command-delays/idle-commands-never-deferred"]
+    broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.file, mutant.old, "if entry.no_such_field:")
+    with pytest.raises(RuntimeError, match="AttributeError"):
+        first_failure(broken)

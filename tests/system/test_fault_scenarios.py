@@ -28,7 +28,13 @@ REPRESENTATIVE = ("coordinator-killed", "storage-tampered")
 
 QUICK_BUGS = sorted(
     SCENARIO_BUGS.keys()
-    - {"votes-unsigned", "sign-state-not-kept", "requests-repeated", "nobody-is-behind", "pages-believed"}
+    - {
+        "votes-unsigned",
+        "hard-state-not-written",
+        "requests-repeated",
+        "missing-blocks-ignored",
+        "fetched-blocks-unchecked",
+    }
 )
 """The seeded bugs that are detected quickly. `acp-harness run --bugs` tests all seeded bugs."""
 
