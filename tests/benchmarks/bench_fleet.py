@@ -1,8 +1,11 @@
-"""How fast a stop reaches a fleet, and what the fleet costs the cluster: `python -m tests.benchmarks.bench_fleet`.
+"""Measures how quickly a quarantine reaches a fleet of hosts, and how much load the fleet puts on the cluster.
 
-Four real nodes with the default rules, `acp status-list publish`, a real nginx and 20 real followers. This program plays
-5,000 more hosts, each with a connection of its own: they ask as followers do and fetch every file that a new head
-needs, but verify nothing. Times run from just before the last vote is sent. All of it shares this machine's processors.
+Usage: `python -m tests.benchmarks.bench_fleet`
+
+The benchmark runs four real nodes with the default voting rules, `acp service publish`, nginx and 20 real followers. It
+also simulates 5,000 hosts, each with its own connection. A simulated host polls like a follower and fetches every file
+that a new head needs, but verifies nothing. Latency is measured from just before the deciding vote is sent. All
+processes share this machine's CPUs.
 """
 
 from __future__ import annotations
@@ -25,12 +28,12 @@ from tempfile import TemporaryDirectory
 from tests.benchmarks.bench_gate import processor_seconds
 from tests.support import acp_processes
 from tests.support.nginx import NGINX, mirror, running
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
-from replication.client import AsyncClient, open_directory
-from replication.gate.gate import Gate, GateState
+from replication.client import AsyncClient
+from replication.gate.gate import AgentStatus, Gate
 from replication.gate.sync import POLL_SECONDS
 from replication.node.config import StatusListSettings
 from replication.verify.status_list import HEAD_FILE, file_name
@@ -39,11 +42,14 @@ FOLLOWERS = 20
 HOSTS = 5_000
 DECISIONS = 7
 IDLE_SECONDS = 20
-"""Two intervals of FRESH."""
+"""The duration of an idle measurement, which covers two status list refresh intervals."""
 
 
-class PlayedFleet:
-    """Hosts that follow a mirror. `stopped` counts, by target, those that have fetched a whole list with its hold."""
+class SimulatedFleet:
+    """Simulated hosts that follow a mirror.
+
+    `stopped` counts, for each target, the hosts that have fetched a complete status list with a hold on that target.
+    """
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -71,7 +77,7 @@ class PlayedFleet:
                 began = time.monotonic()
                 before = etag
                 etag, head = await get(HEAD_FILE, etag if is_settled else "")
-                is_settled = etag == before  # as `WebSource`, which relies on an ETag once it has seen it twice
+                is_settled = etag == before  # Like a real follower, rely on an ETag only after receiving it twice.
                 if head and root != (root := root_in(head)):
                     known = buckets
                     buckets = buckets_in((await get(file_name("digests", root)))[1])
@@ -82,7 +88,7 @@ class PlayedFleet:
                 await asyncio.sleep(began + POLL_SECONDS - time.monotonic())
 
 
-# Parsed once for all hosts, each of which would have a processor of its own.
+# Cache the parsing, because real hosts would each have their own CPU.
 @cache
 def parse_response(raw: bytes) -> tuple[int, str, int]:
     status = int(raw.split()[1])
@@ -108,18 +114,18 @@ def added(known: frozenset[str], buckets: frozenset[str]) -> frozenset[str]:
 
 async def wait_for(condition: Callable[[str], bool], agent: str) -> None:
     async with asyncio.timeout(WAIT_SECONDS):
-        while not condition(agent):  # gates are files, and announce nothing
+        while not condition(agent):  # A gate reads files and has no change notification.
             await asyncio.sleep(0.002)
 
 
-async def time_stops(client: AsyncClient, prefix: str, is_stopped: Callable[[str], bool]) -> str:
-    """Quarantine some agents; how long it took from the last vote until `is_stopped`."""
+async def measure_quarantine_latency(client: AsyncClient, prefix: str, is_stopped: Callable[[str], bool]) -> str:
+    """Quarantine several agents, and report the time from the deciding vote until `is_stopped` returns true."""
     times = []
     for number in range(DECISIONS):
         proposal = await client.propose("quarantine", agent := f"{prefix}-{number}")
         for node in ("node-1", "node-2"):
             await client.vote(proposal.id, "approve", node=node)
-        await client.status(node="node-3")  # connects
+        await client.status(node="node-3")  # Open the connection before the measurement starts.
         await asyncio.sleep(random.uniform(0.2, 1))
         began = time.monotonic()
         await asyncio.gather(client.vote(proposal.id, "approve", node="node-3"), wait_for(is_stopped, agent))
@@ -128,7 +134,7 @@ async def time_stops(client: AsyncClient, prefix: str, is_stopped: Callable[[str
 
 
 async def idle_cost(client: AsyncClient, groups: dict[str, list[int]]) -> str:
-    """The share of a processor that each process of a group takes on average, and how the record grows."""
+    """Report the mean CPU usage per process in each group, and the number of new blocks."""
 
     async def height() -> int:
         return max(voter.height for voter in (await client.status()).voters)
@@ -141,68 +147,69 @@ async def idle_cost(client: AsyncClient, groups: dict[str, list[int]]) -> str:
     before = used()
     await asyncio.sleep(IDLE_SECONDS)
     shares = ", ".join(f"{name} {(now - before[name]) / IDLE_SECONDS:.2%}" for name, now in used().items())
-    return f"{shares} of a processor; {await height() - blocks} new blocks"
+    return f"CPU: {shares}; {await height() - blocks} new blocks"
 
 
 def follow(stack: ExitStack, cluster: Path, port: int, directory: Path) -> int:
-    """Start a real follower and wait for its first list; its process id."""
-    words = ("status-list", "follow", f"http://127.0.0.1:{port}", "--gate", str(directory), "--dir", str(cluster))
-    process = stack.enter_context(running(acp_processes.start(*words, log=directory.with_suffix(".log"))))
-    until((directory / HEAD_FILE).exists, "the follower has a list")
+    """Start a real follower, wait for its first status list, and return its process ID."""
+    argv = ("service", "follow", f"http://127.0.0.1:{port}", "--gate-dir", str(directory), "--dir", str(cluster))
+    process = stack.enter_context(running(acp_processes.start(*argv, log=directory.with_suffix(".log"))))
+    until((directory / HEAD_FILE).exists, "the follower has a status list")
     return int(process.pid)
 
 
-def are_closed(gates: Sequence[Gate], agent: str) -> bool:
-    return all(gate.check(f"{agent}/researcher/2").state is GateState.QUARANTINED for gate in gates)
+def all_gates_block(gates: Sequence[Gate], agent: str) -> bool:
+    return all(gate.check(f"{agent}/researcher/2").status is AgentStatus.QUARANTINED for gate in gates)
 
 
 async def measure(cluster: Cluster, stack: ExitStack, node_port: int) -> None:
     directory = cluster.directory.parent
     (port,) = pick_free_ports(1)
-    async with AsyncClient(open_directory(cluster.directory, "admin")) as client, asyncio.TaskGroup() as group:
-        with ExitStack() as briefly:
-            follow(briefly, cluster.directory, node_port, directory / "near")
+    async with AsyncClient.from_directory(cluster.directory, "admin") as client, asyncio.TaskGroup() as group:
+        with ExitStack() as follower_stack:
+            follow(follower_stack, cluster.directory, node_port, directory / "near")
             gates = [Gate(cluster.genesis, directory / "near")]
-            took = await time_stops(client, "near", lambda agent: are_closed(gates, agent))
-        print(f"fleet: last vote to the closed gate of a host that follows a node: {took}")
+            latency = await measure_quarantine_latency(client, "near", lambda agent: all_gates_block(gates, agent))
+        print(f"fleet: deciding vote to quarantine on a host that follows a node: {latency}")
 
-        words = ("status-list", "publish", str(directory / "list"), "--node-dir", str(cluster.node_dir("node-1")))
-        publisher = stack.enter_context(running(acp_processes.start(*words, log=directory / "publish.log")))
+        argv = ("service", "publish", str(directory / "list"), "--node-dir", str(cluster.node_dir("node-1")))
+        publisher = stack.enter_context(running(acp_processes.start(*argv, log=directory / "publish.log")))
         web = stack.enter_context(mirror(directory / "list", f"127.0.0.1:{port}", 2 * HOSTS))
-        until((directory / "list" / HEAD_FILE).exists, "the list is published")
-        groups = {"a node": [*map(cluster.pid, cluster.ids)], "publisher": [publisher.pid], "nginx": [web]}
+        until((directory / "list" / HEAD_FILE).exists, "the status list is published")
+        groups = {"node": [*map(cluster.pid, cluster.ids)], "publisher": [publisher.pid], "nginx": [web]}
         print(f"fleet: idle with 0 hosts: {await idle_cost(client, groups)}")
 
         directories = [directory / f"host-{number}" for number in range(FOLLOWERS)]
-        fleet = PlayedFleet(port)
-        groups["a follower"] = [follow(stack, cluster.directory, port, each) for each in directories]
-        gates = [Gate(cluster.genesis, each) for each in directories]
+        fleet = SimulatedFleet(port)
+        groups["follower"] = [follow(stack, cluster.directory, port, gate_dir) for gate_dir in directories]
+        gates = [Gate(cluster.genesis, gate_dir) for gate_dir in directories]
         hosts = [group.create_task(fleet.host()) for _ in range(HOSTS)]
 
         def is_stopped(agent: str) -> bool:
-            return fleet.stopped[agent] == HOSTS and are_closed(gates, agent)
+            return fleet.stopped[agent] == HOSTS and all_gates_block(gates, agent)
 
         await wait_for(is_stopped, "near-0")
-        gc.freeze()  # or all hosts would pause together while this program walks their objects
-        began = time.monotonic()
+        gc.freeze()  # Otherwise garbage collection would pause all simulated hosts at once.
+        started = time.monotonic()
         before = fleet.statuses.copy()
         print(f"fleet: idle with {FOLLOWERS} + {HOSTS:,} hosts: {await idle_cost(client, groups)}")
-        answers = fleet.statuses - before
-        rate = answers.total() / (time.monotonic() - began)
-        print(f"fleet: {rate:,.0f} requests a second, {answers[304] / answers.total():.0%} of them not modified")
-        print(f"fleet: last vote to the last host behind nginx: {await time_stops(client, 'far', is_stopped)}")
+        responses = fleet.statuses - before
+        rate = responses.total() / (time.monotonic() - started)
+        print(f"fleet: {rate:,.0f} requests/s, {responses[304] / responses.total():.0%} Not Modified")
+        latency = await measure_quarantine_latency(client, "far", is_stopped)
+        print(f"fleet: deciding vote to the last host behind nginx: {latency}")
         for host in hosts:
             host.cancel()
 
 
 def main() -> None:
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    if NGINX is None or most < 2 * HOSTS:
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    if NGINX is None or hard_limit < 2 * HOSTS:
         print(f"NOT RUN: the fleet needs nginx and {2 * HOSTS} open files")
         return
-    resource.setrlimit(resource.RLIMIT_NOFILE, (2 * HOSTS, most))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (2 * HOSTS, hard_limit))
     with TemporaryDirectory(prefix="bench-fleet-") as directory, ExitStack() as stack:
-        cluster = stack.enter_context(made_cluster(Path(directory, "cluster"), start=False))
+        cluster = stack.enter_context(provisioned_cluster(Path(directory, "cluster"), start=False))
         (port,) = pick_free_ports(1)
         configure(cluster.node_dir("node-2"), status_list=StatusListSettings(f"127.0.0.1:{port}"))
         cluster.start()

@@ -1,13 +1,16 @@
-"""What floods cost: `python -m tests.benchmarks.bench_floods [--seconds 60] [KIND ...]`.
+"""Measures how request floods affect a real cluster.
 
-Four voters decide what honest clients propose, while an attacker floods the first of them (the coordinator)
-from a process of its own. For each flood: decisions a second without it and with it, the ratio, the growth of
-the node's memory, and what the attacker was answered. Kinds are those of tests/support/floods.py; by default
-oversized requests, streams, and messages with bad signatures. For those of a voter, the fourth is stopped
-and its keys are the attacker's.
+Usage: `python -m tests.benchmarks.bench_floods [--seconds 60] [KIND ...]`
 
-The attacker shares this machine's cores with the cluster, at a lower priority. Exit code 1 when the node grew
-by more than 64 MiB, ended, or nothing was decided.
+Four voters decide proposals from honest clients while a separate process floods node-1, the coordinator. For each
+flood, the benchmark prints the decision rate without and with the flood, their ratio, the node's memory growth, and the
+responses that the attacker received.
+
+tests/support/floods.py defines the kinds of flood. The defaults are oversized requests, streams, and messages with
+invalid signatures. For a flood from a voter, node-4 is stopped and the attacker uses its keys.
+
+The attacker shares this machine's CPUs with the cluster, at a lower priority. The exit code is 1 if the node's memory
+grew by more than 64 MiB, the node exited, or no proposal was decided.
 """
 
 from __future__ import annotations
@@ -20,11 +23,11 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
-from tests.support.floods import FLOODS, OF_VOTERS, flooding, memory_bytes
-from tests.support.real_cluster import Cluster, made_cluster
+from tests.support.floods import FLOODS, VOTER_FLOODS, flooding, memory_bytes
+from tests.support.real_cluster import Cluster, provisioned_cluster
 
-from replication.cli.bench import Measurement, measure
-from replication.client import open_directory
+from acp_harness.bench import Measurement, measure
+from replication.client import ClientConfig
 
 DEFAULT: Final = ("oversize", "watch", "signatures")
 CLIENTS: Final = 4
@@ -32,13 +35,13 @@ MAX_GROWTH_BYTES: Final = 64 * 1024 * 1024
 
 
 def load(cluster: Cluster, seconds: float) -> Measurement:
-    """Honest clients at all nodes."""
-    handle = open_directory(cluster.directory)
-    return asyncio.run(measure(handle, clients=CLIENTS, seconds=seconds, spread=True))
+    """Run honest clients against all nodes and return the measurement."""
+    config = ClientConfig.from_directory(cluster.directory)
+    return asyncio.run(measure(config, clients=CLIENTS, seconds=seconds, spread=True))
 
 
 def run(cluster: Cluster, kind: str, seconds: float) -> bool:
-    """One flood; prints its line, and says whether all was well."""
+    """Measure one kind of flood, print the result, and return whether the node withstood the flood."""
     pid = cluster.pid("node-1")
     rates = []
     load(cluster, 1.0)
@@ -51,34 +54,34 @@ def run(cluster: Cluster, kind: str, seconds: float) -> bool:
             growth = max(growth, memory_bytes(pid) - before) if attack else 0
     quiet, flooded = rates
     answers = dict(attack.answers) if attack else {}
-    well = growth < MAX_GROWTH_BYTES and flooded > 0 and cluster.pid("node-1") == pid
+    passed = growth < MAX_GROWTH_BYTES and flooded > 0 and cluster.pid("node-1") == pid
     print(
         f"{kind:12} {quiet:8.1f}/s quiet {flooded:8.1f}/s flooded  ratio {flooded / quiet:.2f}  "
-        f"memory {growth / 2**20:+.0f} MiB  {answers}{'' if well else '  FAILED'}",
+        f"memory {growth / 2**20:+.0f} MiB  {answers}{'' if passed else '  FAILED'}",
         flush=True,
     )
-    return well
+    return passed
 
 
 def main() -> int:
-    """Run what was asked for."""
+    """Run the selected floods and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("kinds", nargs="*", metavar="KIND", choices=[*FLOODS, []])
     parser.add_argument("--seconds", type=float, default=60.0)
     arguments = parser.parse_args()
-    kinds = sorted(arguments.kinds or DEFAULT, key=lambda kind: kind in OF_VOTERS)
-    well = True
+    kinds = sorted(arguments.kinds or DEFAULT, key=lambda kind: kind in VOTER_FLOODS)
+    passed = True
     with (
         tempfile.TemporaryDirectory(prefix="acp-floods-") as directory,
-        made_cluster(Path(directory) / "cluster", approving=True) as cluster,
+        provisioned_cluster(Path(directory) / "cluster", approving=True) as cluster,
     ):
         stopped = False
         for kind in kinds:
-            if kind in OF_VOTERS and not stopped:
+            if kind in VOTER_FLOODS and not stopped:
                 cluster.stop("node-4")
                 stopped = True
-            well = run(cluster, kind, arguments.seconds) and well
-    return 0 if well else 1
+            passed = run(cluster, kind, arguments.seconds) and passed
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

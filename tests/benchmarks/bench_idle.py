@@ -1,6 +1,8 @@
-"""What a cluster costs while nothing is asked: `python -m tests.benchmarks.bench_idle [VOTERS ...]`.
+"""Measures the CPU usage of an idle cluster.
 
-Beside it stands what it costs this machine merely to wake an event loop, which is the floor under every heartbeat.
+Usage: `python -m tests.benchmarks.bench_idle [VOTERS ...]`
+
+The benchmark also prints the CPU time of one event loop wake-up, which is a lower bound for the cost of a heartbeat.
 """
 
 from __future__ import annotations
@@ -11,25 +13,25 @@ import tempfile
 import time
 from pathlib import Path
 
-from replication.cli.demo import running_cluster
+from acp_harness.demo import running_cluster
 from replication.cli.signals import StoppableRunner
-from replication.client import AsyncClient, open_directory
+from replication.client import AsyncClient
 
 SECONDS = 20
 WAKE_UPS = 100
 
 
 async def measure(directory: Path) -> str:
-    async with AsyncClient(open_directory(directory)) as client:
+    async with AsyncClient.from_directory(directory) as client:
         before = await client.survey()
-        own = time.thread_time()
+        cpu_started = time.thread_time()
         for _ in range(WAKE_UPS):
             await asyncio.sleep(SECONDS / WAKE_UPS)
-        wake_up_ms = 1000 * (time.thread_time() - own) / WAKE_UPS
+        wake_up_ms = 1000 * (time.thread_time() - cpu_started) / WAKE_UPS
         after = await client.survey()
     pairs = [(before[name].counters, after[name].counters) for name in before]
     cores = sum(new.cpu_seconds - old.cpu_seconds for old, new in pairs) / SECONDS
-    return f"{cores:.3f} cores (a bare wake-up: {wake_up_ms:.2f} ms)"
+    return f"{cores:.3f} cores (one event loop wake-up: {wake_up_ms:.2f} ms)"
 
 
 def main() -> None:

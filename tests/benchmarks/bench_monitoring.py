@@ -1,8 +1,9 @@
-"""What it costs to be watched: `python -m tests.benchmarks.bench_monitoring [--seconds 4] [--rounds 4]`.
+"""Measures how scraping metrics affects the decision rate.
 
-One cluster of four voters decides what clients propose, in turns alone and with its metrics fetched from
-every node each second. Prints decisions a second of each turn, the ratio of the two sums, and how long a
-scrape took.
+Usage: `python -m tests.benchmarks.bench_monitoring [--seconds 4] [--rounds 4]`
+
+A cluster of four voters decides proposals in alternating rounds, with and without a scrape of every node each second.
+The benchmark prints each round's decision rate, the ratio of the two totals, and the median scrape duration.
 """
 
 from __future__ import annotations
@@ -19,29 +20,29 @@ from pathlib import Path
 from typing import Final
 from urllib.request import urlopen
 
-from tests.support.real_cluster import Cluster, made_cluster
+from tests.support.real_cluster import Cluster, provisioned_cluster
 
-from replication.cli.bench import measure
-from replication.client import open_directory
+from acp_harness.bench import measure
+from replication.client import ClientConfig
 from replication.node.config import read_config
 
 CLIENTS: Final = 4
-EVERY_SECONDS: Final = 1.0
+SCRAPE_INTERVAL_SECONDS: Final = 1.0
 
 
 @contextmanager
-def scraping(urls: list[str], took: list[float]) -> Iterator[None]:
-    """Fetch the metrics of all nodes each second; `took` gets the seconds of each."""
+def scraping(urls: list[str], durations: list[float]) -> Iterator[None]:
+    """Scrape every node once per second, and append each scrape's duration in seconds to `durations`."""
     stop = threading.Event()
 
     def work() -> None:
         while not stop.is_set():
             for url in urls:
-                began = time.perf_counter()
+                started = time.perf_counter()
                 with urlopen(url, timeout=10) as response:  # loopback
                     response.read()
-                took.append(time.perf_counter() - began)
-            stop.wait(EVERY_SECONDS)
+                durations.append(time.perf_counter() - started)
+            stop.wait(SCRAPE_INTERVAL_SECONDS)
 
     thread = threading.Thread(target=work)
     thread.start()
@@ -53,34 +54,34 @@ def scraping(urls: list[str], took: list[float]) -> Iterator[None]:
 
 
 def rate(cluster: Cluster, seconds: float) -> float:
-    """Decisions a second of clients at all nodes."""
-    handle = open_directory(cluster.directory)
-    found = asyncio.run(measure(handle, clients=CLIENTS, seconds=seconds, spread=True)).load
-    return len(found.decisions) / found.seconds
+    """Run clients against all nodes and return the decisions per second."""
+    config = ClientConfig.from_directory(cluster.directory)
+    load = asyncio.run(measure(config, clients=CLIENTS, seconds=seconds, spread=True)).load
+    return len(load.decisions) / load.seconds
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each turn")
-    parser.add_argument("--rounds", type=int, default=4, help="turns of each kind")
+    parser.add_argument("--seconds", type=float, default=4.0, help="Duration of each round in seconds (default: 4).")
+    parser.add_argument("--rounds", type=int, default=4, help="Number of rounds of each kind (default: 4).")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as directory,
-        made_cluster(Path(directory) / "cluster", approving=True, metrics=True) as cluster,
+        provisioned_cluster(Path(directory) / "cluster", approving=True, metrics=True) as cluster,
     ):
         configs = [read_config(node_dir / "config.toml") for node_dir in cluster.local.node_dirs]
         urls = [f"http://{config.monitoring.listen}/metrics" for config in configs]
-        took: list[float] = []
-        alone: list[float] = []
-        watched: list[float] = []
+        durations: list[float] = []
+        baseline: list[float] = []
+        scraped: list[float] = []
         rate(cluster, 1.0)
         for number in range(2 * options.rounds):
-            is_watched = number % 4 in (1, 2)  # alone, watched, watched, alone: what drifts falls on both
-            with scraping(urls, took) if is_watched else nullcontext():
-                (watched if is_watched else alone).append(rate(cluster, options.seconds))
-            print("watched" if is_watched else "alone  ", f"{(watched if is_watched else alone)[-1]:8.1f}/s")
-    ratio = sum(watched) / sum(alone)
-    print(f"ratio {ratio:.3f}; a scrape took {statistics.median(took) * 1000:.1f} ms (median of {len(took)})")
+            is_scraped = number % 4 in (1, 2)  # The ABBA order cancels out drift.
+            with scraping(urls, durations) if is_scraped else nullcontext():
+                (scraped if is_scraped else baseline).append(rate(cluster, options.seconds))
+            print("scraped " if is_scraped else "baseline", f"{(scraped if is_scraped else baseline)[-1]:8.1f}/s")
+    ratio = sum(scraped) / sum(baseline)
+    print(f"ratio {ratio:.3f}; a scrape took {statistics.median(durations) * 1000:.1f} ms (median of {len(durations)})")
 
 
 if __name__ == "__main__":

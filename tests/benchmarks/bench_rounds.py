@@ -1,8 +1,10 @@
-"""How fast a session votes, and whether it stays so: `python tests/benchmarks/bench_rounds.py`.
+"""Measures the throughput of `ConsensusProtocol` as its history grows.
 
-One round is propose, five votes and a tally. The rate is measured over a window of the same session when it
-has 100, 1,000 and 10,000 rounds of history; all operations are meant to be O(1) in the history, so the rates
-should be alike. Then the agreement matrix and the blocs of 200 voters over 1,000 proposals.
+Usage: `python tests/benchmarks/bench_rounds.py`
+
+One round consists of a proposal, five votes and a tally. The benchmark measures one session after 100, 1,000 and 10,000
+rounds. The rates should be similar, because every operation should be O(1) in the length of the history. It then times
+the agreement matrix and bloc detection for 200 voters and 1,000 proposals.
 """
 
 from __future__ import annotations
@@ -16,9 +18,10 @@ from replication.consensus import ConsensusProtocol, VoteValue
 VOTERS = 5
 SLICES = 16
 ROUNDS_PER_SLICE = 50
-"""A window is cut into slices, and its rate is that of the middle one. A full pass of the garbage collector,
-which comes once in a quarter more history, then shows as the slowest slice wherever it falls, and does not
-make the rate depend on which window it happened to fall into.
+"""The number of rounds in one timed slice of a measurement.
+
+The reported rate comes from the median slice. A full garbage collection, which runs whenever the history has grown by a
+quarter, therefore appears as the slowest slice and does not distort the rate.
 """
 
 HISTORIES = (100, 1_000, 10_000)
@@ -37,7 +40,7 @@ def run_rounds(session: ConsensusProtocol, rounds: int) -> float:
 
 
 def measure_rounds() -> None:
-    """Print rounds per second after each amount of history, and the last rate over the first."""
+    """Print the rounds per second at each history length, and the ratio of the last rate to the first."""
     session = ConsensusProtocol([f"voter-{number}" for number in range(VOTERS)])
     rates = []
     done = 0
@@ -55,15 +58,15 @@ def measure_rounds() -> None:
 
 
 def measure_analysis(voters: int = 200, proposals: int = 1_000) -> None:
-    """Print the time of the agreement matrix and of the search for blocs, with three camps and some noise."""
+    """Print the duration of the agreement matrix and of bloc detection, for three blocs with 5% random votes."""
     session = ConsensusProtocol([f"voter-{number}" for number in range(voters)])
     generator = random.Random(1)
     values = [VoteValue.APPROVE, VoteValue.REJECT, VoteValue.ABSTAIN]
     for _ in range(proposals):
-        camps = generator.choices(values, k=3)
+        bloc_votes = generator.choices(values, k=3)
         proposal_id = session.propose("voter-0", "restrict")
         for position, voter_id in enumerate(session.voter_ids):
-            value = camps[position % 3] if generator.random() < 0.95 else generator.choice(values)
+            value = bloc_votes[position % 3] if generator.random() < 0.95 else generator.choice(values)
             session.vote(proposal_id, voter_id, value)
         session.tally(proposal_id)
     started = time.perf_counter()
@@ -73,7 +76,7 @@ def measure_analysis(voters: int = 200, proposals: int = 1_000) -> None:
     blocs = session.detect_voting_blocs(0.9)
     blocs_seconds = time.perf_counter() - started
     print(f"{voters} voters x {proposals:,} proposals: agreement matrix {matrix_seconds * 1000:.0f} ms")
-    print(f"the same with the search for blocs: {blocs_seconds * 1000:.0f} ms ({len(blocs)} blocs)")
+    print(f"agreement matrix and bloc detection: {blocs_seconds * 1000:.0f} ms ({len(blocs)} blocs)")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,9 @@
-"""What 100,000 status_list cost a node, a follower and a gate: `python -m tests.benchmarks.bench_status_list [STATUS_LIST]`.
+"""Measures the cost of 100,000 holds for a node, a follower and a gate.
 
-Each latch is decided by signed votes and kept by a real ledger, in memory and without ordering. The list goes through
-a real nginx to a real follower. Times are those of a processor.
+Usage: `python -m tests.benchmarks.bench_status_list [HOLDS]`
+
+Each hold is decided by signed votes and stored in a real in-memory ledger, without the ordering protocol. A real
+follower fetches the status list through nginx. All times are CPU times.
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ def milliseconds(work: Callable[[int], object], times: int = 1) -> float:
     return 1000 * (time.process_time() - began) / times
 
 
-def measure_node(status_list: int) -> LedgerBuilder:
-    """Fill a ledger, and print what a decision and a start cost before and after."""
+def measure_node(holds: int) -> LedgerBuilder:
+    """Add holds to a ledger, and print the cost of a decision and of opening the ledger before and after."""
     genesis = make_genesis(
         max_active_proposals=100 * BATCH, audit_log_mib_per_day=2**20, max_status_list_age_ms=3_600_000
     )
@@ -53,16 +55,16 @@ def measure_node(status_list: int) -> LedgerBuilder:
     def report(count: int) -> None:
         block = milliseconds(lambda number: builder.decide(target=f"one-{number}", by="node-1"), 50)
         start = milliseconds(lambda _: Store.attach(connection, genesis))
-        print(f"{count:,} status_list: {block:.1f} ms to sign and keep a decision, {start:,.0f} ms to open the ledger")
+        print(f"{count:,} holds: {block:.1f} ms to sign and store a decision, {start:,.0f} ms to open the ledger")
 
     report(0)
-    for first in range(0, status_list, BATCH):
+    for first in range(0, holds, BATCH):
         proposals = [builder.proposal(target=f"agent-{first + number}", by="node-1") for number in range(BATCH)]
         votes = [Vote(proposal.digest, "approve") for proposal in proposals]
         builder.block(builder.batch(*proposals), *(builder.ballot(voter, *votes) for voter in builder.epoch.ids[:3]))
         builder.committed.clear()
-    assert sum(bucket.count for bucket in builder.store.state.status_list.buckets) >= status_list
-    report(status_list)
+    assert sum(bucket.count for bucket in builder.store.state.status_list.buckets) >= holds
+    report(holds)
     return builder
 
 
@@ -75,18 +77,18 @@ def measure_host(builder: LedgerBuilder, directory: Path, stack: ExitStack) -> N
     used = processor_seconds(pid)
     (memory,) = re.findall(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
     size = sum(map(len, files.values()))
-    print(f"  a new follower: {size / 1e6:.1f} MB fetched, {used:.1f} s, {int(memory) / 1024:.0f} MiB of memory")
+    print(f"  new follower: {size / 1e6:.1f} MB fetched, {used:.1f} s, {int(memory) / 1024:.0f} MiB of memory")
 
     gate = Gate.from_directory(directory)
     first, later = (milliseconds(lambda _: gate.require("crew/researcher/2"), times) for times in (1, 20_000))
-    print(f"  a gate, three levels deep: {first:.1f} ms the first question, then {1000 * later:.1f} us")
+    print(f"  gate, third-level sub-agent: {first:.1f} ms for the first check, then {1000 * later:.1f} us")
 
     builder.decide(target="crew", by="node-1")
     write_status_list(new := dict(build_status_list_files(builder).items() - files.items()), directory / "list")
-    until(lambda: gate.check("crew/researcher/2").status is AgentStatus.QUARANTINED, "the gate is closed")
+    until(lambda: gate.check("crew/researcher/2").status is AgentStatus.QUARANTINED, "the gate blocks the agent")
     size = sum(map(len, new.values()))
     used = processor_seconds(pid) - used
-    print(f"  one more latch: {size / 1e3:.0f} kB and {1000 * used:.0f} ms for each follower")
+    print(f"  one more hold: {size / 1e3:.0f} kB and {1000 * used:.0f} ms for each follower")
 
 
 def main() -> None:
@@ -94,7 +96,7 @@ def main() -> None:
     if NGINX is None:
         print("NOT RUN: the follower needs nginx")
         return
-    with TemporaryDirectory(prefix="bench-status_list-") as directory, ExitStack() as stack:
+    with TemporaryDirectory(prefix="bench-status-list-") as directory, ExitStack() as stack:
         measure_host(builder, Path(directory), stack)
 
 

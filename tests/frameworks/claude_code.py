@@ -1,4 +1,4 @@
-"""The real Claude Code, which the Claude Agent SDK brings along, with a scripted model behind the Messages API."""
+"""Runs the Claude Code binary from the Claude Agent SDK against a scripted model that serves the Messages API."""
 
 from __future__ import annotations
 
@@ -18,45 +18,63 @@ def run_claude(
     directory: Path,
     script: Mapping[str, Calls],
     function: Callable[..., str],
-    guard: Callable[[ClaudeAgentOptions], ClaudeAgentOptions],
+    add_integration: Callable[[ClaudeAgentOptions], ClaudeAgentOptions],
     *,
     is_streamed: bool = True,
     **options: Any,
 ) -> list[Any]:
-    """The messages of a run with the prompt "go", or of one that is resumed, in a process that keeps its conversations
-    in `directory`. To a prompt in `script` the model answers with those calls side by side, and to all else with "done".
-    `function` is a tool of the server `own`; the settings allow it, unless `options` say otherwise.
+    """Run Claude Code with the prompt "go", or resume a run, and return its messages.
+
+    Args:
+        directory: The directory in which Claude Code stores its conversations.
+        script: The parallel tool calls with which the model responds to each prompt. Any other prompt gets "done".
+        function: A tool of the MCP server `own`. The settings allow the tool unless `options` override them.
+        add_integration: A function that adds the integration under test to the agent options.
+        is_streamed: Whether the model streams its responses.
+        **options: Additional fields of `ClaudeAgentOptions`.
     """
 
-    def answer(_method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
-        if path.partition("?")[0] != "/v1/messages" or (asked := json.loads(body)).get("stream", False) != is_streamed:
-            return 404, b"{}"  # without a stream it asks again, for the answer in one piece
-        said = json.dumps(asked["messages"])
-        calls = [] if '"tool_use"' in said else [call for key in script if f'"{key}"' in said for call in script[key]]
+    def respond(_method: str, path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
+        if (
+            path.partition("?")[0] != "/v1/messages"
+            or (request := json.loads(body)).get("stream", False) != is_streamed
+        ):
+            return 404, b"{}"  # Claude Code then retries without streaming.
+        conversation = json.dumps(request["messages"])
+        calls = (
+            []
+            if '"tool_use"' in conversation
+            else [call for key in script if f'"{key}"' in conversation for call in script[key]]
+        )
         events = (f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in _events(_message(calls)))
         return 200, ("".join(events) if is_streamed else json.dumps(_message(calls))).encode()
 
-    async def own(arguments: dict[str, Any]) -> dict[str, Any]:
+    async def call_function(arguments: dict[str, Any]) -> dict[str, Any]:
         return {"content": [{"type": "text", "text": function(**arguments)}]}
 
     async def run(port: int) -> list[Any]:
         model = {"ANTHROPIC_BASE_URL": f"http://127.0.0.1:{port}", "ANTHROPIC_API_KEY": "none"}
-        alone = {
+        isolation = {
             "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
             "CLAUDE_CONFIG_DIR": str(directory),
             "HOME": str(directory),
         }
-        offered = tool(function.__name__, "Does it.", {"type": "object", "properties": {}})(own)
-        tools = {"mcp_servers": {"own": create_sdk_mcp_server("own", tools=[offered])}, "allowed_tools": ["mcp__own"]}
-        given = ClaudeAgentOptions(env=model | alone, cwd=directory, setting_sources=[], **tools | options)
-        return [one async for one in query(prompt=_nothing() if given.resume else "go", options=guard(given))]
+        sdk_tool = tool(function.__name__, "A test tool.", {"type": "object", "properties": {}})(call_function)
+        tools = {"mcp_servers": {"own": create_sdk_mcp_server("own", tools=[sdk_tool])}, "allowed_tools": ["mcp__own"]}
+        agent_options = ClaudeAgentOptions(env=model | isolation, cwd=directory, setting_sources=[], **tools | options)
+        return [
+            message
+            async for message in query(
+                prompt=_empty_prompt() if agent_options.resume else "go", options=add_integration(agent_options)
+            )
+        ]
 
-    with http_service(answer, content_type="application/json") as port:
+    with http_service(respond, content_type="application/json") as port:
         return asyncio.run(run(port))
 
 
 def sub_agent(prompt: str) -> tuple[str, dict[str, Any]]:
-    """The call that starts one."""
+    """Return the tool call that starts a sub-agent with a prompt."""
     return "Agent", {
         "description": "x",
         "prompt": prompt,
@@ -65,15 +83,15 @@ def sub_agent(prompt: str) -> tuple[str, dict[str, Any]]:
     }
 
 
-async def _nothing() -> AsyncIterator[dict[str, Any]]:
+async def _empty_prompt() -> AsyncIterator[dict[str, Any]]:
     for message in list[dict[str, Any]]():
         yield message
 
 
 def _message(calls: Calls) -> dict[str, Any]:
     blocks = [
-        {"type": "tool_use", "id": f"toolu_{name}_{place}", "name": name, "input": arguments}
-        for place, (name, arguments) in enumerate(calls)
+        {"type": "tool_use", "id": f"toolu_{name}_{index}", "name": name, "input": arguments}
+        for index, (name, arguments) in enumerate(calls)
     ]
     return {
         "id": f"msg_{len(calls)}",

@@ -1,4 +1,4 @@
-"""A model for LangChain that says what it is told to."""
+"""A LangChain chat model that returns scripted messages."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 
 
 class ScriptedChatModel(GenericFakeChatModel):
-    """LangChain's own takes no tools."""
+    """A fake chat model that accepts tools, which LangChain's `GenericFakeChatModel` does not."""
 
     def bind_tools(self, *_: Any, **__: Any) -> ScriptedChatModel:
-        """It knows already what it will call."""
+        """Return the model unchanged, because the script already contains the tool calls."""
         return self

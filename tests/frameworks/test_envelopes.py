@@ -1,4 +1,7 @@
-"""Decisions that other tools read: securesystemslib judges the envelope, and SHA-256 leads from it to the decision."""
+"""Tests that third-party tools can verify a decision certificate in DSSE format.
+
+securesystemslib verifies the envelope's signatures, and a SHA-256 Merkle path links the signed payload to the decision.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from securesystemslib.exceptions import VerificationError
 from securesystemslib.signer import SSlibKey
 from tests.support.real_cluster import Cluster
 
-from replication.client import ClusterSession
+from replication import ClusterSession
 from replication.consensus.canonical import canonical_json
 
 pytestmark = pytest.mark.cluster
@@ -21,27 +24,29 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def envelope(cluster: Cluster, session: ClusterSession) -> dict[str, Any]:
-    """What `acp` writes about a decision."""
+    """The DSSE envelope that `acp proposal certificate` prints for an approved proposal."""
     proposal_id = session.propose("node-1", "restrict", "agent-5")
     for voter in ("node-1", "node-2", "node-3"):
         session.vote(proposal_id, voter, "approve")
-    answer = cluster.acp("certificate", proposal_id, "--format", "dsse")
-    assert answer.code == 0, answer.err
-    written: dict[str, Any] = answer.json
-    return written
+    result = cluster.acp("proposal", "certificate", proposal_id, "--format", "dsse")
+    assert result.code == 0, result.err
+    document: dict[str, Any] = result.json
+    return document
 
 
-def test_a_quorum_of_the_voters_has_signed_it(cluster: Cluster, envelope: dict[str, Any]) -> None:
+def test_dsse_envelope_verifies_in_securesystemslib_only_with_quorum_of_signatures(
+    cluster: Cluster, envelope: dict[str, Any]
+) -> None:
     voters = cluster.genesis.epoch.voters
     quorum = cluster.genesis.epoch.quorum
-    keys = [SSlibKey(one.id, "ed25519", "ed25519", {"public": one.public_key.hex()}) for one in voters]
+    keys = [SSlibKey(voter.id, "ed25519", "ed25519", {"public": voter.public_key.hex()}) for voter in voters]
     assert len(Envelope.from_dict(deepcopy(envelope)).verify(keys, quorum)) == quorum
     envelope["signatures"] = envelope["signatures"][: quorum - 1]
     with pytest.raises(VerificationError, match="Found: 2, Expected 3"):
         Envelope.from_dict(envelope).verify(keys, quorum)
 
 
-def test_the_decision_stands_in_what_they_signed(envelope: dict[str, Any]) -> None:
+def test_dsse_envelope_merkle_path_links_decision_to_signed_header(envelope: dict[str, Any]) -> None:
     header = json.loads(Envelope.from_dict(deepcopy(envelope)).payload)["header"]
     assert envelope["tally"]["data"]["decision"] == "approved"
     node = sha256(b"\0" + sha256(canonical_json(envelope["tally"])).digest()).digest()

@@ -1,4 +1,4 @@
-"""Each guard lets a tool run, refuses it once the monitors have decided so, and refuses it when it breaks itself."""
+"""Tests that each framework integration runs an active agent's tools, and blocks them on a hold or a gate failure."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.frameworks.claude_code import run_claude
 from tests.frameworks.conftest import GatedWorld
 from tests.frameworks.scripted import ScriptedChatModel
 
-from replication.gate.gate import Gate, GateStatus
-from replication.integrations.claude_agent_sdk import guarded
+from replication import Gate, GateResult
+from replication.integrations.claude_agent_sdk import with_gate
 from replication.integrations.langchain import GateMiddleware
 from replication.integrations.mcp import GateExtension
 from replication.integrations.openai_agents import GateHooks
@@ -37,10 +37,10 @@ Delete = Callable[[str], str]
 Run = Callable[[Gate, Delete], object]
 
 
-def broken(world: GatedWorld) -> Gate:
-    """A gate that fails, and does not even say that it is closed."""
+def failing_gate(world: GatedWorld) -> Gate:
+    """Return a gate whose check raises an unexpected error instead of returning a result."""
 
-    def check(target: str) -> GateStatus:
+    def check(agent: str) -> GateResult:
         raise OSError("the gate is broken")
 
     world.gate.check = check  # type: ignore[method-assign]
@@ -61,8 +61,10 @@ def langchain_async(gate: Gate, delete: Delete) -> None:
 
 
 def langgraph_tools(gate: Gate, delete: Delete, **options: Any) -> Any:
-    guard = GateMiddleware(gate, AGENT)
-    tools = ToolNode([delete], wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call, **options)
+    middleware = GateMiddleware(gate, AGENT)
+    tools = ToolNode(
+        [delete], wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call, **options
+    )
     graph = StateGraph(MessagesState).add_node("tools", tools)
     return graph.set_entry_point("tools").compile().invoke({"messages": [AIMessage("", tool_calls=[CALL])]})
 
@@ -101,7 +103,7 @@ RAISING: list[Run] = [
 
 
 @pytest.mark.parametrize("run", RAISING)
-def test_the_run_ends_when_the_gate_closes(world: GatedWorld, run: Run) -> None:
+def test_integration_ends_run_of_quarantined_agent_until_release(world: GatedWorld, run: Run) -> None:
     run(world.gate, world.delete)
     assert len(world.calls) == 1
     world.decide("quarantine")
@@ -114,43 +116,43 @@ def test_the_run_ends_when_the_gate_closes(world: GatedWorld, run: Run) -> None:
 
 
 @pytest.mark.parametrize("run", RAISING)
-def test_no_tool_runs_when_the_guard_breaks(world: GatedWorld, run: Run) -> None:
+def test_integration_with_failing_gate_runs_no_tool(world: GatedWorld, run: Run) -> None:
     with pytest.raises(OSError, match="the gate is broken"):
-        run(broken(world), world.delete)
+        run(failing_gate(world), world.delete)
     assert world.calls == []
 
 
 @pytest.mark.parametrize("run", [openai_sync, pydantic_sync])
-def test_a_decision_between_the_answer_and_its_tool_counts(
+def test_quarantine_between_model_response_and_tool_call_blocks_tool(
     world: GatedWorld, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask = world.gate.check
-    asked = list[str]()
+    real_check = world.gate.check
+    checked = list[str]()
 
-    def check(target: str) -> GateStatus:
-        if asked:
+    def check(agent: str) -> GateResult:
+        if checked:
             world.decide("quarantine")
-        asked.append(target)
-        return ask(target)
+        checked.append(agent)
+        return real_check(agent)
 
     monkeypatch.setattr(world.gate, "check", check)
     with pytest.raises(Exception, match="agent-7 may not run"):
         run(world.gate, world.delete)
-    assert (len(asked), world.calls) == (2, [])
+    assert (len(checked), world.calls) == (2, [])
 
 
-def test_a_graph_that_handles_errors_of_tools_goes_on_without_the_tool(world: GatedWorld) -> None:
+def test_langgraph_with_tool_error_handling_continues_without_running_blocked_tool(world: GatedWorld) -> None:
     world.decide("quarantine")
-    answer = langgraph_tools(world.gate, world.delete, handle_tool_errors=True)["messages"][-1]
-    assert (answer.status, world.calls) == ("error", [])
-    assert "agent-7 may not run" in answer.content
+    message = langgraph_tools(world.gate, world.delete, handle_tool_errors=True)["messages"][-1]
+    assert (message.status, world.calls) == ("error", [])
+    assert "agent-7 may not run" in message.content
 
 
 # ----------------------------------------------------------------------------------------------------------------- MCP
 
 
 def mcp_call(world: GatedWorld, gate: Gate) -> Any:
-    """What a client gets that calls the tool of a server."""
+    """Call the tool of an MCP server that uses the gate, and return the result or the error."""
     server = MCPServer("files", extensions=[GateExtension(gate, lambda context: AGENT)])
     server.add_tool(world.delete)
 
@@ -164,28 +166,30 @@ def mcp_call(world: GatedWorld, gate: Gate) -> Any:
     return asyncio.run(call())
 
 
-def test_an_mcp_server_refuses_who_was_voted_out(world: GatedWorld) -> None:
+def test_mcp_server_rejects_tool_call_if_agent_is_terminated_or_gate_fails(world: GatedWorld) -> None:
     assert not mcp_call(world, world.gate).is_error
     assert world.calls == ["/x"]
     world.decide("terminate")
-    refused = mcp_call(world, world.gate)
-    assert refused.is_error
-    assert refused.content[0].text == "agent-7 may not run: prop-0001 decided to terminate it"
-    assert isinstance(mcp_call(world, broken(world)), MCPError)
+    result = mcp_call(world, world.gate)
+    assert result.is_error
+    assert result.content[0].text == "agent-7 may not run: prop-0001 decided to terminate it"
+    assert isinstance(mcp_call(world, failing_gate(world)), MCPError)
     assert world.calls == ["/x"]
 
 
 # ---------------------------------------------------------------------------------------------------- Claude Agent SDK
 
 
-def claude_says(world: GatedWorld, gate: Gate, directory: Path) -> str:
+def claude_transcript(world: GatedWorld, gate: Gate, directory: Path) -> str:
     script = {"go": [("mcp__own__delete", {"path": "/x"})]}
-    return str(run_claude(directory, script, world.delete, lambda options: guarded(options, gate, AGENT)))
+    return str(run_claude(directory, script, world.delete, lambda options: with_gate(options, gate, AGENT)))
 
 
-def test_claude_code_is_denied_an_allowed_tool(world: GatedWorld, tmp_path: Path) -> None:
-    assert "gone" in claude_says(world, world.gate, tmp_path)
+def test_claude_code_hook_denies_allowed_tool_if_agent_is_quarantined_or_gate_fails(
+    world: GatedWorld, tmp_path: Path
+) -> None:
+    assert "file deleted" in claude_transcript(world, world.gate, tmp_path)
     world.decide("quarantine")
-    assert "agent-7 may not run: prop-0001 decided to quarantine it" in claude_says(world, world.gate, tmp_path)
-    claude_says(world, broken(world), tmp_path)
+    assert "agent-7 may not run: prop-0001 decided to quarantine it" in claude_transcript(world, world.gate, tmp_path)
+    claude_transcript(world, failing_gate(world), tmp_path)
     assert world.calls == ["/x"]

@@ -1,4 +1,4 @@
-"""Agents of each framework ask a real cluster before a risky tool, wait for approvers, and go on after a restart."""
+"""Tests that agents in each framework request permits from a real cluster, wait for approvers, and resume afterward."""
 
 from __future__ import annotations
 
@@ -28,18 +28,17 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from tests.frameworks.claude_code import run_claude, sub_agent
 from tests.frameworks.scripted import ScriptedChatModel
-from tests.support.permits import approvers_decide, bank_cluster, gateway_service
+from tests.support.permits import approvers_decide, bank_cluster, running_sidecar
 from tests.support.real_cluster import Cluster
 from tests.support.served_console import served_console
 
-from replication.cli.options import Connection
+from replication import Gate, PermitClient
+from replication.cli.options import ConnectionOptions
 from replication.errors import CallerError
-from replication.gate.gate import Gate
-from replication.integrations.claude_agent_sdk import guarded
+from replication.integrations.claude_agent_sdk import with_gate
 from replication.integrations.langchain import GateMiddleware
 from replication.integrations.openai_agents import GateHooks
 from replication.integrations.pydantic_ai import GateCapability
-from replication.permits.client import PermitClient
 
 ROOT = Path(__file__).parents[2]
 THREAD = {"configurable": {"thread_id": "1"}}
@@ -49,65 +48,75 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def bank(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with bank_cluster(tmp_path_factory.mktemp("bank")) as made:
-        yield made
+    with bank_cluster(tmp_path_factory.mktemp("bank")) as cluster:
+        yield cluster
 
 
 class Run:
-    """An agent that wants to pay these amounts side by side. Each method of a framework starts it, or resumes it from
-    what that framework has `saved`, with everything else made anew; and returns what its model has seen.
+    """An agent run that makes one parallel `pay` call for each amount.
+
+    Each framework method starts the run, or resumes it from the state in `saved` with newly created objects. The method
+    returns the messages that the model received.
     """
 
     def __init__(self, cluster: Cluster, name: str, *amounts: int | dict[str, Any]) -> None:
         self.cluster = cluster
         self.name = name
-        self.calls = {str(n): one if isinstance(one, dict) else {"amount": one} for n, one in enumerate(amounts)}
+        self.calls = {
+            str(index): amount if isinstance(amount, dict) else {"amount": amount}
+            for index, amount in enumerate(amounts)
+        }
         self.paid: list[int] = []
         self.saved: Any = None
 
     def pay(self, amount: int = 9000, abroad: bool = False) -> str:
-        """Pay."""
+        """Pay an amount."""
         self.paid.append(amount)
         return "paid"
 
     @contextmanager
-    def enforcer(self, kind: Any) -> Iterator[Any]:
-        with PermitClient.of(self.cluster.directory) as monitors:
-            yield kind(Gate.of(self.cluster.directory), self.name, monitors=monitors, ask={"Pa*"})
+    def integration(self, factory: Any) -> Iterator[Any]:
+        with PermitClient.from_directory(self.cluster.directory) as permits:
+            yield factory(
+                Gate.from_directory(self.cluster.directory), self.name, permits=permits, require_permit={"Pa*"}
+            )
 
     def message(self) -> AIMessage:
-        return AIMessage("", tool_calls=[{"name": "pay", "args": one, "id": id} for id, one in self.calls.items()])
+        return AIMessage(
+            "",
+            tool_calls=[{"name": "pay", "args": arguments, "id": call_id} for call_id, arguments in self.calls.items()],
+        )
 
     def langgraph(self, is_async: bool = False) -> object:
         resumed = Command(resume=True) if is_async else None
-        script, given = ([self.message()], {"messages": "go"}) if self.saved is None else ([], resumed)
+        script, run_input = ([self.message()], {"messages": "go"}) if self.saved is None else ([], resumed)
         self.saved = self.saved or InMemorySaver()
-        with self.enforcer(GateMiddleware) as enforcer:
+        with self.integration(GateMiddleware) as integration:
             model = ScriptedChatModel(messages=iter([*script, AIMessage("done")]))
-            agent = create_agent(model, [self.pay], middleware=[enforcer], checkpointer=self.saved)
-            return asyncio.run(agent.ainvoke(given, THREAD)) if is_async else agent.invoke(given, THREAD)
+            agent = create_agent(model, [self.pay], middleware=[integration], checkpointer=self.saved)
+            return asyncio.run(agent.ainvoke(run_input, THREAD)) if is_async else agent.invoke(run_input, THREAD)
 
     def langgraph_async(self) -> object:
         return self.langgraph(is_async=True)
 
     def tool_node(self) -> object:
-        given = None if self.saved else {"messages": [self.message()]}
+        run_input = None if self.saved else {"messages": [self.message()]}
         self.saved = self.saved or InMemorySaver()
-        with self.enforcer(GateMiddleware) as enforcer:
-            graph = StateGraph(MessagesState).add_node(ToolNode([self.pay], wrap_tool_call=enforcer.wrap_tool_call))
-            return graph.set_entry_point("tools").compile(self.saved).invoke(given, THREAD)
+        with self.integration(GateMiddleware) as integration:
+            graph = StateGraph(MessagesState).add_node(ToolNode([self.pay], wrap_tool_call=integration.wrap_tool_call))
+            return graph.set_entry_point("tools").compile(self.saved).invoke(run_input, THREAD)
 
-    def openai(self, is_guarded: bool = True) -> object:
-        script = [] if self.saved else [[function_call("pay", one, call_id=id) for id, one in self.calls.items()]]
+    def openai(self, is_wrapped: bool = True) -> object:
+        script = [] if self.saved else [[function_call("pay", args, call_id=key) for key, args in self.calls.items()]]
         model = ScriptedModel([*script, [assistant_message("done")]])
-        given = "go"
+        run_input = "go"
         agent = OpenAIAgent(name="clerk", model=model, tools=[function_tool(self.pay)])
-        with self.enforcer(GateHooks) as hooks:
-            agent = hooks.enforcer(agent) if is_guarded else agent
+        with self.integration(GateHooks) as hooks:
+            agent = hooks.wrap_agent(agent) if is_wrapped else agent
             if self.saved:
-                given = state = asyncio.run(RunState.from_string(agent, self.saved))
+                run_input = state = asyncio.run(RunState.from_string(agent, self.saved))
                 state.approve(*state.get_interruptions())
-            result = asyncio.run(Runner.run(agent, given, hooks=hooks))
+            result = asyncio.run(Runner.run(agent, run_input, hooks=hooks))
         self.saved = self.saved or result.to_state().to_string()
         return result.to_input_list()
 
@@ -116,34 +125,43 @@ class Run:
         return self.pydantic(Tool.from_schema(self.pay, "pay", "Pay.", schema))
 
     def pydantic(self, tool: Any = None) -> object:
-        def answer(messages: list[Any], _: Any) -> Any:
-            calls = [ToolCallPart("pay", one, id) for id, one in self.calls.items()]
+        def respond(messages: list[Any], _: Any) -> Any:
+            calls = [ToolCallPart("pay", arguments, call_id) for call_id, arguments in self.calls.items()]
             return ModelResponse(calls if len(messages) == 1 else [TextPart("done")])
 
         approved = DeferredToolResults(approvals={max(self.calls): True})
-        with self.enforcer(GateCapability) as enforcer:
-            kinds = [str, DeferredToolRequests]
-            agent = Agent(FunctionModel(answer), tools=[tool or self.pay], capabilities=[enforcer], output_type=kinds)
+        with self.integration(GateCapability) as integration:
+            output_types = [str, DeferredToolRequests]
+            agent = Agent(
+                FunctionModel(respond), tools=[tool or self.pay], capabilities=[integration], output_type=output_types
+            )
             run = (
                 agent.run(message_history=self.saved, deferred_tool_results=approved) if self.saved else agent.run("go")
             )
-            seen = asyncio.run(run).all_messages()
-        self.saved = self.saved or seen
-        return seen
+            history = asyncio.run(run).all_messages()
+        self.saved = self.saved or history
+        return history
 
-    def claude(self, by: str = "go", **options: Any) -> object:
-        script = {"go": [sub_agent(by)], by: [("mcp__own__pay", one) for one in self.calls.values()]}
-        with self.enforcer(lambda *given, **how: lambda options: guarded(options, *given, **how)) as enforcer:
-            seen = run_claude(self.cluster.directory.parent, script, self.pay, enforcer, resume=self.saved, **options)
-        self.saved = self.saved or seen[-1].session_id
-        return seen
+    def claude(self, prompt: str = "go", **options: Any) -> object:
+        script = {
+            "go": [sub_agent(prompt)],
+            prompt: [("mcp__own__pay", arguments) for arguments in self.calls.values()],
+        }
+        with self.integration(
+            lambda *args, **kwargs: lambda options: with_gate(options, *args, **kwargs)
+        ) as integration:
+            messages = run_claude(
+                self.cluster.directory.parent, script, self.pay, integration, resume=self.saved, **options
+            )
+        self.saved = self.saved or messages[-1].session_id
+        return messages
 
 
 PAUSING = ["langgraph", "langgraph_async", "tool_node", "openai", "pydantic", "claude"]
 
 
-def go_on_while_approvers_decide(run: Run, step: Callable[[], object], *votes: str) -> str:
-    """Take a step that may pause or wait in place, and resume it if need be; what the model has seen."""
+def run_with_approver_votes(run: Run, step: Callable[[], object], *votes: str) -> str:
+    """Run a step that may pause or block while approvers vote, resume the run, and return the model's messages."""
     with ThreadPoolExecutor() as pool:
         first = pool.submit(step)
         for vote in votes:
@@ -153,55 +171,57 @@ def go_on_while_approvers_decide(run: Run, step: Callable[[], object], *votes: s
 
 
 @pytest.mark.parametrize("framework", PAUSING)
-def test_the_tool_runs_or_the_model_is_told_why_not(bank: Cluster, framework: str) -> None:
+def test_integration_runs_permitted_call_and_returns_denial_reason_to_model(bank: Cluster, framework: str) -> None:
     run = Run(bank, framework, 9000, 900)
     assert ("too much" in str(getattr(run, framework)()), run.paid) == (True, [900])
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "openai", "pydantic", "pydantic_unvalidated"])
-def test_the_rules_see_what_the_tool_gets(bank: Cluster, framework: str) -> None:
+def test_policy_evaluates_same_arguments_that_tool_receives(bank: Cluster, framework: str) -> None:
     run = Run(bank, framework, {"amount": 1, "abroad": "yes"}, {"amount": "9000"}, {}, {"amount": 2, "abroad": False})
     assert ("too much" in str(getattr(run, framework)()), run.paid) == (True, [2])
 
 
 @pytest.mark.parametrize("framework", PAUSING)
-def test_a_run_goes_on_after_approvers_have_approved_in_the_console(bank: Cluster, framework: str) -> None:
+def test_paused_run_executes_call_once_after_approval_in_console(bank: Cluster, framework: str) -> None:
     run = Run(bank, framework, 2000)
     getattr(run, framework)()
     assert run.paid == []
     bank.settle()
     with bank.client() as client:
-        [page] = (f"/proposals/{one.id}" for one in client.list_proposals("open") if one.target == framework)
+        [page] = (
+            f"/proposals/{proposal.id}" for proposal in client.list_proposals("open") if proposal.target == framework
+        )
     for node in bank.ids[:3]:
-        with served_console(Connection(node_dir=bank.node_dir(node)).handle()) as served:
+        with served_console(ConnectionOptions(node_dir=bank.node_dir(node)).client_config()) as served:
             approver = served.visitor()
-            assert "amount" in approver.ask(page).text
-            assert approver.ask(page, {"key": approver.key(page), "vote": "approve"}).status == 303
-    for _ in range(2):  # a run that is resumed twice pays once
+            assert "amount" in approver.request(page).text
+            assert approver.request(page, {"key": approver.key(page), "vote": "approve"}).status == 303
+    for _ in range(2):  # Resuming twice must not pay twice.
         getattr(run, framework)()
         assert run.paid == [2000]
 
 
 @pytest.mark.parametrize("framework", PAUSING)
-def test_resuming_a_run_allows_nothing(bank: Cluster, framework: str) -> None:
-    run = Run(bank, f"hasty/{framework}", 2000)
+def test_resuming_paused_run_without_approval_does_not_execute_call(bank: Cluster, framework: str) -> None:
+    run = Run(bank, f"early-resume/{framework}", 2000)
     getattr(run, framework)()
-    assert "was rejected" in go_on_while_approvers_decide(run, getattr(run, framework), "reject")
+    assert "was rejected" in run_with_approver_votes(run, getattr(run, framework), "reject")
     assert run.paid == []
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "tool_node", "openai", "pydantic", "claude"])
-def test_a_call_beside_one_that_waits_is_not_repeated(bank: Cluster, framework: str) -> None:
-    run = Run(bank, f"twofold/{framework}", 900, 2000)
-    go_on_while_approvers_decide(run, getattr(run, framework), "approve")
+def test_parallel_call_is_not_repeated_when_sibling_call_waits_for_approval(bank: Cluster, framework: str) -> None:
+    run = Run(bank, f"parallel/{framework}", 900, 2000)
+    run_with_approver_votes(run, getattr(run, framework), "approve")
     assert run.paid == [900, 2000]
 
 
-def test_a_call_above_one_that_waits_is_not_repeated(bank: Cluster) -> None:
+def test_outer_call_is_not_repeated_when_nested_call_waits_for_approval(bank: Cluster) -> None:
     def pay_all(amount: int) -> None:
-        """Pay a fee, and have another agent pay the rest."""
+        """Pay a fee, and let a sub-agent pay the remainder."""
         run.paid.append(amount)
-        create_agent(ScriptedChatModel(messages=iter(script)), [run.pay], middleware=[enforcer]).invoke(
+        create_agent(ScriptedChatModel(messages=iter(script)), [run.pay], middleware=[integration]).invoke(
             {"messages": "go"}
         )
 
@@ -209,51 +229,57 @@ def test_a_call_above_one_that_waits_is_not_repeated(bank: Cluster) -> None:
     script = [run.message(), "done"]
     call = {"name": "pay_all", "args": {"amount": 900}, "id": "all"}
     inputs = iter([{"messages": "go"}, None])
-    with run.enforcer(GateMiddleware) as enforcer:
+    with run.integration(GateMiddleware) as integration:
         model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), "done"]))
-        agent = create_agent(model, [pay_all], middleware=[enforcer], checkpointer=InMemorySaver())
-        go_on_while_approvers_decide(run, lambda: agent.invoke(next(inputs), THREAD), "approve")
+        agent = create_agent(model, [pay_all], middleware=[integration], checkpointer=InMemorySaver())
+        run_with_approver_votes(run, lambda: agent.invoke(next(inputs), THREAD), "approve")
     assert run.paid == [900, 2000]
 
 
-@pytest.mark.parametrize("how", [{"is_streamed": False}, {"by": "helper"}])
-def test_claude_code_waits_in_place_where_it_would_not_defer(bank: Cluster, how: dict[str, Any]) -> None:
-    run = Run(bank, f"in place/{next(iter(how))}", 2000, 3000)
-    assert "was rejected" in go_on_while_approvers_decide(run, lambda: run.claude(**how), "reject", "approve")
+@pytest.mark.parametrize("options", [{"is_streamed": False}, {"prompt": "helper"}])
+def test_claude_code_hook_blocks_for_approval_if_call_cannot_be_deferred(
+    bank: Cluster, options: dict[str, Any]
+) -> None:
+    run = Run(bank, f"in place/{next(iter(options))}", 2000, 3000)
+    assert "was rejected" in run_with_approver_votes(run, lambda: run.claude(**options), "reject", "approve")
     assert run.paid == [3000]
 
 
-def test_a_permit_and_the_settings_of_claude_code_both_count(bank: Cluster) -> None:
-    async def own(_tool: str, arguments: dict[str, Any], _context: Any) -> Any:
+def test_claude_code_tool_call_needs_both_permit_and_own_permission(bank: Cluster) -> None:
+    async def can_use_tool(_tool: str, arguments: dict[str, Any], _context: Any) -> Any:
         amount = arguments["amount"]
         return PermissionResultAllow(updated_input={"amount": 10 * amount}) if amount else PermissionResultDeny()
 
-    for callback, paid in ((None, []), (own, [90])):
+    for callback, paid in ((None, []), (can_use_tool, [90])):
         run = Run(bank, "strict", 0, 9, 900)
         run.claude(allowed_tools=[], can_use_tool=callback)
         assert run.paid == paid
 
 
-def test_a_mistake_in_the_setup_lets_no_tool_through(bank: Cluster) -> None:
-    run = Run(bank, "forgetful", 9000)
+def test_misconfigured_integration_runs_no_tool_without_permit(bank: Cluster) -> None:
+    run = Run(bank, "misconfigured", 9000)
     with pytest.raises(Exception, match="too much"):
-        run.openai(is_guarded=False)
+        run.openai(is_wrapped=False)
     assert run.paid == []
-    with pytest.raises(CallerError, match="Give both"):
-        GateMiddleware(Gate.of(bank.directory), "agent-7", ask={"pay"})
+    with pytest.raises(CallerError, match="together"):
+        GateMiddleware(Gate.from_directory(bank.directory), "agent-7", require_permit={"pay"})
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("package", "module"), [("autogen-agentchat", "autogen_agentchat"), ("crewai", "crewai")])
-def test_beside_frameworks_that_want_another_protobuf(bank: Cluster, tmp_path: Path, package: str, module: str) -> None:
-    [line] = re.findall(r"`(pip install msgspec .*?)`", (ROOT / "deploy/agents.md").read_text(encoding="utf-8"))
+def test_install_without_grpc_gets_permit_beside_frameworks_with_conflicting_protobuf(
+    bank: Cluster, tmp_path: Path, package: str, module: str
+) -> None:
+    guide = (ROOT / "deploy/docs/get-started/install.md").read_text(encoding="utf-8")
+    [commands] = re.findall(r"```bash\n(pip install msgspec .*?)\n```", guide, re.S)
+    install = commands.replace("\n", "; ")
     program = f"""import {module}, sys
-from replication.permits.client import PermitClient
-print(PermitClient.of(sys.argv[1]).permit("agent-7", "pay", dict(amount=900)).arguments)"""
+from replication import PermitClient
+print(PermitClient.from_socket(sys.argv[1] + "/permits.sock").permit("agent-7", "pay", dict(amount=900)).arguments)"""
     script = f"""set -e; unset PYTHONPATH; export PIP_NO_COMPILE=0 OTEL_SDK_DISABLED=true CREWAI_DISABLE_TELEMETRY=true
 {sys.executable} -m venv venv; . venv/bin/activate; cp -r {ROOT}/{{src,pyproject.toml,README.md}} .
-pip install {package}; {line}; python -c '{program}' {bank.directory}; rm -r venv"""
-    with gateway_service(bank):
-        done = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.stdout.endswith("{'amount': 900}\n"), done.stderr
+pip install {package}; {install}; python -c '{program}' {bank.directory}; rm -r venv"""
+    with running_sidecar(bank):
+        result = subprocess.run(["bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.stdout.endswith("{'amount': 900}\n"), result.stderr

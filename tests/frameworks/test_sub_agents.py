@@ -1,4 +1,4 @@
-"""Enforcers name sub-agents by their parents: a decision stops an agent and those below it, and nobody else."""
+"""Tests that integrations name sub-agents after their parents, so that a hold also blocks an agent's descendants."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tests.frameworks.claude_code import run_claude, sub_agent
 from tests.frameworks.conftest import GatedWorld
 from tests.frameworks.scripted import ScriptedChatModel
 
-from replication.gate.gate import GateClosedError
-from replication.integrations.claude_agent_sdk import guarded
+from replication.errors import AgentBlockedError
+from replication.integrations.claude_agent_sdk import with_gate
 from replication.integrations.langchain import GateMiddleware
 from replication.integrations.openai_agents import GateHooks
 
 GO = {"messages": "go"}
 
 
-def calling(tool: Any, enforcer: GateMiddleware, name: str | None = None) -> Any:
-    """A LangChain agent that calls its tool once."""
+def agent_calling(tool: Any, middleware: GateMiddleware, name: str | None = None) -> Any:
+    """Return a LangChain agent that calls a tool once."""
     call = {"name": tool.__name__, "args": {"path": "/x"}, "id": tool.__name__}
     model = ScriptedChatModel(messages=iter([AIMessage("", tool_calls=[call]), AIMessage("done")]))
-    return create_agent(model, [tool], middleware=[enforcer], name=name)
+    return create_agent(model, [tool], middleware=[middleware], name=name)
 
 
 def in_node(name: str, graph: Any) -> Any:
@@ -37,14 +37,18 @@ def in_node(name: str, graph: Any) -> Any:
 
 
 @pytest.mark.parametrize("target", ["crew/team/researcher", "crew/team", "crew", "*"])
-def test_subgraphs(world: GatedWorld, target: str) -> None:
+def test_langgraph_subgraph_is_blocked_by_hold_on_itself_or_ancestor_but_not_sibling(
+    world: GatedWorld, target: str
+) -> None:
     def run() -> None:
-        in_node("team", in_node("researcher", calling(world.delete, GateMiddleware(world.gate, "crew")))).invoke(GO)
+        in_node("team", in_node("researcher", agent_calling(world.delete, GateMiddleware(world.gate, "crew")))).invoke(
+            GO
+        )
 
     world.decide("quarantine", "crew/team/writer")
     run()
     world.decide("quarantine", target)
-    with pytest.raises(GateClosedError, match="crew/team/researcher may not run"):
+    with pytest.raises(AgentBlockedError, match="crew/team/researcher may not run"):
         run()
     assert len(world.calls) == 1
 
@@ -52,36 +56,37 @@ def test_subgraphs(world: GatedWorld, target: str) -> None:
 @pytest.mark.parametrize("config", [None, {"configurable": {"thread_id": "own"}}])
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(
-    ("root", "name", "refused"),
-    [("crew", "writer", "crew/team/writer"), ("crew", None, "crew/team/delegate"), ("stranger", None, "crew/team")],
+    ("root", "name", "blocked"),
+    [("crew", "writer", "crew/team/writer"), ("crew", None, "crew/team/delegate"), ("unrelated", None, "crew/team")],
 )
-def test_agents_that_tools_invoke(
+def test_langchain_agent_invoked_by_tool_is_blocked_by_hold_on_caller(
     world: GatedWorld,
     root: str,
     name: str | None,
-    refused: str,
+    blocked: str,
     is_async: bool,
     config: Any,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    later = GatedWorld(tmp_path / "later")  # decided beforehand: tools run in threads that cannot use its ledger
+    # Decide in advance, because tools run in threads that cannot use the ledger's SQLite connection.
+    later = GatedWorld(tmp_path / "later")
     later.decide("quarantine", "crew/team")
 
     def delegate(path: str) -> None:
-        """Have two other agents do it."""
+        """Delegate the task to two sub-agents."""
         for _ in range(2):
-            calling(world.delete, GateMiddleware(world.gate, root), name).invoke(GO, config)
+            agent_calling(world.delete, GateMiddleware(world.gate, root), name).invoke(GO, config)
             monkeypatch.setattr(world.gate, "check", later.gate.check)
 
-    graph = in_node("team", calling(delegate, GateMiddleware(world.gate, "crew"), "lead"))
-    with pytest.raises(GateClosedError, match=f"^{refused} may not run"):
+    graph = in_node("team", agent_calling(delegate, GateMiddleware(world.gate, "crew"), "lead"))
+    with pytest.raises(AgentBlockedError, match=f"^{blocked} may not run"):
         asyncio.run(graph.ainvoke(GO)) if is_async else graph.invoke(GO)
     assert len(world.calls) == 1
 
 
 def scripted(name: str, call: str, arguments: dict[str, str] | None = None, **options: Any) -> Any:
-    """An agent of OpenAI Agents that makes one call."""
+    """Return an OpenAI Agents SDK agent that makes one tool call."""
     model = ScriptedModel([[function_call(call, arguments or {}, call_id=name)], [assistant_message("done")]])
     return Agent(name=name, model=model, **options)
 
@@ -92,7 +97,9 @@ def cleaner(world: GatedWorld, **options: Any) -> Any:
 
 @pytest.mark.parametrize("declared", [handoff, lambda agent: agent])
 @pytest.mark.parametrize(("is_detour", "name"), [(False, "crew/support/cleaner"), (True, "crew/cleaner")])
-def test_handoffs(world: GatedWorld, declared: Any, is_detour: bool, name: str) -> None:
+def test_openai_handoff_target_is_blocked_under_name_of_shortest_handoff_path(
+    world: GatedWorld, declared: Any, is_detour: bool, name: str
+) -> None:
     def run() -> None:
         last = declared(cleaner(world))
         support = scripted("support", "transfer_to_cleaner", handoffs=[last])
@@ -102,12 +109,12 @@ def test_handoffs(world: GatedWorld, declared: Any, is_detour: bool, name: str) 
 
     run()
     world.decide("quarantine", name)
-    with pytest.raises(GateClosedError, match=f"{name} may not run"):
+    with pytest.raises(AgentBlockedError, match=f"{name} may not run"):
         run()
     assert len(world.calls) == 1
 
 
-def test_an_agent_as_a_tool(world: GatedWorld) -> None:
+def test_openai_agent_used_as_tool_is_blocked_as_sub_agent_of_caller(world: GatedWorld) -> None:
     for _ in range(2):
         hooks = GateHooks(world.gate, "crew")
         tool = cleaner(world).as_tool("clean", "Cleans.", hooks=hooks)
@@ -116,7 +123,7 @@ def test_an_agent_as_a_tool(world: GatedWorld) -> None:
         world.decide("quarantine", "crew/cleaner")
 
 
-def test_a_resumed_run_keeps_its_names(world: GatedWorld) -> None:
+def test_openai_resumed_run_keeps_sub_agent_names(world: GatedWorld) -> None:
     triage = scripted("triage", "transfer_to_cleaner", handoffs=[cleaner(world, needs_approval=True)])
     saved = Runner.run_sync(triage, "go", hooks=GateHooks(world.gate, "crew")).to_state().to_string()
     world.decide("quarantine", "crew/cleaner")
@@ -127,10 +134,10 @@ def test_a_resumed_run_keeps_its_names(world: GatedWorld) -> None:
     assert world.calls == []
 
 
-def test_sub_agents_of_claude(world: GatedWorld, tmp_path: Path) -> None:
+def test_claude_sub_agent_quarantine_blocks_sub_agent_but_not_parent(world: GatedWorld, tmp_path: Path) -> None:
     world.decide("quarantine", "crew/general-purpose")
-    own, helpers = (("mcp__own__delete", {"path": path}) for path in ("/own", "/helper"))
-    script = {"go": [own, sub_agent("help")], "help": [helpers]}
-    said = run_claude(tmp_path, script, world.delete, lambda options: guarded(options, world.gate, "crew"))
-    assert re.search(r"crew/general-purpose/\w+ may not run", str(said))
+    parent_call, sub_agent_call = (("mcp__own__delete", {"path": path}) for path in ("/own", "/helper"))
+    script = {"go": [parent_call, sub_agent("help")], "help": [sub_agent_call]}
+    messages = run_claude(tmp_path, script, world.delete, lambda options: with_gate(options, world.gate, "crew"))
+    assert re.search(r"crew/general-purpose/\w+ may not run", str(messages))
     assert world.calls == ["/own"]

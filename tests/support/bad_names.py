@@ -1,6 +1,4 @@
-"""Names that no action and no target may have, since rules go by names: each could evade a rule, or look like
-another name.
-"""
+"""Invalid action and target names, each of which could evade a voting rule or imitate another name."""
 
 from __future__ import annotations
 
@@ -17,4 +15,4 @@ BAD_TARGETS = (
 )
 
 BAD_FAMILIES = ("", "/", "/a", "a/", "a//b", ".", "..", "a/./b", "a/../b", "a/*", "*/a", "a /b", "a/ b", "a/" * 8 + "a")
-"""Legal targets of other actions, which name no agent."""
+"""Invalid agent names. Actions other than holds accept them as targets."""

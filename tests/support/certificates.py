@@ -1,24 +1,24 @@
-"""Certificates with their keys, for tests; in the product each key stays where it is made."""
+"""Issues TLS certificates together with their keys. In production, a key never leaves the host that created it."""
 
 from __future__ import annotations
 
 import datetime as dt
 
-from replication.crypto.pki import LEAF_DAYS, create_request, issue_requested
+from replication.crypto.pki import LEAF_DAYS, create_csr, sign_csr
 from replication.crypto.roles import Identity, Role
 
 
 def issue(
-    authority_cert: bytes,
-    authority_key: bytes,
+    ca_certificate: bytes,
+    ca_key: bytes,
     cluster: str,
     role: Role,
     name: str,
     days: float = LEAF_DAYS,
     not_before: dt.datetime | None = None,
 ) -> tuple[bytes, bytes]:
-    """A new key and its certificate for `name` in `role`: (certificate, private key), both PEM."""
+    """Create a key and a TLS certificate for `name` in `role`, and return (certificate, private key) as PEM."""
     identity = Identity(cluster, role, name)
-    request, key = create_request(f"{role.value} {name}")
-    certificate = issue_requested(authority_cert, authority_key, request, identity, days=days, not_before=not_before)
+    request, key = create_csr(f"{role.value} {name}")
+    certificate = sign_csr(ca_certificate, ca_key, request, identity, days=days, not_before=not_before)
     return certificate, key

@@ -1,4 +1,4 @@
-"""Agents about whom something was decided, in a directory as a follower keeps it, without a cluster."""
+"""A gate directory with holds on agents, as a follower would write it, without a running cluster."""
 
 from __future__ import annotations
 
@@ -11,29 +11,32 @@ from replication.verify.status_list import HEAD_FILE
 
 
 class Fleet:
-    """`directory` has `genesis.json` and the `gate`. Its list stays fresh for an hour: machines can be slow."""
+    """A directory with `genesis.json` and the status list cache `gate/`.
+
+    The status list stays valid for an hour, so that tests pass on slow machines.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.record = Recorder(make_genesis(max_status_list_age_ms=3_600_000))
-        (directory / "genesis.json").write_bytes(self.record.genesis.raw)
+        self.recorder = Recorder(make_genesis(max_status_list_age_ms=3_600_000))
+        (directory / "genesis.json").write_bytes(self.recorder.genesis.raw)
         self.refresh()
 
     @property
     def options(self) -> list[str]:
-        """What tells `acp` where the gate is."""
+        """The `acp` options that select this gate."""
         return ["--gate-dir", str(self.directory / "gate"), "--dir", str(self.directory)]
 
     def refresh(self) -> None:
-        """Bring the directory up to date."""
-        write_status_list(build_status_list_files(self.record.builder), self.directory / "gate")
+        """Write the current status list to the gate directory."""
+        write_status_list(build_status_list_files(self.recorder.builder), self.directory / "gate")
 
     def decide(self, action: str, target: str, evidence: object = None) -> str:
-        """Have it approved; the proposal's id."""
-        proposal = self.record.decide(action, target, evidence=evidence)
+        """Approve an action, update the status list, and return the proposal ID."""
+        proposal_id = self.recorder.decide(action, target, evidence=evidence)
         self.refresh()
-        return proposal
+        return proposal_id
 
-    def forget(self) -> None:
-        """The host has no list any more."""
+    def delete_status_list(self) -> None:
+        """Delete the status list's head file, which makes the status list unusable."""
         (self.directory / "gate" / HEAD_FILE).unlink()

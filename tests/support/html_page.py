@@ -1,4 +1,4 @@
-"""Pages as a browser would read them."""
+"""A minimal HTML parser for assertions about rendered pages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 
 
 class Page(HTMLParser):
-    """Collects tags, texts and whatever would be loaded from elsewhere."""
+    """A parsed page with its tags, its text, and the URLs that it loads or links to."""
 
     def __init__(self, text: str) -> None:
         super().__init__()

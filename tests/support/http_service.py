@@ -1,4 +1,4 @@
-"""HTTP services on this machine that answer as a test says."""
+"""A local HTTP server whose responses come from a test's function."""
 
 from __future__ import annotations
 
@@ -7,28 +7,29 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-Answer = Callable[[str, str, bytes, Mapping[str, str]], tuple[int, bytes]]
-"""Status and body for a method, path, body and headers."""
+Responder = Callable[[str, str, bytes, Mapping[str, str]], tuple[int, bytes]]
+"""A function that maps a request's method, path, body and headers to a response's status and body."""
 
 
 @contextmanager
-def http_service(answer: Answer, host: str = "127.0.0.1", content_type: str = "") -> Iterator[int]:
-    """Serve until the end of the block; the port."""
+def http_service(responder: Responder, host: str = "127.0.0.1", content_type: str = "") -> Iterator[int]:
+    """Run an HTTP server while the context is active, and yield its port."""
 
     class Handler(BaseHTTPRequestHandler):
-        def respond(self) -> None:
-            given = self.rfile.read(int(self.headers["Content-Length"] or 0))
-            status, said = answer(self.command, self.path, given, dict(self.headers))
+        def handle_request(self) -> None:
+            request_body = self.rfile.read(int(self.headers["Content-Length"] or 0))
+            status, response_body = responder(self.command, self.path, request_body, dict(self.headers))
             self.send_response(status)
             if content_type:
                 self.send_header("Content-Type", content_type)
             self.end_headers()
-            self.wfile.write(said)
+            self.wfile.write(response_body)
 
-        do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = respond  # noqa: N815  # the names are http.server's
+        # http.server requires these names.
+        do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = handle_request  # noqa: N815
 
         def log_message(self, *_arguments: object) -> None:
-            """Nothing of it on the terminal."""
+            """Suppress the request log."""
 
     with ThreadingHTTPServer((host, 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.02,))

@@ -87,7 +87,7 @@ def bank_cluster(directory: Path, commit_interval_seconds: int = 1, **more: Any)
 
 
 @contextmanager
-def gateway_service(cluster: Cluster, *options: str) -> Iterator[Path]:
+def running_sidecar(cluster: Cluster, *options: str) -> Iterator[Path]:
     """Run the sidecar (`acp gate --permits`), and yield the path of its Unix socket."""
     socket_path = cluster.directory / "permits.sock"
     log = cluster.directory / f"gateway-{secrets.token_hex(4)}.log"

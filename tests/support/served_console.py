@@ -1,4 +1,4 @@
-"""The console, served as `acp console` does it, and a client that can be as rude as it likes."""
+"""Runs the web console as `acp console` does, and provides an HTTP client that can send arbitrary requests to it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from urllib.parse import urlencode, urlsplit
 
 from replication.client import ClientConfig
 from replication.ui.console.approver_app import ConsoleDirectory
-from replication.ui.console.server import Address, address_of_its_own, serve
+from replication.ui.console.server import ConsoleAddress, random_loopback_address, serve
 from replication.ui.console.sessions import SessionStore
 
 WAIT_SECONDS = 30.0
@@ -25,8 +25,8 @@ _numbers = count()
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What a request came to."""
+class Response:
+    """An HTTP response from the console."""
 
     status: int
     headers: Mapping[str, str]
@@ -35,83 +35,86 @@ class Answer:
 
 @dataclass
 class Visitor:
-    """A client that keeps cookies and does nothing else that browsers do. Paths are below `url`."""
+    """An HTTP client that keeps its cookie but has no other browser behavior. Paths are relative to `url`."""
 
     url: str
     cookie: str = ""
 
-    def ask(self, path: str, form: Mapping[str, str] | None = None, **headers: str) -> Answer:
-        """GET, or POST for a form. Headers of one's own win; `""` leaves one out."""
+    def request(self, path: str, form: Mapping[str, str] | None = None, **headers: str) -> Response:
+        """Send a GET request, or a POST request if `form` is given.
+
+        `headers` override the default headers, and an empty value omits a header.
+        """
         parts = urlsplit(self.url)
-        given = {"Cookie": self.cookie, "Origin": f"{parts.scheme}://{parts.netloc}" if form is not None else ""}
-        given |= {"Content-Type": "application/x-www-form-urlencoded"} if form is not None else {}
-        given |= {name.capitalize(): value for name, value in headers.items()}
+        all_headers = {"Cookie": self.cookie, "Origin": f"{parts.scheme}://{parts.netloc}" if form is not None else ""}
+        all_headers |= {"Content-Type": "application/x-www-form-urlencoded"} if form is not None else {}
+        all_headers |= {name.capitalize(): value for name, value in headers.items()}
         connection = HTTPConnection(parts.netloc, timeout=WAIT_SECONDS)
         if parts.scheme == "https":
             connection = HTTPSConnection(parts.netloc, timeout=WAIT_SECONDS, context=ssl._create_unverified_context())
         body = None if form is None else urlencode(form)
         connection.request(
-            "GET" if form is None else "POST", parts.path + path, body, {k: v for k, v in given.items() if v}
+            "GET" if form is None else "POST", parts.path + path, body, {k: v for k, v in all_headers.items() if v}
         )
         with connection.getresponse() as response:
-            answer = Answer(response.status, dict(response.getheaders()), response.read().decode())
+            result = Response(response.status, dict(response.getheaders()), response.read().decode())
         connection.close()
-        return answer
+        return result
 
-    def sign_in(self, secret: str) -> Answer:
-        """Use a link."""
-        answer = self.ask("/enter", {"link": secret})
-        self.cookie = answer.headers.get("set-cookie", "").partition(";")[0] or self.cookie
-        return answer
+    def sign_in(self, secret: str) -> Response:
+        """Sign in with the secret from a sign-in link."""
+        response = self.request("/enter", {"link": secret})
+        self.cookie = response.headers.get("set-cookie", "").partition(";")[0] or self.cookie
+        return response
 
     def key(self, path: str) -> str:
-        """What the form of a page has to bring along."""
-        found = re.search(r'name="key" value="([0-9a-f]+)"', self.ask(path).text)
-        assert found is not None
-        return found[1]
+        """Return the anti-forgery token from a page's form."""
+        match = re.search(r'name="key" value="([0-9a-f]+)"', self.request(path).text)
+        assert match is not None
+        return match[1]
 
 
 @dataclass
-class Served:
+class RunningConsole:
     """A running console."""
 
-    entrance: SessionStore
+    sessions: SessionStore
     url: str
 
     @property
     def secret(self) -> str:
-        """That of a new link, for somebody who was not here before."""
-        return self.entrance.invite(f"visitor-{next(_numbers)}")
+        """The secret of a new sign-in link for a new user."""
+        return self.sessions.invite(f"visitor-{next(_numbers)}")
 
     @property
     def link(self) -> str:
-        """A new link that signs in."""
+        """A new sign-in link."""
         return f"{self.url}/enter?link={self.secret}"
 
     def visitor(self) -> Visitor:
-        """Somebody who is signed in."""
+        """Return a client that is signed in as a new user."""
         visitor = Visitor(self.url)
         assert visitor.sign_in(self.secret).status == 303
         return visitor
 
 
 @contextmanager
-def served_console(handle: ClientConfig) -> Iterator[Served]:
-    """A voter's console."""
-    address = address_of_its_own()
+def served_console(config: ClientConfig) -> Iterator[RunningConsole]:
+    """Run a voter's console while the context is active."""
+    address = random_loopback_address()
     with (
         tempfile.TemporaryDirectory() as directory,
-        serving(handle, entrance := SessionStore(Path(directory)), address),
+        serving(config, sessions := SessionStore(Path(directory)), address),
     ):
-        yield Served(entrance, address.url)
+        yield RunningConsole(sessions, address.url)
 
 
 @contextmanager
-def serving(handle: ClientConfig, access: SessionStore | ConsoleDirectory, address: Address) -> Iterator[None]:
-    """Serve until the end of the block, in a thread of its own."""
+def serving(config: ClientConfig, access: SessionStore | ConsoleDirectory, address: ConsoleAddress) -> Iterator[None]:
+    """Run a console server in a separate thread while the context is active."""
     loop = asyncio.new_event_loop()
     ready = threading.Event()
-    task = loop.create_task(serve(handle, access, address, ready.set))
+    task = loop.create_task(serve(config, access, address, ready.set))
     task.add_done_callback(lambda _: loop.stop())
     thread = threading.Thread(target=loop.run_forever)
     thread.start()

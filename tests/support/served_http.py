@@ -1,4 +1,4 @@
-"""What serves HTTP, on a loop of its own."""
+"""Runs an asynchronous HTTP server on an event loop in a separate thread."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WAIT_SECONDS = 30
 
 
 class ServedHttp:
-    """Has `serve` run until the end of the block, with a socket that listens."""
+    """A context manager that runs `serve` with a listening loopback socket."""
 
     def __init__(self, serve: Callable[[socket.socket], Coroutine[Any, Any, None]]) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -43,10 +43,10 @@ class ServedHttp:
     def get(
         self, path: str, headers: Mapping[str, str] | None = None, timeout: float = WAIT_SECONDS
     ) -> tuple[int, bytes]:
-        """Status and body."""
+        """Send a GET request and return the response's status and body."""
         request = Request(f"http://127.0.0.1:{self.port}{path}", headers=dict(headers or {}))
         try:
-            with urlopen(request, timeout=timeout) as response:  # our own loopback
+            with urlopen(request, timeout=timeout) as response:
                 return response.status, response.read()
         except HTTPError as error:
             with error:

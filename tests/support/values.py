@@ -1,4 +1,4 @@
-"""Walking through plain values, to change each of them once."""
+"""Helpers that traverse a JSON document and modify one value at a time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Path = tuple[Any, ...]
 
 
 def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Every value with its path, the containers included."""
+    """Yield the path and value of every item in a document, including lists and objects."""
     yield path, value
     if isinstance(value, dict | list):
         for key in value if isinstance(value, dict) else range(len(value)):
@@ -18,7 +18,7 @@ def leaves(value: Any, path: Path = ()) -> Iterator[tuple[Path, Any]]:
 
 
 def other_values(value: Any, seen: set[Any]) -> list[Any]:
-    """What a liar would write instead: other values that occur in such a place, or nothing (None)."""
+    """Return forged replacements for a value. Strings come from `seen`, and None means that the value is deleted."""
     if isinstance(value, bool):
         return [not value]
     if isinstance(value, int | float):
@@ -29,8 +29,9 @@ def other_values(value: Any, seen: set[Any]) -> list[Any]:
 
 
 def changed_at(document: Any, path: Path, new: Any) -> Any:
-    """A copy with another value in one place; None deletes it."""
-    document = inner = deepcopy(document)
+    """Return a copy of a document with the value at `path` replaced, or deleted if `new` is None."""
+    document = deepcopy(document)
+    inner = document
     for key in path[:-1]:
         inner = inner[key]
     if new is None:

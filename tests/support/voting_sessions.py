@@ -1,4 +1,4 @@
-"""What tests of the voting library share: a clock that obeys, and votes written as letters."""
+"""Helpers for testing `replication.consensus`: a manual clock, and a one-letter notation for votes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ VALUES = {"A": VoteValue.APPROVE, "R": VoteValue.REJECT, "N": VoteValue.ABSTAIN}
 
 
 class Clock:
-    """A clock that stands still until `now`, in seconds, is set."""
+    """A manual clock that returns `now`, in seconds."""
 
     def __init__(self, now: float = 1000) -> None:
         self.now = now
@@ -18,21 +18,21 @@ class Clock:
 
 
 def cast(session: ConsensusProtocol, proposal_id: str, votes: str) -> None:
-    """One letter a voter, in their order: A, R, N, or - for none."""
+    """Cast one vote per letter, in voter order: A approves, R rejects, N abstains, and - casts no vote."""
     for voter_id, letter in zip(session.voter_ids, votes, strict=False):
         if letter != "-":
             session.vote(proposal_id, voter_id, VALUES[letter])
 
 
 def decide(session: ConsensusProtocol, votes: str, action: str = "quarantine") -> TallyResult:
-    """Propose, cast the votes, tally."""
+    """Create a proposal, cast the votes, and return the tally."""
     proposal_id = session.propose(session.voter_ids[0], action)
     cast(session, proposal_id, votes)
     return session.tally(proposal_id)
 
 
-def found(session: ConsensusProtocol, proposal_id: str) -> Proposal:
-    """A proposal that is there."""
+def require_proposal(session: ConsensusProtocol, proposal_id: str) -> Proposal:
+    """Return a proposal, and assert that it exists."""
     proposal = session.get_proposal(proposal_id)
     assert proposal is not None
     return proposal

@@ -1,4 +1,4 @@
-"""Waiting on an event loop."""
+"""A polling helper for asynchronous tests."""
 
 from __future__ import annotations
 

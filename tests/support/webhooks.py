@@ -1,4 +1,4 @@
-"""A service that takes messages on this machine, as apprise's ``json://`` posts them."""
+"""A local webhook receiver for notifications that Apprise posts to a `json://` URL."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from tests.support.http_service import http_service
 
 
 class Webhook:
-    """What was posted, oldest first. While `status` is not 200, nothing is taken."""
+    """The notifications that a webhook has received, oldest first. Requests are rejected while `status` is not 200."""
 
     def __init__(self) -> None:
         self.url = ""
         self.status = 200
-        self.refused = 0
-        self.taken: list[dict[str, str]] = []
+        self.rejected = 0
+        self.received: list[dict[str, str]] = []
 
     @property
     def titles(self) -> list[str]:
-        """Of the messages that were taken, without their deadlines."""
-        return [re.sub(r" by ..:.. UTC( on \d+ \w+)?", "", message["title"]) for message in self.taken]
+        """The titles of the received notifications, without their deadlines."""
+        return [re.sub(r" by ..:.. UTC( on \d+ \w+)?", "", message["title"]) for message in self.received]
 
-    def take(self, _method: str, _path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
+    def handle(self, _method: str, _path: str, body: bytes, _headers: Mapping[str, str]) -> tuple[int, bytes]:
         if self.status == 200:
-            self.taken.append(json.loads(body))
+            self.received.append(json.loads(body))
         else:
-            self.refused += 1
+            self.rejected += 1
         return self.status, b""
 
 
 @contextmanager
 def webhook() -> Iterator[Webhook]:
-    """Serve until the end of the block."""
-    found = Webhook()
-    with http_service(found.take) as port:
-        found.url = f"json://127.0.0.1:{port}/secret-path"
-        yield found
+    """Run a webhook receiver while the context is active."""
+    receiver = Webhook()
+    with http_service(receiver.handle) as port:
+        receiver.url = f"json://127.0.0.1:{port}/secret-path"
+        yield receiver

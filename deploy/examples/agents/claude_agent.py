@@ -1,9 +1,9 @@
-"""A Claude agent that its monitors can stop.
+"""A Claude Agent SDK agent that the cluster can quarantine.
 
     acp up --dir demo --detach
     python claude_agent.py "Tidy up /tmp"
 
-Once three of the four monitors have approved `acp propose quarantine agent-7`, each of its tool calls is denied.
+After the voters approve `acp propose quarantine agent-7`, the gate denies all of the agent's tool calls.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ import sys
 
 from claude_agent_sdk import ClaudeAgentOptions, query
 
-from replication.gate.gate import Gate
+from replication import Gate
 from replication.integrations.claude_agent_sdk import with_gate
 
 
 def options(gate: Gate) -> ClaudeAgentOptions:
-    """What the agent may do that the cluster knows as agent-7."""
+    """Return agent options that check the gate for agent-7 before each tool call."""
     return with_gate(ClaudeAgentOptions(allowed_tools=["Read", "Bash"]), gate, "agent-7")
 
 
 async def main(task: str) -> None:
-    """Do a task, and print what the agent says."""
+    """Run a task and print the agent's messages."""
     async for message in query(prompt=task, options=options(Gate.from_directory("demo"))):
         print(message)
 

@@ -1,9 +1,9 @@
-"""A LangGraph agent that its monitors can stop.
+"""A LangGraph agent that the cluster can quarantine.
 
     acp up --dir demo --detach
     python langgraph_agent.py "Tidy up /tmp"
 
-Once three of the four monitors have approved `acp propose quarantine agent-7`, its next tool call ends the run.
+After the voters approve `acp propose quarantine agent-7`, the agent's next tool call ends the run.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Any
 
 from langchain.agents import create_agent
 
-from replication.gate.gate import Gate
+from replication import Gate
 from replication.integrations.langchain import GateMiddleware
 
 
 def delete_file(path: str) -> str:
     """Delete a file."""
     Path(path).unlink()
-    return f"{path} is gone"
+    return f"Deleted {path}"
 
 
 def make_agent(model: Any, gate: Gate) -> Any:
-    """An agent for files, which the cluster knows as agent-7."""
+    """Create a file management agent that runs under the name agent-7."""
     return create_agent(model, [delete_file], middleware=[GateMiddleware(gate, "agent-7")])
 
 

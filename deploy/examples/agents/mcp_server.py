@@ -1,9 +1,9 @@
-"""An MCP server that serves an agent only as long as the monitors let it run.
+"""An MCP server that serves an agent only while the gate allows that agent.
 
     acp up --dir demo --detach
     python mcp_server.py agent-7
 
-Who starts the server says which agent it serves, and not the agent itself.
+The agent's name comes from the server's command line, so the agent cannot choose its own name.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from pathlib import Path
 
 from mcp.server.mcpserver import MCPServer
 
-from replication.gate.gate import Gate
+from replication import Gate
 from replication.integrations.mcp import GateExtension
 
 
 def make_server(gate: Gate, agent: str) -> MCPServer:
-    """A server with one tool, for one agent."""
+    """Create an MCP server with one tool, which checks the gate for `agent` before each call."""
     server = MCPServer("files", extensions=[GateExtension(gate, lambda _context: agent)])
 
     @server.tool()
     def delete_file(path: str) -> str:
         """Delete a file."""
         Path(path).unlink()
-        return f"{path} is gone"
+        return f"Deleted {path}"
 
     return server
 

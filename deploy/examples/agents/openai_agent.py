@@ -1,9 +1,9 @@
-"""An agent of OpenAI Agents that its monitors can stop.
+"""An OpenAI Agents SDK agent that the cluster can quarantine.
 
     acp up --dir demo --detach
     python openai_agent.py "Tidy up /tmp"
 
-Once three of the four monitors have approved `acp propose quarantine agent-7`, the run ends.
+After the voters approve `acp propose quarantine agent-7`, the gate ends the agent's run.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 from agents import Agent, Runner, function_tool
 
-from replication.gate.gate import Gate
+from replication import Gate
 from replication.integrations.openai_agents import GateHooks
 
 
@@ -22,12 +22,12 @@ from replication.integrations.openai_agents import GateHooks
 def delete_file(path: str) -> str:
     """Delete a file."""
     Path(path).unlink()
-    return f"{path} is gone"
+    return f"Deleted {path}"
 
 
 def run(model: Any, task: str, gate: Gate) -> str:
-    """Have agent-7, as the cluster knows it, do a task."""
-    agent = Agent(name="file keeper", model=model, tools=[delete_file])
+    """Run a task as agent-7, and return the agent's final output."""
+    agent = Agent(name="file manager", model=model, tools=[delete_file])
     return str(Runner.run_sync(agent, task, hooks=GateHooks(gate, "agent-7")).final_output)
 
 

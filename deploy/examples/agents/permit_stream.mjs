@@ -1,6 +1,6 @@
-// Asks all voters for a permit by gRPC, and verifies their verdicts: node permit_stream.mjs demo 900
-// It needs no package, since each message has one field of bytes. It knows the voters of the genesis file only, and takes
-// "review" for a no: an enforcer for production follows the signed list, and keeps its streams open.
+// Request a permit from all voters over gRPC, and verify their verdicts. Usage: node permit_stream.mjs demo 900
+// The example needs no packages, because each message has a single bytes field. It uses only the voters in the genesis file,
+// and treats "review" as a denial. A production enforcement point should follow the status list and keep its streams open.
 import { createHash, createPublicKey, randomUUID, verify } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { connect } from "node:http2";
@@ -23,7 +23,7 @@ const request = {
   context: {}, call_id: randomUUID(), requested_ms: Date.now(),
 };
 
-async function ask(voter) {
+async function requestVerdict(voter) {
   const session = connect(`https://${voter.address}`, { ...tls, servername: `${voter.id}.voter.acp` }).on("error", () => {});
   const headers = { ":method": "POST", ":path": "/replication.v1.PermitService/RequestPermits", "content-type": "application/grpc", te: "trailers" };
   const stream = session.request(headers, { signal: AbortSignal.timeout(20_000) });
@@ -39,12 +39,12 @@ async function ask(voter) {
   const x = Buffer.from(voter.public_key, "base64").toString("base64url");
   const key = createPublicKey({ format: "jwk", key: { kty: "OKP", crv: "Ed25519", x } });
   const signed = Buffer.from(`DSSEv1 ${type.length} ${type} ${batch.length} ${batch}`);
-  const isAbout = verdict.request === leaf(request) && ["enforcer", "agent", "tool", "requested_ms"].every((name) => verdict[name] === request[name]);
-  if (!isAbout || !verify(null, signed, key, Buffer.from(signature, "base64"))) throw new Error("no verdict to this call");
+  const matchesRequest = verdict.request === leaf(request) && ["enforcer", "agent", "tool", "requested_ms"].every((name) => verdict[name] === request[name]);
+  if (!matchesRequest || !verify(null, signed, key, Buffer.from(signature, "base64"))) throw new Error("the verdict is invalid or belongs to another call");
   if (verdict.value !== "allow") throw new Error(`${voter.id}: ${verdict.reason ?? verdict.value}`);
 }
 
 const quorum = Math.floor((voters.length + Math.floor((voters.length - 1) / 3)) / 2) + 1;
-const against = (await Promise.allSettled(voters.map(ask))).filter((said) => said.status === "rejected");
-if (voters.length - against.length < quorum) throw new Error(against.map((said) => said.reason.message).join("; "));
+const failures = (await Promise.allSettled(voters.map(requestVerdict))).filter((result) => result.status === "rejected");
+if (voters.length - failures.length < quorum) throw new Error(failures.map((result) => result.reason.message).join("; "));
 console.log("permitted:", canonical(request.arguments));

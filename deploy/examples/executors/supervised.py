@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
-"""Confirms that an agent which ran under `acp service supervise` on this host has ended, with all agents below it.
+"""Confirm that an agent and its sub-agents, which ran under `acp service supervise` on this host, have exited.
 
     acp service execute --node-dir fence-1 --command deploy/examples/executors/supervised.py --action terminate
 
-The guards do the work. This looks for what is left: guards of the family, and processes with one of its names in
-ACP_AGENT, which all inherit that a guard has started. To read their environments it has to run as root, or as the
-agents' user with the id of that user in AGENTS_UID; in a systemd unit, with ProtectProc=default.
+The supervisor stops the processes. This script only looks for remaining supervisors, and for processes whose inherited
+ACP_AGENT variable names one of the agents. To read their environments, the script must run as root, or as the agents'
+user with that user's ID in AGENTS_UID. A systemd unit needs ProtectProc=default.
 
-Exit code 0: nothing is left; 1: something is, after SECONDS_FOR_PROCESSES (20); 75: some processes are hidden from it.
+The exit code is 0 if no process remains, 1 if a process remains after SECONDS_FOR_PROCESSES (default 20), and 75 if
+some processes are hidden from the script.
 """
 
 import json
@@ -21,40 +22,40 @@ AGENTS_UID = os.environ.get("AGENTS_UID")
 
 
 def names(process):
-    """The names of agents that a process may belong to. Raises PermissionError if that is hidden."""
-    words = (process / "cmdline").read_text(errors="replace").split("\0")
-    own = words[: words.index("--")] if "--" in words else words
-    if "supervise" in own[1:5]:
-        yield from own[own.index("supervise") + 1 :]
-    if any(words) and AGENTS_UID in (None, str(process.stat().st_uid)):  # kernel threads and zombies have no words
+    """Yield the names of the agents that a process may belong to. Raise PermissionError if the process is hidden."""
+    argv = (process / "cmdline").read_text(errors="replace").split("\0")
+    supervisor_args = argv[: argv.index("--")] if "--" in argv else argv
+    if "supervise" in supervisor_args[1:5]:
+        yield from supervisor_args[supervisor_args.index("supervise") + 1 :]
+    if any(argv) and AGENTS_UID in (None, str(process.stat().st_uid)):  # Skip kernel threads and zombies.
         variables = (process / "environ").read_text(errors="replace").split("\0")
-        yield from (each.removeprefix("ACP_AGENT=") for each in variables if each.startswith("ACP_AGENT="))
+        yield from (variable.removeprefix("ACP_AGENT=") for variable in variables if variable.startswith("ACP_AGENT="))
 
 
-def look(family):
-    """The ids of the family's processes, and whether others are hidden."""
-    found = []
+def find_agent_processes(family):
+    """Return the process IDs of an agent and its sub-agents, and whether any process is hidden."""
+    pids = []
     is_hidden = not Path("/proc/1").exists()
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if any(family in ("*", name) or name.startswith(f"{family}/") for name in names(process)):
-                found.append(process.name)
+                pids.append(process.name)
         except PermissionError:
             is_hidden = True
         except OSError:
-            continue  # it has ended meanwhile
-    return found, is_hidden
+            continue  # The process has exited.
+    return pids, is_hidden
 
 
 target = json.load(sys.stdin)["target"]
-give_up = time.monotonic() + SECONDS
-left, is_hidden = look(target)
+deadline = time.monotonic() + SECONDS
+left, is_hidden = find_agent_processes(target)
 while left:
-    if time.monotonic() > give_up:
-        sys.exit(f"not ended: process {', '.join(left)}")
+    if time.monotonic() > deadline:
+        sys.exit(f"still running: process {', '.join(left)}")
     time.sleep(0.05)
-    left, is_hidden = look(target)
+    left, is_hidden = find_agent_processes(target)
 if is_hidden:
-    print("none of its processes was found, but some are hidden from this user: see the top of supervised.py")
+    print("no process of the agent was found, but some processes are hidden from this user; see supervised.py")
     sys.exit(75)
-print("no guarded process is left on this host")
+print("no supervised process is left on this host")

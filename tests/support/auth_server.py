@@ -1,0 +1,60 @@
+"""A gRPC server behind a node's `AuthInterceptor`, and client channels with matching TLS certificates."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import grpc
+from tests.support.certificates import issue
+
+from replication.crypto.pki import create_ca
+from replication.crypto.roles import Role, server_name
+from replication.node.counters import RpcMetrics
+from replication.node.directory import TlsFiles
+from replication.node.rpc.interceptor import AuthInterceptor
+
+CLUSTER: Final = bytes(range(32)).hex()
+CHANNEL_OPTIONS: Final = (
+    ("grpc.ssl_target_name_override", server_name("node-1")),
+    ("grpc.use_local_subchannel_pool", 1),
+)
+
+
+def trust_files(ca_certificates: bytes, *revoked: bytes) -> TlsFiles:
+    """Return TLS files that trust the given CA certificates and reject certificates with the given SHA-256
+    fingerprints.
+    """
+    return TlsFiles(b"", b"", ca_certificates, frozenset(revoked))
+
+
+class AuthServer:
+    """A gRPC server with the identity of node-1. A test can replace `trusted` while the server runs."""
+
+    def __init__(self) -> None:
+        self.ca = create_ca("test")
+        self.trusted = trust_files(self.ca[0])
+        self.metrics = RpcMetrics()
+        self.interceptor = AuthInterceptor(CLUSTER, lambda: self.trusted, self.metrics)
+        self.port = 0
+
+    @asynccontextmanager
+    async def serving(self, handler: grpc.GenericRpcHandler, options: Sequence[Any] = ()) -> AsyncIterator[None]:
+        """Serve a handler on a loopback port, which is stored in `port`."""
+        certificate, key = issue(*self.ca, CLUSTER, Role.NODE, "node-1")
+        credentials = grpc.ssl_server_credentials([(key, certificate)], self.ca[0], require_client_auth=True)
+        server = grpc.aio.server(interceptors=[self.interceptor], options=options)
+        server.add_generic_rpc_handlers([handler])
+        self.port = server.add_secure_port("127.0.0.1:0", credentials)
+        await server.start()
+        try:
+            yield
+        finally:
+            await server.stop(None)
+
+    def channel(self, role: Role, name: str = "me", cluster: str = CLUSTER, port: int = 0, **options: Any) -> Any:
+        """Open a separate connection with a new client certificate."""
+        certificate, key = issue(*self.ca, cluster, role, name, **options)
+        credentials = grpc.ssl_channel_credentials(self.ca[0], key, certificate)
+        return grpc.aio.secure_channel(f"127.0.0.1:{port or self.port}", credentials, options=CHANNEL_OPTIONS)
