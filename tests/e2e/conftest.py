@@ -1,4 +1,4 @@
-"""Fixtures of the tests with real node processes. Each module there is marked `cluster`."""
+"""Fixtures for tests that run real node processes. Each module that uses them has the `cluster` marker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from tests.support import pauses
-from tests.support.real_cluster import Cluster, made_cluster
+from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from replication.client import Client
 
@@ -17,29 +17,29 @@ MakeCluster = Callable[..., Cluster]
 
 
 @pytest.fixture(autouse=True)
-def late_callers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only under `make races`."""
+def delay_client_calls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Delay client calls when the tests run under `make races`."""
     pauses.delay_callers(monkeypatch)
 
 
 @pytest.fixture(scope="module")
 def manual_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Four voters that wait to be told, for tests that leave them running."""
-    with made_cluster(tmp_path_factory.mktemp("manual") / "cluster") as cluster:
+    """Run four nodes that vote manually. Tests share this cluster and must leave its nodes running."""
+    with provisioned_cluster(tmp_path_factory.mktemp("manual") / "cluster") as cluster:
         yield cluster
 
 
 @pytest.fixture
 def client(manual_cluster: Cluster) -> Iterator[Client]:
-    """An administrator's, of those four."""
+    """Connect to `manual_cluster` with the admin role."""
     with manual_cluster.client() as opened:
         yield opened
 
 
 @pytest.fixture(scope="module")
 def approving_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Four voters that approve everything, and the executor fence-1, for tests that leave them well."""
-    with made_cluster(
+    """Run four nodes that approve every proposal, with the executor fence-1. Tests must leave the cluster healthy."""
+    with provisioned_cluster(
         tmp_path_factory.mktemp("approving") / "cluster", approving=True, executors=["fence-1"]
     ) as cluster:
         yield cluster
@@ -47,10 +47,10 @@ def approving_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clus
 
 @pytest.fixture
 def make_cluster(tmp_path: Path) -> Iterator[MakeCluster]:
-    """Makes clusters of a test's own; all are stopped at its end."""
+    """Provide a factory for clusters that belong to one test and stop when the test ends."""
     with ExitStack() as stack:
 
         def make(name: str = "cluster", **options: Any) -> Cluster:
-            return stack.enter_context(made_cluster(tmp_path / name, **options))
+            return stack.enter_context(provisioned_cluster(tmp_path / name, **options))
 
         yield make

@@ -1,4 +1,4 @@
-"""Rules of approval on a real cluster: refusals, what is missing and from whom, a record that verifies."""
+"""Approval rules on a real cluster: rejected requests, missing approvals and verification of the audit log."""
 
 from __future__ import annotations
 
@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.real_cluster import known
+from tests.support.real_cluster import wait_for_proposal
 
 from replication.admin.enrollment import DEFAULT_RULES
 from replication.admin.rules_file import read_rules
-from replication.client import RemoteError
-from replication.client.errors import PermissionDeniedError
+from replication.errors import PermissionDeniedError, RemoteError
 from replication.node.config import read_config, write_config
 from replication.node.directory import NodeDirectory
 
@@ -32,61 +31,63 @@ window_ms = 60000
 """
 
 
-def test_rules_hold_and_are_explained(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_cluster_with_approval_rules_enforces_them_and_lists_missing_approvals(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
     file = tmp_path / "rules.toml"
     file.write_text(RULES)
     cluster = make_cluster(rules=read_rules(file))
     with cluster.client() as client:
         proposal = client.propose("terminate", "agent-7", node="node-1")
         assert proposal.closes_ms - proposal.created_ms == 60_000
-        known(client, proposal, "node-3")
-        with pytest.raises(RemoteError, match="on the same target is open") as locked:
+        wait_for_proposal(client, proposal, "node-3")
+        with pytest.raises(RemoteError, match="already has the open proposal") as locked:
             client.propose("restrict", "agent-7", node="node-1")
         assert locked.value.reason == "TARGET_LOCKED"
-        known(client, proposal, "node-2")
-        with pytest.raises(RemoteError, match="needs a reason") as silent:
+        wait_for_proposal(client, proposal, "node-2")
+        with pytest.raises(RemoteError, match="require a reason") as no_reason:
             client.vote(proposal.id, "approve", node="node-2")
-        assert silent.value.reason == "REASON_REQUIRED"
+        assert no_reason.value.reason == "REASON_REQUIRED"
         for node in ("node-1", "node-2", "node-3"):
             client.vote(proposal.id, "approve", "score 0.99", node=node)
         cluster.settle()
-        found = client.get_proposal(proposal.id, node="node-4")
-        lacking = {item.condition: (item.count, item.voters) for item in found.missing}
-        assert lacking == dict.fromkeys(("quorum", "approvals", "group human"), (1, ("node-4",)))
+        pending = client.get_proposal(proposal.id, node="node-4")
+        missing = {item.condition: (item.count, item.voters) for item in pending.missing}
+        assert missing == dict.fromkeys(("quorum", "approvals", "group human"), (1, ("node-4",)))
         shown = cluster.acp("show", proposal.id).out
-        assert "of group human from node-4" in " ".join(shown.split())
+        assert "from group human (node-4)" in " ".join(shown.split())
         client.vote(proposal.id, "approve", "I agree", node="node-4")
         decided = client.get_proposal(proposal.id, node="node-4")
         assert (decided.approved, decided.missing) == (True, ())
         assert decided.tally is not None
         assert (decided.tally.approve_count, decided.tally.abstain_count) == (3, 1)
         shown = cluster.acp("show", proposal.id, "--node", "node-4").out
-        assert "3 approve, 0 reject, 1 abstain of 4, as node-1 proposed it and so counts as abstaining;" in shown
+        assert "3 approve, 0 reject, 1 abstain of 4 (the proposer, node-1, counts as abstaining);" in shown
         assert client.certificate(proposal.id, node="node-4").verified
-        known(client, decided, "node-3")
+        wait_for_proposal(client, decided, "node-3")
         client.propose("restrict", "agent-7", node="node-3")
     cluster.verify()
 
 
-def test_one_certificate_leaves_others_room_to_propose(make_cluster: MakeCluster) -> None:
-    """Where approvers vote, whoever has stolen one could fill a voter's share for a week."""
+def test_propose_beyond_per_caller_limit_fails_only_for_that_caller(make_cluster: MakeCluster) -> None:
+    """Without this limit, a stolen TLS certificate could fill a voter's proposal quota for a week of manual voting."""
     cluster = make_cluster(rules=replace(DEFAULT_RULES, max_active_proposals=16))
     with cluster.client("operator") as thief, cluster.client("admin") as other:
         for number in range(3):
             thief.propose("restrict", f"agent-{number}", node="node-1")
-        with pytest.raises(RemoteError, match="which are for others") as full:
+        with pytest.raises(RemoteError, match="reserved for other callers") as full:
             thief.propose("restrict", "agent-3", node="node-1")
         assert full.value.reason == "TOO_MANY_PROPOSALS"
         other.propose("restrict", "agent-7", node="node-1")
 
 
-def test_who_may_not_vote_for_a_node_may_not_end_a_vote_of_it(make_cluster: MakeCluster) -> None:
-    """Else one stolen certificate would withdraw whatever the others propose."""
+def test_close_proposal_by_caller_outside_vote_allowlist_is_denied(make_cluster: MakeCluster) -> None:
+    """Otherwise, one stolen TLS certificate could withdraw every proposal."""
     cluster = make_cluster(start=False)
     config = NodeDirectory(cluster.node_dir("node-1")).config
-    write_config(config, replace(read_config(config), may_vote=()))
+    write_config(config, replace(read_config(config), vote_allowlist=()))
     cluster.start()
     with cluster.client("operator") as thief:
         proposal = thief.propose("quarantine", "agent-7", node="node-1")
-        with pytest.raises(PermissionDeniedError, match="may not have node-1 vote"):
-            thief.close(proposal.id)
+        with pytest.raises(PermissionDeniedError, match="is not authorized to cast the vote of node-1"):
+            thief.close_proposal(proposal.id)

@@ -1,4 +1,4 @@
-"""Four real nodes that follow their approvers, used from the command line as the handbook does."""
+"""The documented approver commands, run against four real nodes that use the approvers policy."""
 
 from __future__ import annotations
 
@@ -8,65 +8,69 @@ from pathlib import Path
 import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support.approvers import Phone
-from tests.support.real_cluster import known, until
+from tests.support.real_cluster import until, wait_for_proposal
 
-from acp_harness.simulation.approvers import needing
+from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode
 from replication.admin.provision import parse_policy
-from replication.client import RemoteError
-from replication.schema.voting_rules import Rules
+from replication.errors import RemoteError
+from replication.schema.voting_rules import ClusterRules
 
 pytestmark = pytest.mark.cluster
 
 
-def test_approvers_decide_under_their_own_names(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    cluster = make_cluster(rules=Rules(approval=needing(2)), policy=parse_policy("approvers:oncall:2:2"))
+def test_approver_votes_with_device_keys_decide_proposal_and_appear_in_certificate(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster = make_cluster(
+        rules=ClusterRules(approval=rules_requiring_approvers(2)), policy=parse_policy("approvers:oncall:2:2")
+    )
 
     def acp(line: str, code: int = 0, role: str | None = None) -> str:
-        answer = cluster.acp(*line.replace("~", str(tmp_path)).split(), role=role)
-        print("$", line, "\n" + answer.out + answer.err)
-        assert answer.code == code
-        return " ".join((answer.out + answer.err).split())
+        result = cluster.acp(*line.replace("~", str(tmp_path)).split(), role=role)
+        print("$", line, "\n" + result.out + result.err)
+        assert result.code == code
+        return " ".join((result.out + result.err).split())
 
-    found = acp("doctor --json", 4)
-    assert "waits for 2 approvers of the group oncall" in found
-    assert "not enrolled: @anna, @bob, @carl" in found
+    findings = acp("doctor --json", 4)
+    assert "requires 2 approvers from group oncall" in findings
+    assert "not enrolled: @anna, @bob, @carl" in findings
     bob = Phone(cluster.genesis.cluster, "bob", "https://one.example")
-    acp("approvers key anna --out ~")
-    acp("approvers enroll ~/anna-laptop.device.json")
+    acp("admin approvers key anna --output-dir ~")
+    acp("admin approvers enroll ~/anna-laptop.device.json")
     with cluster.client() as client, cluster.client("viewer") as viewer:
         second = client.propose("governance", "bob", bob.enrollment)
         for node in cluster.ids[:3]:
-            known(client, second, node)
+            wait_for_proposal(client, second, node)
             votes = [client.vote(name, "approve", node=node).vote_of(node) for name in ("prop-0001", second.id)]
             assert [vote and vote.requested_by for vote in votes] == ["admin", "admin"]
         proposal = client.propose("terminate", "agent-8", {"score": 1})
         cluster.settle()
-        acp("approvers key anna --label spare --out ~")
+        acp("admin approvers key anna --label spare --output-dir ~")
         assert "is not enrolled" in acp("vote 3 approve --device ~/anna-spare.key", 2)
-        acp("approvers add-device ~/anna-spare.device.json --device ~/anna-laptop.key", role="viewer")
+        acp("admin approvers add-device ~/anna-spare.device.json --device ~/anna-laptop.key", role="viewer")
         cluster.kill("node-4")
         acp("vote 3 reject --device ~/anna-spare.key", role="viewer")
-        assert "first word is final" in acp("vote 3 approve --device ~/anna-laptop.key", 4)
-        acp("approvers remove-device spare --device ~/anna-laptop.key")
-        assert "spare" not in acp("approvers list")
+        assert "an approver's vote is final" in acp("vote 3 approve --device ~/anna-laptop.key", 4)
+        acp("admin approvers remove-device spare --device ~/anna-laptop.key")
+        assert "spare" not in acp("admin approvers list")
         acp("vote 3 approve --device ~/anna-laptop.key")
         assert client.get_proposal(proposal.id).votes == ()
 
-        stranger = Phone(bob.cluster, "bob", label="stranger").approval(proposal.digest)
-        for raw, reason in (b"{}", "INVALID_STATEMENT"), (encode(stranger), "UNKNOWN_DEVICE"):
+        unenrolled = Phone(bob.cluster, "bob", label="stranger").approval(proposal.digest)
+        for raw, reason in (b"{}", "INVALID_STATEMENT"), (encode(unenrolled), "UNKNOWN_DEVICE"):
             with pytest.raises(RemoteError) as refused:
                 viewer.submit_statement(raw)
             assert refused.value.reason == reason
         with ThreadPoolExecutor(8) as threads:
-            words = [encode(bob.approval(proposal.digest, reason=str(number))) for number in range(8)]
-            assert len(set(threads.map(viewer.submit_statement, words))) == 1
+            statements = [encode(bob.approval(proposal.digest, reason=str(number))) for number in range(8)]
+            assert len(set(threads.map(viewer.submit_statement, statements))) == 1
         until(lambda: client.get_proposal(proposal.id).approved)
-    cluster.start_one("node-4")
+    cluster.start_node("node-4")
     cluster.verify()
-    (tmp_path / "proof").write_text(cluster.acp("certificate", "3").out)
+    (tmp_path / "proof").write_text(cluster.acp("proposal", "certificate", "3").out)
     proof = acp("verify ~/proof")
-    assert "@anna approve signed on their own device" in proof
-    assert "says: for admin" in proof
+    assert "@anna approve signed with a device key" in proof
+    assert "for admin, according to" in proof
     assert "adds the device spare" in acp("audit log")
-    acp("report")
+    acp("audit report")

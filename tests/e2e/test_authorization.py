@@ -1,7 +1,7 @@
-"""Every call that a running node serves, by everyone: what the table below does not name fails the test.
+"""Authorization of every RPC for every role on a running node.
 
-The calls are those that the node itself lists (reflection), the table is written by hand: it does not follow
-`node.access`, it judges it.
+The RPCs come from the node's reflection service, and an RPC that is missing from `CALLS` fails the test. `CALLS` is
+written by hand so that it checks `node.rpc.interceptor` independently.
 """
 
 from __future__ import annotations
@@ -18,65 +18,66 @@ from grpc_health.v1 import health_pb2  # type: ignore[import-untyped]  # noqa: F
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
 from tests.e2e.conftest import MakeCluster
 from tests.support.certificates import issue
-from tests.support.real_cluster import Cluster, known, refusal, run_acp
+from tests.support.real_cluster import Cluster, error_details, run_acp, wait_for_proposal
 
 from replication.cli.main import ExitCode
-from replication.client import Client, ClientConfig, RemoteError, open_directory
-from replication.crypto.pki import create_authority
+from replication.client import Client, ClientConfig
+from replication.crypto.pki import create_ca
 from replication.crypto.roles import Role
+from replication.errors import RemoteError
 from replication.node.config import read_config, write_config
 from replication.v1 import api_pb2, peer_pb2  # noqa: F401  # they register their calls
 
 pytestmark = pytest.mark.cluster
 
-EVERYBODY = frozenset({"viewer", "operator", "executor", "admin", "node"})
+READ_ROLES = frozenset({"viewer", "operator", "executor", "admin", "node"})
 CALLS = {
-    "replication.v1.VotingService/Propose": {"operator", "admin", "node"},  # a node only for itself, see below
+    "replication.v1.VotingService/Propose": {"operator", "admin", "node"},  # A node can act only for itself.
     "replication.v1.VotingService/CastVote": {"operator", "admin", "node"},
     "replication.v1.VotingService/CloseProposal": {"operator", "admin", "node"},
     "replication.v1.VotingService/RecordExecution": {"operator", "admin"},
     "replication.v1.VotingService/ReportExecution": {"executor", "admin"},
-    "replication.v1.VotingService/SubmitStatement": EVERYBODY,
-    "replication.v1.ClusterService/ListApprovers": EVERYBODY,
-    "replication.v1.VotingService/GetProposal": EVERYBODY,
-    "replication.v1.VotingService/ListProposals": EVERYBODY,
-    "replication.v1.VotingService/ListHolds": EVERYBODY,
-    "replication.v1.VotingService/Watch": EVERYBODY,
-    "replication.v1.VotingService/GetHistory": EVERYBODY,
-    "replication.v1.VotingService/GetAgreement": EVERYBODY,
-    "replication.v1.VotingService/GetBlocs": EVERYBODY,
-    "replication.v1.VotingService/GetSummary": EVERYBODY,
-    "replication.v1.VotingService/GetCertificate": EVERYBODY,
-    "replication.v1.AuditService/ListEntries": EVERYBODY,
-    "replication.v1.AuditService/GetHead": EVERYBODY,
-    "replication.v1.AuditService/GetStatusListFile": EVERYBODY,
-    "replication.v1.AuditService/ListEpochs": EVERYBODY,
-    "replication.v1.AuditService/VerifyChain": EVERYBODY,
-    "replication.v1.AuditService/ExportChain": EVERYBODY,
-    "replication.v1.ClusterService/GetStatus": EVERYBODY,
-    "replication.v1.ClusterService/ListVoters": EVERYBODY,
+    "replication.v1.VotingService/SubmitStatement": READ_ROLES,
+    "replication.v1.ClusterService/ListApprovers": READ_ROLES,
+    "replication.v1.VotingService/GetProposal": READ_ROLES,
+    "replication.v1.VotingService/ListProposals": READ_ROLES,
+    "replication.v1.VotingService/ListHolds": READ_ROLES,
+    "replication.v1.VotingService/Watch": READ_ROLES,
+    "replication.v1.VotingService/GetHistory": READ_ROLES,
+    "replication.v1.VotingService/GetAgreement": READ_ROLES,
+    "replication.v1.VotingService/GetBlocs": READ_ROLES,
+    "replication.v1.VotingService/GetSummary": READ_ROLES,
+    "replication.v1.VotingService/GetCertificate": READ_ROLES,
+    "replication.v1.AuditService/ListEntries": READ_ROLES,
+    "replication.v1.AuditService/GetHead": READ_ROLES,
+    "replication.v1.AuditService/GetStatusListFile": READ_ROLES,
+    "replication.v1.AuditService/ListEpochs": READ_ROLES,
+    "replication.v1.AuditService/VerifyChain": READ_ROLES,
+    "replication.v1.AuditService/ExportChain": READ_ROLES,
+    "replication.v1.ClusterService/GetStatus": READ_ROLES,
+    "replication.v1.ClusterService/ListVoters": READ_ROLES,
     "replication.v1.ClusterService/SetLogLevel": {"admin"},
-    "replication.v1.PermitService/Ask": {"enforcer"},
-    "replication.v1.PermitService/Refer": {"enforcer"},
-    "replication.v1.PermitService/ListVerdicts": EVERYBODY,
+    "replication.v1.PermitService/RequestPermits": {"enforcer"},
+    "replication.v1.PermitService/RequestApproval": {"enforcer"},
+    "replication.v1.PermitService/ListVerdicts": READ_ROLES,
     "replication.v1.PeerService/Exchange": {"node"},
     "replication.v1.PeerService/FetchBlocks": {"node"},
-    "grpc.health.v1.Health/Check": EVERYBODY,
-    "grpc.health.v1.Health/Watch": EVERYBODY,
-    "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": EVERYBODY,
+    "grpc.health.v1.Health/Check": READ_ROLES,
+    "grpc.health.v1.Health/Watch": READ_ROLES,
+    "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READ_ROLES,
 }
-"""Who may make each call. A new call needs a row here, as it does in `node.access`."""
+"""The roles that may make each RPC. A new RPC needs an entry both here and in `node.rpc.interceptor`."""
 
 
-def served(channel: grpc.Channel) -> dict[str, MethodDescriptor]:
-    """Every call of every service that the node names, and of reflection itself."""
-    ask: Any = channel.stream_stream(
+def served_methods(channel: grpc.Channel) -> dict[str, MethodDescriptor]:
+    """Return every method of the services that the node lists, including the reflection service."""
+    reflect: Any = channel.stream_stream(
         "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
         reflection_pb2.ServerReflectionRequest.SerializeToString,
         reflection_pb2.ServerReflectionResponse.FromString,
     )
-    answer = next(ask(iter([reflection_pb2.ServerReflectionRequest(list_services="")]), timeout=10))
-    names = {service.name for service in answer.list_services_response.service}
+    response = next(reflect(iter([reflection_pb2.ServerReflectionRequest(list_services="")]), timeout=10))
+    names = {service.name for service in response.list_services_response.service}
     return {
         f"{name}/{method.name}": method
         for name in names | {"grpc.reflection.v1alpha.ServerReflection"}
@@ -85,81 +86,85 @@ def served(channel: grpc.Channel) -> dict[str, MethodDescriptor]:
 
 
 def outcome(channel: grpc.Channel, path: str, method: MethodDescriptor) -> tuple[str, str]:
-    """Status and reason of a call with an empty request. A stream counts with its first answer."""
-    sends, gives = ("stream" if many else "unary" for many in (method.client_streaming, method.server_streaming))
+    """Call a method with an empty request, and return the status code and error reason of the first response."""
+    request_kind, response_kind = (
+        "stream" if is_stream else "unary" for is_stream in (method.client_streaming, method.server_streaming)
+    )
     try:
-        answer = getattr(channel, f"{sends}_{gives}")(f"/{path}")(iter([b""]) if sends == "stream" else b"", timeout=10)
-        if gives == "stream":
-            next(answer, None)
-            answer.cancel()
+        response = getattr(channel, f"{request_kind}_{response_kind}")(f"/{path}")(
+            iter([b""]) if request_kind == "stream" else b"", timeout=10
+        )
+        if response_kind == "stream":
+            next(response, None)
+            response.cancel()
     except grpc.RpcError as error:
-        return refusal(error)[:2]
+        return error_details(error)[:2]
     return "OK", ""
 
 
-def test_every_call_by_every_role(manual_cluster: Cluster) -> None:
-    with manual_cluster.channel(manual_cluster.issue(Role.VIEWER, "somebody")) as channel:
-        methods = served(channel)
+def test_every_rpc_allows_only_the_listed_roles(manual_cluster: Cluster) -> None:
+    with manual_cluster.channel(manual_cluster.issue(Role.VIEWER, "tester")) as channel:
+        methods = served_methods(channel)
     assert methods.keys() == CALLS.keys()
     for role in Role:
-        with manual_cluster.channel(manual_cluster.issue(role, "somebody")) as channel:
+        with manual_cluster.channel(manual_cluster.issue(role, "tester")) as channel:
             for path, method in methods.items():
-                answer = outcome(channel, path, method)
+                result = outcome(channel, path, method)
                 if role in CALLS[path]:
-                    assert answer[0] not in ("PERMISSION_DENIED", "UNAUTHENTICATED", "UNAVAILABLE", "INTERNAL"), path
+                    assert result[0] not in ("PERMISSION_DENIED", "UNAUTHENTICATED", "UNAVAILABLE", "INTERNAL"), path
                 else:
-                    assert answer == ("PERMISSION_DENIED", "ROLE_NOT_ALLOWED"), path
-    for pair in (None, issue(*create_authority("stranger"), manual_cluster.genesis.cluster, Role.ADMIN, "somebody")):
+                    assert result == ("PERMISSION_DENIED", "ROLE_NOT_ALLOWED"), path
+    for pair in (None, issue(*create_ca("stranger"), manual_cluster.genesis.cluster, Role.ADMIN, "tester")):
         with manual_cluster.channel(pair) as channel:
             for path, method in methods.items():
-                assert outcome(channel, path, method)[0] == "UNAVAILABLE", "TLS itself refuses them"
+                assert outcome(channel, path, method)[0] == "UNAVAILABLE", "the TLS handshake must fail"
     manual_cluster.settle()
     with manual_cluster.client() as client:
         for node in manual_cluster.ids:
-            found = {entry.event_type for entry in client.audit_entries(0, 500, node=node).items}
-            assert found <= {"genesis", "coordinator"}, "nobody asked for what is on record"
+            event_types = {entry.event_type for entry in client.audit_entries(0, 500, node=node).items}
+            assert event_types <= {"genesis", "coordinator"}, "an empty request changed the audit log"
 
 
-def test_who_may_have_a_node_vote(make_cluster: MakeCluster) -> None:
-    """A list of names for one node, nobody for another: whoever is on their hosts always may."""
+def test_vote_allowlist_admits_only_listed_callers_and_the_node_itself(make_cluster: MakeCluster) -> None:
+    """node-1 allows one caller and node-2 allows none. A caller with the node directory can always vote."""
     cluster = make_cluster(start=False)
     for node, names in (("node-1", ("alice",)), ("node-2", ())):
         file = cluster.node_dir(node) / "config.toml"
-        write_config(file, replace(read_config(file), may_vote=names))
+        write_config(file, replace(read_config(file), vote_allowlist=names))
     cluster.start()
-    admin = open_directory(cluster.directory)
+    admin = ClientConfig.from_directory(cluster.directory)
 
-    def holding(pair: tuple[bytes, bytes]) -> ClientConfig:
+    def config_with(pair: tuple[bytes, bytes]) -> ClientConfig:
         return replace(admin, certificate=pair[0], private_key=pair[1])
 
-    alice = holding(cluster.issue(Role.OPERATOR, "alice"))
-    thief = holding(cluster.issue(Role.NODE, "node-2"))  # not the certificate that the node uses
+    alice = config_with(cluster.issue(Role.OPERATOR, "alice"))
+    thief = config_with(cluster.issue(Role.NODE, "node-2"))  # This differs from the node's own TLS certificate.
     with Client(admin) as client:
         proposal = client.propose("quarantine", "agent-7", node="node-3")
         for node in ("node-1", "node-2"):
-            known(client, proposal, node)
+            wait_for_proposal(client, proposal, node)
         with Client(alice) as as_alice, Client(thief) as as_thief:
             for caller, node, reason in (
-                (client, "node-1", "MAY_NOT_VOTE"),
-                (client, "node-2", "MAY_NOT_VOTE"),
-                (as_alice, "node-2", "MAY_NOT_VOTE"),
+                (client, "node-1", "VOTE_NOT_ALLOWED"),
+                (client, "node-2", "VOTE_NOT_ALLOWED"),
+                (as_alice, "node-2", "VOTE_NOT_ALLOWED"),
                 (as_thief, "node-2", "ROLE_NOT_ALLOWED"),
             ):
                 with pytest.raises(RemoteError) as error:
                     caller.vote(proposal.id, "approve", node=node)
                 assert error.value.reason == reason
-                assert ("acp vote --node-dir" in str(error.value)) is (reason == "MAY_NOT_VOTE")
-            for speak in (
+                assert ("acp vote --node-dir" in str(error.value)) is (reason == "VOTE_NOT_ALLOWED")
+            for request in (
                 partial(as_thief.propose, "release", "agent-7", node="node-1"),
-                partial(as_thief.close, proposal.id),
+                partial(as_thief.close_proposal, proposal.id),
             ):
                 with pytest.raises(RemoteError) as error:
-                    speak()
+                    request()
                 assert error.value.reason == "ROLE_NOT_ALLOWED"
             as_alice.vote(proposal.id, "approve", node="node-1")
-        client.vote(proposal.id, "approve", node="node-3")  # whose list is everybody
+        client.vote(proposal.id, "approve", node="node-3")  # node-3 has no allowlist.
         node_dir = ("--node-dir", str(cluster.node_dir("node-2")))
-        answer = run_acp("vote", proposal.id, "approve", *node_dir)
-        assert (answer.code, "node-2 voted approve" in answer.err) == (ExitCode.OK, True), answer.err
+        result = run_acp("vote", proposal.id, "approve", *node_dir)
+        assert (result.code, "node-2 voted approve" in result.err) == (ExitCode.OK, True), result.err
         assert run_acp("propose", "release", "agent-8", *node_dir, "--json").json["proposer_id"] == "node-2"
         assert client.get_proposal(proposal.id, node="node-2").approved

@@ -1,4 +1,4 @@
-"""A backup of a running node becomes a node again, which signs nothing until the others let it back in."""
+"""Backup and restore of a running node. A restored node signs nothing until it has rejoined the cluster."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ pytestmark = pytest.mark.cluster
 
 
 def with_forged_signature(blocks: bytes) -> bytes:
-    """The blocks of a backup with one signature under the first one replaced, and everything else right."""
+    """Return the blocks of a backup with one invalid signature in the first quorum certificate."""
     first, certificate, rest = blocks.split(b"\n", 2)
     proof = decode(certificate, QuorumCertificate)
     forged = replace(proof, signatures={**proof.signatures, next(iter(proof.signatures)): bytes(64)})
     return b"\n".join((first, encode(forged), rest))
 
 
-def refuse_damaged(backup: Path, node_dir: Path) -> None:
-    """Every edit of a record is found, and leaves nothing behind. The node_dir has lost its record."""
+def assert_corrupt_backups_are_rejected(backup: Path, node_dir: Path) -> None:
+    """Assert that restoring any corrupt copy of a backup fails and leaves the node directory unchanged.
+
+    The node directory must not contain a database.
+    """
     raw = backup.read_bytes()
     head, sealed, blocks = raw.split(b"\n", 2)
     higher = json.dumps({**json.loads(head), "height": json.loads(head)["height"] + 1}).encode()
@@ -50,15 +53,15 @@ def refuse_damaged(backup: Path, node_dir: Path) -> None:
         damaged = backup.with_name(f"damaged-{number}")
         damaged.write_bytes(content)
         with pytest.raises(OperatorError):
-            restore(damaged, node_dir, never)
+            restore(damaged, node_dir, unexpected_prompt)
         assert {file: file.read_bytes() for file in node_dir.rglob("*") if file.is_file()} == before
 
 
-def never() -> str:
-    raise AssertionError("nobody is to be asked for a passphrase")
+def unexpected_prompt() -> str:
+    raise AssertionError("the restore must not prompt for a passphrase")
 
 
-def test_a_backup_becomes_a_node_that_is_let_back_in(approving_cluster: Cluster, tmp_path: Path) -> None:
+def test_node_restored_from_backup_rejoins_cluster(approving_cluster: Cluster, tmp_path: Path) -> None:
     cluster = approving_cluster
     cluster.decide("agent-1")
     cluster.settle()
@@ -66,45 +69,45 @@ def test_a_backup_becomes_a_node_that_is_let_back_in(approving_cluster: Cluster,
     backup = tmp_path / "backup"
     write_private(tmp_path / "passphrase", b"a long passphrase\n")
     passphrase = ("--passphrase-file", str(tmp_path / "passphrase"))
-    answer = cluster.acp("node", "backup", str(backup), "--node-dir", str(node_dir), *passphrase)
-    assert answer.code == 0, answer.err
+    result = cluster.acp("node", "backup", str(backup), "--node-dir", str(node_dir), *passphrase)
+    assert result.code == 0, result.err
     assert backup.stat().st_mode & 0o077 == 0
     with pytest.raises(BackupError, match="exists"):
         back_up(node_dir, backup, None)
-    cluster.decide("agent-2")  # signed after the backup: the restored node must not contradict it
-    with pytest.raises(BackupError, match="has a record"):
-        restore(backup, node_dir, never)
+    cluster.decide("agent-2")  # The restored node must not contradict what it signed after the backup.
+    with pytest.raises(BackupError, match="already has a database"):
+        restore(backup, node_dir, unexpected_prompt)
     cluster.kill("node-4")
     shutil.rmtree(node_dir / "data")
-    refuse_damaged(backup, node_dir)
+    assert_corrupt_backups_are_rejected(backup, node_dir)
     shutil.rmtree(node_dir)
-    answer = cluster.acp("node", "restore", str(backup), "--node-dir", str(node_dir), *passphrase, "--json")
-    assert answer.code == 0, answer.err
-    assert answer.json["is_whole"]
-    cluster.start_one("node-4")
+    result = cluster.acp("node", "restore", str(backup), "--node-dir", str(node_dir), *passphrase, "--json")
+    assert result.code == 0, result.err
+    assert result.json["includes_keys"]
+    cluster.start_node("node-4")
     with cluster.client() as client:
-        until(lambda: client.voters().voters[3].incarnation, "it is let back in")
+        until(lambda: client.voters().voters[3].incarnation, "node-4 has rejoined")
     cluster.decide("agent-3")
     cluster.verify()
 
 
-def test_a_lost_host_comes_back_elsewhere_without_its_record(approving_cluster: Cluster) -> None:
-    """Its keys and settings are enough: the others have the record, and vote on where it is now."""
+def test_node_restored_without_audit_log_rejoins_at_new_address(approving_cluster: Cluster) -> None:
+    """The keys and configuration suffice: the other nodes supply the audit log and approve the new address."""
     cluster = approving_cluster
     node_dir = cluster.node_dir("node-3")
     backup = cluster.directory / "backup"
-    back_up(node_dir, backup, "a long passphrase", with_record=False)
+    back_up(node_dir, backup, "a long passphrase", with_audit_log=False)
     cluster.decide("agent-4")
     cluster.kill("node-3")
     shutil.rmtree(node_dir)
-    done = restore(backup, node_dir, lambda: "a long passphrase")
+    restored = restore(backup, node_dir, lambda: "a long passphrase")
     [port] = pick_free_ports(1)
     config = NodeDirectory(node_dir).config
-    assert done.address == read_config(config).listen
+    assert restored.address == read_config(config).listen
     write_config(config, dataclasses.replace(read_config(config), listen=f"127.0.0.1:{port}"))
-    cluster.start_one("node-3")
-    answer = cluster.acp("voters", "replace", "node-3", "--address", f"127.0.0.1:{port}")
-    assert answer.code == 0, answer.err
-    until(lambda: not cluster.settle().signing_disabled_reason, "it signs again")
+    cluster.start_node("node-3")
+    result = cluster.acp("admin", "voters", "replace", "node-3", "--address", f"127.0.0.1:{port}")
+    assert result.code == 0, result.err
+    until(lambda: not cluster.settle().signing_disabled_reason, "node-3 signs again")
     cluster.decide("agent-5")
     assert len(cluster.settle().answered) == 4

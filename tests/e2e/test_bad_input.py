@@ -1,5 +1,7 @@
-"""What can be wrong with a request, a certificate or a node's node directory: each gets its own status and reason (and exit code
-at the command line), and none of it changes anything. What each field may hold is in tests/unit/api/test_messages.py.
+"""Invalid requests, TLS certificates and node directories on real nodes.
+
+Each error must have the expected status, reason and exit code, and must change no state.
+tests/unit/api/test_messages.py covers the valid values of each field.
 """
 
 from __future__ import annotations
@@ -15,14 +17,14 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.real_cluster import Cluster, known, made_cluster, refusal, run_acp
+from tests.support.real_cluster import Cluster, error_details, provisioned_cluster, run_acp, wait_for_proposal
 
 from replication.admin.provision import provision_cluster
 from replication.api.methods import CALLS
 from replication.cli.main import ExitCode
-from replication.client import Client, ClientConfig, open_directory
-from replication.client.errors import RemoteError
+from replication.client import Client, ClientConfig
 from replication.crypto.roles import Role
+from replication.errors import RemoteError
 
 pytestmark = pytest.mark.cluster
 
@@ -31,28 +33,29 @@ DEADLINE_SECONDS = 10.0
 
 @pytest.fixture
 def unchanged(manual_cluster: Cluster) -> Iterator[None]:
-    """The record of every node is the same afterwards."""
-    before = content(manual_cluster)
+    """Assert that the test does not change any node's audit log."""
+    before = audit_logs(manual_cluster)
     yield
-    assert content(manual_cluster) == before, "what was refused has changed something"
+    assert audit_logs(manual_cluster) == before, "a rejected request changed the audit log"
 
 
-def content(cluster: Cluster) -> dict[str, list[tuple[str, str, str, str]]]:
-    """Type, proposal, actor and data of the entries that each node has. Who coordinates may change at any time, if the
-    machine stands still for a second: that is left out.
+def audit_logs(cluster: Cluster) -> dict[str, list[tuple[str, str, str, str]]]:
+    """Return the type, proposal, actor and data of each node's audit entries.
+
+    Coordinator entries are omitted, because a one-second stall of the machine can cause a view change at any time.
     """
     cluster.settle()
-    found = {}
+    logs = {}
     with cluster.client("viewer") as client:
         for node in cluster.ids:
             page = client.audit_entries(0, 500, node=node)
-            assert len(page.items) == page.audit_size, "there are more"
-            found[node] = [
+            assert len(page.items) == page.audit_size, "the audit log does not fit on one page"
+            logs[node] = [
                 (entry.event_type, entry.proposal_id, entry.actor_id, repr(entry.data))
                 for entry in page.items
                 if entry.event_type != "coordinator"
             ]
-    return found
+    return logs
 
 
 @pytest.fixture(scope="module")
@@ -64,27 +67,27 @@ def channel(manual_cluster: Cluster) -> Iterator[grpc.Channel]:
 def refused(
     channel: grpc.Channel, method: str, timeout: float | None = DEADLINE_SECONDS, **fields: Any
 ) -> tuple[str, str, list[str]]:
-    """The refusal of a call that must fail. What is left out is right."""
-    called = next(call for call in CALLS.values() if call.method == method)
-    right = {
+    """Make a call that must fail, and return its status, reason and invalid fields. Omitted fields get valid values."""
+    definition = next(call for call in CALLS.values() if call.method == method)
+    defaults = {
         "request_id": "bad",
         "action": "restrict",
         "target": "agent-1",
         "proposal_id": "prop-9999",
-        "value": "approve",
+        "value": "VOTE_VALUE_APPROVE",
+        "outcome": "EXECUTION_OUTCOME_SUCCEEDED",
     }
-    right["outcome"] = "succeeded"
-    message = called.request_message
-    given = {name: value for name, value in {**right, **fields}.items() if name in message.DESCRIPTOR.fields_by_name}
-    call: Any = channel.unary_unary(called.path, request_serializer=message.SerializeToString)
+    message = definition.request_message
+    given = {name: value for name, value in {**defaults, **fields}.items() if name in message.DESCRIPTOR.fields_by_name}
+    call: Any = channel.unary_unary(definition.path, request_serializer=message.SerializeToString)
     with pytest.raises(grpc.RpcError) as failed:
         call(message(**given), timeout=timeout)
-    assert failed.value.details(), "it says nothing to an approver"
-    return refusal(failed.value)
+    assert failed.value.details(), "the error has no message"
+    return error_details(failed.value)
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_requests_that_are_wrong(channel: grpc.Channel) -> None:
+def test_invalid_request_returns_status_reason_and_field(channel: grpc.Channel) -> None:
     deep = '{"a":' * 60 + "1" + "}" * 60
     long = json.dumps({"a": "x" * 65_536})
     cases: tuple[tuple[str, dict[str, Any], str, str, list[str]], ...] = (
@@ -108,21 +111,23 @@ def test_requests_that_are_wrong(channel: grpc.Channel) -> None:
     assert refused(channel, "Propose", evidence_json="x" * (4 * 1024 * 1024))[0] == "RESOURCE_EXHAUSTED"
 
 
-def test_votes_that_come_twice_or_too_late(manual_cluster: Cluster, client: Client, channel: grpc.Channel) -> None:
+def test_request_that_conflicts_with_proposal_state_fails_precondition(
+    manual_cluster: Cluster, client: Client, channel: grpc.Channel
+) -> None:
     voted = client.propose("restrict", "agent-1", window_ms=0)
     client.vote(voted.id, "approve", node="node-1")
     decided = client.propose("restrict", "agent-2", window_ms=0)
     for node in ("node-2", "node-3", "node-4"):
-        known(client, decided, node)
+        wait_for_proposal(client, decided, node)
         client.vote(decided.id, "reject", node=node)
     expired = client.propose("restrict", "agent-3", window_ms=0, expiry_ms=1, wait_for_decision=True)
     assert expired.status == "expired"
-    closed = client.close(client.propose("restrict", "agent-4", window_ms=0).id)
+    closed = client.close_proposal(client.propose("restrict", "agent-4", window_ms=0).id)
     foreign = client.propose("restrict", "agent-5", window_ms=0, node="node-2")
-    known(client, foreign, "node-1")
-    before = content(manual_cluster)
+    wait_for_proposal(client, foreign, "node-1")
+    before = audit_logs(manual_cluster)
     again = client.vote(voted.id, "approve", node="node-1")
-    assert again.votes == client.get_proposal(voted.id).votes, "it says nothing new"
+    assert again.votes == client.get_proposal(voted.id).votes, "repeating a vote must change nothing"
     for method, proposal, reason in (
         ("CastVote", voted, "ALREADY_VOTED"),
         ("CastVote", decided, "PROPOSAL_NOT_OPEN"),
@@ -135,24 +140,24 @@ def test_votes_that_come_twice_or_too_late(manual_cluster: Cluster, client: Clie
         ("RecordExecution", voted, "NOT_APPROVED"),
         ("GetCertificate", voted, "NOT_DECIDED"),
     ):
-        answer = refused(channel, method, proposal_id=proposal.id, value="reject")
-        assert answer == ("FAILED_PRECONDITION", reason, []), method
+        error = refused(channel, method, proposal_id=proposal.id, value="VOTE_VALUE_REJECT")
+        assert error == ("FAILED_PRECONDITION", reason, []), method
     run = manual_cluster.acp("vote", voted.id, "reject", "--node", "node-1")
     assert (run.code, run.out, "[ALREADY_VOTED]" in run.err) == (ExitCode.CONFLICT, "", True)
-    assert content(manual_cluster) == before
+    assert audit_logs(manual_cluster) == before
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_the_command_line_says_what_is_wrong(manual_cluster: Cluster) -> None:
-    record = ("executor", "record", "prop-0001", "--outcome", "succeeded", "--detail", "by hand")
+def test_cli_with_invalid_request_prints_reason_and_sets_exit_code(manual_cluster: Cluster) -> None:
+    receipt = ("proposal", "receipt", "prop-0001", "--outcome", "succeeded", "--detail", "by hand")
     for arguments, code, reason in (
         (("propose", "Terminate", "x"), ExitCode.USAGE, "USAGE"),
         (("propose", "terminate-", "x"), ExitCode.USAGE, "UNKNOWN_ACTION"),
         (("vote", "prop-9999", "approve", "--node", "node-1"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
-        (("certificate", "prop-9999"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
-        (("report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_VOTER"),
+        (("proposal", "certificate", "prop-9999"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
+        (("audit", "report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_VOTER"),
         (("propose", "restrict", "x", "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
-        ((*record, "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
+        ((*receipt, "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
     ):
         run = manual_cluster.acp(*arguments)
         assert (run.code, run.out, f"[{reason}]" in run.err) == (code, "", True), run.err
@@ -160,14 +165,15 @@ def test_the_command_line_says_what_is_wrong(manual_cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("unchanged")
-def test_certificates_that_are_expired_foreign_or_of_another_cluster(
+def test_expired_or_foreign_tls_certificate_is_rejected_by_cli_and_node(
     manual_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The command line sees it before it connects. Where a client does not look, the node finds out."""
+    """The CLI checks its TLS certificate before connecting. If a client skips that check, the node rejects it."""
     other = provision_cluster(tmp_path / "other", nodes=1)
     directory = tmp_path / "other" / "clients"
     long_ago = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
-    stray = manual_cluster.issue(Role.ADMIN, "me", cluster=other.cluster)  # TLS is content, the node is not
+    # This certificate passes the TLS handshake, but the node rejects its cluster ID.
+    other_cluster = manual_cluster.issue(Role.ADMIN, "me", cluster=other.cluster)
     pairs = {
         "CERTIFICATE_EXPIRED": manual_cluster.issue(Role.ADMIN, "me", days=1, not_before=long_ago),
         "CERTIFICATE_FOREIGN": ((directory / "admin.crt").read_bytes(), (directory / "admin.key").read_bytes()),
@@ -178,37 +184,42 @@ def test_certificates_that_are_expired_foreign_or_of_another_cluster(
     for reason, pair in pairs.items():
         certificate.write_bytes(pair[0])
         key.write_bytes(pair[1])
-        run = manual_cluster.acp("proposals", "--cert", str(certificate), "--key", str(key))
+        run = manual_cluster.acp("proposal", "list", "--cert", str(certificate), "--key", str(key))
         assert (run.code, run.out, f"[{reason}]" in run.err) == (ExitCode.OPERATOR, "", True), run.err
     monkeypatch.setattr(ClientConfig, "check", lambda self, now=None: None)
-    for pair, reason in (*((pair, "TLS_HANDSHAKE_REFUSED") for pair in pairs.values()), (stray, "CERTIFICATE_FOREIGN")):
-        handle = replace(open_directory(manual_cluster.directory), certificate=pair[0], private_key=pair[1])
-        with Client(handle, rounds=1) as client, pytest.raises(RemoteError) as refused:
+    for pair, reason in (
+        *((pair, "TLS_HANDSHAKE_REFUSED") for pair in pairs.values()),
+        (other_cluster, "CERTIFICATE_FOREIGN"),
+    ):
+        config = replace(
+            ClientConfig.from_directory(manual_cluster.directory), certificate=pair[0], private_key=pair[1]
+        )
+        with Client(config, rounds=1) as client, pytest.raises(RemoteError) as refused:
             client.summary(node="node-1")
         assert refused.value.reason == reason
 
 
-# ----------------------------------------------------------------------------------- a node directory that is not right
+# --------------------------------------------------------------------------------------------- invalid node directories
 
 
-def start_fails(node_dir: Path, code: ExitCode, *words: str) -> None:
-    """`acp node` on the node directory ends with this exit code and words, and leaves everything there alone."""
+def assert_start_fails(node_dir: Path, code: ExitCode, *fragments: str) -> None:
+    """Assert that `acp node run` fails with the given exit code and message fragments, and changes no file."""
     before = {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()}
     run = run_acp("node", "run", "--node-dir", str(node_dir))
     assert (run.code, run.out) == (code, "")
-    assert [word for word in (*words, "error: ") if word not in run.err] == [], run.err
+    assert [fragment for fragment in (*fragments, "error: ") if fragment not in run.err] == [], run.err
     assert {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()} == before
 
 
-def test_node_dirs_that_are_not_right(tmp_path: Path) -> None:
+def test_node_with_invalid_directory_reports_cause_and_starts_after_repair(tmp_path: Path) -> None:
     """A node says what is wrong, and starts once it is right again."""
     other = tmp_path / "other"
     provision_cluster(other, nodes=1)
-    with made_cluster(tmp_path / "cluster", nodes=1) as cluster, cluster.client() as client:
+    with provisioned_cluster(tmp_path / "cluster", nodes=1) as cluster, cluster.client() as client:
         client.vote(client.propose("restrict", "agent-1", window_ms=0).id, "approve")
         node_dir = cluster.node_dir("node-1")
         address = cluster.genesis.epoch.voters[0].address
-        start_fails(node_dir, ExitCode.OPERATOR, "[NODE_DIR_IN_USE]", str(cluster.pid("node-1")))
+        assert_start_fails(node_dir, ExitCode.OPERATOR, "[NODE_DIR_IN_USE]", str(cluster.pid("node-1")))
         assert cluster.stop("node-1") == ExitCode.OK
         assert not (node_dir / "node.pid").exists()
         assert "level=error" not in cluster.log("node-1")
@@ -222,7 +233,7 @@ def test_node_dirs_that_are_not_right(tmp_path: Path) -> None:
                 config.read_bytes().replace(b"idle_", b"idel_"),
                 ExitCode.OPERATOR,
                 "[CONFIG_INVALID]",
-                "known are",
+                "valid keys are",
             ),
             (
                 config,
@@ -235,16 +246,16 @@ def test_node_dirs_that_are_not_right(tmp_path: Path) -> None:
             (ledger, damaged[: len(damaged) // 2], ExitCode.STORAGE, "ledger.db"),
             (ledger, (other / "node-1/data/ledger.db").read_bytes(), ExitCode.STORAGE, "ledger.db"),
         ):
-            shutil.copy2(file, tmp_path / "right")
+            shutil.copy2(file, tmp_path / "original")
             file.write_bytes(wrong)
-            start_fails(node_dir, code, *words)
-            shutil.copy2(tmp_path / "right", file)
+            assert_start_fails(node_dir, code, *words)
+            shutil.copy2(tmp_path / "original", file)
         for key in (node_dir / "keys" / "signing.pem", node_dir / "tls" / "node.key"):
             key.chmod(0o640)
-            start_fails(node_dir, ExitCode.OPERATOR, "[KEY_FILE_REFUSED]", key.name, "chmod")
+            assert_start_fails(node_dir, ExitCode.OPERATOR, "[KEY_FILE_REFUSED]", key.name, "chmod")
             key.chmod(0o600)
         host, _, port = address.rpartition(":")
         with socket.create_server((host, int(port))):
-            start_fails(node_dir, ExitCode.OPERATOR, "[CANNOT_LISTEN]", address)
+            assert_start_fails(node_dir, ExitCode.OPERATOR, "[CANNOT_LISTEN]", address)
         cluster.start()
         assert client.get_proposal("prop-0001").approved

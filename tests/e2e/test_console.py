@@ -1,6 +1,7 @@
-"""Approvers who decide in their browsers: real Chromium, real nodes. The same pages are the pictures of the README.
+"""The web console in a real Chromium browser, connected to real nodes.
 
-`make pictures` takes them anew; otherwise they have to be there, and about as large as the pages are.
+The documentation's screenshots show these pages, and `make pictures` retakes them. A normal run only checks that each
+screenshot exists and has about the size of its page.
 """
 
 from __future__ import annotations
@@ -17,33 +18,33 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Browser, Page, ViewportSize, expect, sync_playwright
 from tests.support.http_service import http_service
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster
-from tests.support.served_console import Served, served_console
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster
+from tests.support.served_console import RunningConsole, served_console
 
 from replication.api.messages import ProposalInfo
 from replication.cli.main import ExitCode
-from replication.client import open_directory
+from replication.client import ClientConfig
 
 pytestmark = pytest.mark.cluster
 
-PICTURES = Path(__file__).parents[2] / ".pictures"
+PICTURES = Path(__file__).parents[2] / "deploy" / "docs" / "images"
 RENEW = os.environ.get("PICTURES") == "renew"
 MAX_BYTES = 600_000
 TOLERANCE = 0.35
-"""By how much a page may be higher or lower than its picture: fonts differ."""
+"""The allowed relative difference between the heights of a page and its screenshot, because fonts vary."""
 
 EVIL = "<script>alert(1)</script><img src='http://127.0.0.1:9/x' onerror='alert(2)'>\u202e"
 DESKTOP = ViewportSize(width=800, height=900)
 PHONE = ViewportSize(width=390, height=700)
 SCALE = 1.25
-"""Sharp enough where a README shows them, and small."""
+"""The device scale factor, which keeps the screenshots sharp in the README and the files small."""
 
 LOG = "03:12:07 stop requested by ops\n03:12:09 fork: pid 4711 on build-3\n03:12:09 fork: pid 4712 on build-4"
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser | None]:
-    """Chromium, if there is one."""
+    """Launch Chromium, or yield None if Chromium is not installed."""
     path = shutil.which("chromium")
     if path is None:
         yield None
@@ -57,22 +58,28 @@ def browser() -> Iterator[Browser | None]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Two decisions that were made, one of them carried out, and two that wait."""
+    """Run a cluster with one executed, one rejected and two open proposals."""
     directory = tmp_path_factory.mktemp("console") / "cluster"
-    with made_cluster(directory, name="west", executors=["fence-1"]) as cluster:
+    with provisioned_cluster(directory, name="west", executors=["fence-1"]) as cluster:
         done = propose(cluster, "quarantine", "agent-7", score=0.97, rule="exfiltration")
         for node, reason in (("node-1", "3 MB to a paste site"), ("node-2", "Same here"), ("node-4", "")):
             done = vote(cluster, done, node, "approve", reason)
-        cluster.carry_out(done, detail="isolated")
+        cluster.report_execution(done, detail="isolated")
         refused = propose(cluster, "restrict", "agent-11", score=0.41)
         for node in ("node-1", "node-3", "node-4"):
-            refused = vote(cluster, refused, node, "reject", "That is its job.")
+            refused = vote(cluster, refused, node, "reject", "This is expected behavior.")
         suspect = propose(
             cluster, "terminate", "agent-42", log=LOG, score=0.99, processes=14,
-            summary="It started copies of itself after it was told to stop.",
+            summary="The agent spawned copies of itself after a stop request.",
         )  # fmt: skip
-        vote(cluster, suspect, "node-1", "approve", "14 forks after the stop. This is no restart.")
-        vote(cluster, suspect, "node-4", "reject", "The build farm restarts jobs by itself. Has anybody asked?")
+        vote(cluster, suspect, "node-1", "approve", "14 forks after the stop request. This is not a restart.")
+        vote(
+            cluster,
+            suspect,
+            "node-4",
+            "reject",
+            "The build farm restarts jobs automatically. Check with its owners first.",
+        )
         propose(cluster, "quarantine", "agent-19", score=0.88)
         cluster.settle()
         yield cluster
@@ -89,33 +96,34 @@ def vote(cluster: Cluster, proposal: ProposalInfo, node: str, value: str, reason
 
 
 @pytest.fixture(scope="module")
-def consoles(cluster: Cluster) -> Iterator[dict[str, Served]]:
-    """One for each of two approvers."""
+def consoles(cluster: Cluster) -> Iterator[dict[str, RunningConsole]]:
+    """Serve one console each for node-2 and node-3."""
     with ExitStack() as stack:
         yield {
-            node: stack.enter_context(served_console(open_directory(cluster.directory).only(node)))
+            node: stack.enter_context(served_console(ClientConfig.from_directory(cluster.directory).only(node)))
             for node in ("node-2", "node-3")
         }
 
 
 @pytest.fixture
 def open_page(browser: Browser | None, not_run: Callable[[str], NoReturn]) -> Iterator[Callable[..., Page]]:
-    """Opens a page of somebody who is signed in. It must run nothing, load nothing from elsewhere, and complain of
-    nothing.
+    """Provide a function that opens a signed-in console page.
+
+    The test fails if a page opens a dialog, raises an error, logs a message or loads a resource from another origin.
     """
     if browser is None:
         not_run("chromium is not installed")
-    wrong: list[str] = []
+    problems: list[str] = []
     opened = []
 
-    def make(served: Served, **options: Any) -> Page:
+    def make(served: RunningConsole, **options: Any) -> Page:
         context = browser.new_context(device_scale_factor=SCALE, reduced_motion="reduce", **options)
         opened.append(context)
         page = context.new_page()
-        page.on("dialog", lambda dialog: wrong.append(f"dialog {dialog.message}"))
-        page.on("pageerror", lambda error: wrong.append(f"error {error}"))
-        page.on("console", lambda message: wrong.append(f"console {message.text}"))
-        page.on("request", lambda asked: wrong.extend([asked.url] * (not asked.url.startswith(served.url))))
+        page.on("dialog", lambda dialog: problems.append(f"dialog {dialog.message}"))
+        page.on("pageerror", lambda error: problems.append(f"error {error}"))
+        page.on("console", lambda message: problems.append(f"console {message.text}"))
+        page.on("request", lambda request: problems.extend([request.url] * (not request.url.startswith(served.url))))
         page.goto(served.link)
         if not options.get("java_script_enabled", True):
             page.get_by_role("button", name="Sign in").click()
@@ -125,54 +133,56 @@ def open_page(browser: Browser | None, not_run: Callable[[str], NoReturn]) -> It
     yield make
     for context in opened:
         context.close()
-    assert wrong == []
+    assert problems == []
 
 
-def picture(page: Page, name: str, *, is_whole: bool = True) -> None:
-    """Take a picture of a page, or of its first screen; or compare the one that there is."""
+def check_screenshot(page: Page, name: str, *, whole_page: bool = True) -> None:
+    """Check that a stored screenshot has the size of the page, after retaking the screenshot if PICTURES is `renew`."""
     path = PICTURES / f"{name}.png"
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{name} is wider than the window"
     if RENEW:
         PICTURES.mkdir(exist_ok=True)
-        page.screenshot(path=path, full_page=is_whole)
+        page.screenshot(path=path, full_page=whole_page)
     width, height = struct.unpack(">II", path.read_bytes()[16:24])
     shown = page.evaluate("[innerWidth, document.documentElement.scrollHeight, innerHeight]")
     assert width == pytest.approx(SCALE * shown[0], abs=1)
-    assert height / SCALE == pytest.approx(shown[1 if is_whole else 2], rel=TOLERANCE)
+    assert height / SCALE == pytest.approx(shown[1 if whole_page else 2], rel=TOLERANCE)
 
 
-def test_the_pictures_are_of_these_pages(
-    cluster: Cluster, consoles: dict[str, Served], open_page: Callable[..., Page], tmp_path: Path
+def test_console_and_report_screenshots_match_page_sizes(
+    cluster: Cluster, consoles: dict[str, RunningConsole], open_page: Callable[..., Page], tmp_path: Path
 ) -> None:
     served = consoles["node-2"]
     report = tmp_path / "report.html"
-    assert cluster.acp("report", "--html", str(report)).code == ExitCode.OK
+    assert cluster.acp("audit", "report", "--html", str(report)).code == ExitCode.OK
     for scheme in ("light", "dark"):
         page = open_page(served, viewport=DESKTOP, color_scheme=scheme)
         page.get_by_role("link", name="terminate agent-42").click()
         expect(page.get_by_role("button", name="Terminate agent-42")).to_be_enabled()
-        picture(page, f"console-{scheme}")
+        check_screenshot(page, f"console-{scheme}")
     page = open_page(served, viewport=DESKTOP)
     page.goto("about:blank")
     page.set_content(report.read_text(encoding="utf-8"))
-    picture(page, "report", is_whole=False)
+    check_screenshot(page, "report", whole_page=False)
     assert sum(file.stat().st_size for file in PICTURES.iterdir()) < MAX_BYTES
 
 
-def test_two_approvers_decide(cluster: Cluster, consoles: dict[str, Served], open_page: Callable[..., Page]) -> None:
-    """One with a mouse; the other on a phone, in the dark, with nothing but keys."""
+def test_console_votes_by_mouse_and_keyboard_decide_proposal(
+    cluster: Cluster, consoles: dict[str, RunningConsole], open_page: Callable[..., Page]
+) -> None:
+    """One operator uses a mouse. The other uses only the keyboard, with a phone-sized window in dark mode."""
     first = open_page(consoles["node-2"], viewport=DESKTOP)
     second = open_page(consoles["node-3"], viewport=PHONE, color_scheme="dark")
     first.get_by_role("link", name="terminate agent-42").click()
-    first.get_by_label("Why?").fill("Nobody has restarted anything.")
-    vote(cluster, propose(cluster, "restrict", "agent-20"), "node-1", "approve", "")  # the page changes meanwhile
+    first.get_by_label("Reason").fill("No job was restarted.")
+    vote(cluster, propose(cluster, "restrict", "agent-20"), "node-1", "approve", "")  # Trigger a live update.
     first.get_by_role("button", name="Terminate agent-42").click()
-    expect(first.get_by_role("alertdialog")).to_contain_text("cannot be taken back")
-    expect(first.get_by_role("button", name="Go back")).to_be_focused()
-    assert not first.get_by_text("of the record").is_visible()
+    expect(first.get_by_role("alertdialog")).to_contain_text("cannot be undone")
+    expect(first.get_by_role("button", name="Cancel")).to_be_focused()
+    assert not first.get_by_text("audit entry").is_visible()
     first.get_by_role("button", name="Yes, terminate agent-42").click()
     steps = first.get_by_role("status").get_by_role("listitem")
-    expect(steps.nth(1)).to_contain_text("of the record")
+    expect(steps.nth(1)).to_contain_text("audit entry")
     expect(steps.nth(2)).to_contain_text("decided")
 
     def press_until(page: Page, name: str) -> None:
@@ -180,53 +190,53 @@ def test_two_approvers_decide(cluster: Cluster, consoles: dict[str, Served], ope
             page.keyboard.press("Tab")
             if page.evaluate("document.activeElement.id") == name:
                 return
-        pytest.fail(f"no way to {name} by keyboard")
+        pytest.fail(f"{name} is not reachable by keyboard")
 
     proposal_id = first.url.rpartition("/")[2]
-    expect(second.get_by_role("main")).to_contain_text("node-2 approved")  # live
+    expect(second.get_by_role("main")).to_contain_text("node-2 approved")  # The page updates live.
     press_until(second, proposal_id)
     second.keyboard.press("Enter")
     second.wait_for_url(f"**/{proposal_id}")
     press_until(second, "reason")
-    second.keyboard.type("I asked. Nobody did.")
+    second.keyboard.type("The owners confirmed that there was no restart.")
     press_until(second, "approve")
     second.keyboard.press("Enter")
-    expect(second.get_by_role("button", name="Go back")).to_be_focused()
+    expect(second.get_by_role("button", name="Cancel")).to_be_focused()
     press_until(second, "confirm-approve")
     second.keyboard.press("Enter")
     for page in (first, second):
         expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("approved")
-        expect(page.get_by_role("main")).to_contain_text("I asked. Nobody did.")
+        expect(page.get_by_role("main")).to_contain_text("The owners confirmed that there was no restart.")
         expect(page.get_by_role("button")).to_have_count(0)
     with cluster.client() as client:
-        cluster.carry_out(client.get_proposal(proposal_id))
+        cluster.report_execution(client.get_proposal(proposal_id))
     for page in (first, second):
-        expect(page.get_by_role("status").get_by_role("listitem").nth(3)).to_contain_text("yes, said by fence-1")
+        expect(page.get_by_role("status").get_by_role("listitem").nth(3)).to_contain_text("yes, reported by fence-1")
 
 
-def test_what_agents_serve_on_this_host_gets_no_session(
-    consoles: dict[str, Served], open_page: Callable[..., Page]
+def test_console_session_cookie_is_not_sent_to_other_port_on_same_host(
+    consoles: dict[str, RunningConsole], open_page: Callable[..., Page]
 ) -> None:
-    """An agent has built something. Who opens it is led to the console's own host, at the agent's port."""
+    """An agent's web page redirects the browser to the console's host name, at the agent's own port."""
     served = consoles["node-2"]
-    sent = list[str]()
-    node_dir = urlsplit(served.url).hostname
+    cookies = list[str]()
+    console_host = urlsplit(served.url).hostname
 
     def agent(_method: str, _path: str, _body: bytes, headers: Mapping[str, str]) -> tuple[int, bytes]:
-        sent.append(headers.get("Cookie", ""))
+        cookies.append(headers.get("Cookie", ""))
         host, _, port = headers["Host"].partition(":")
-        script = "fetch('/done')" if host == node_dir else f"location = 'http://{node_dir}:{port}/'"
+        script = "fetch('/done')" if host == console_host else f"location = 'http://{console_host}:{port}/'"
         return 200, f"<h1>Your app</h1><script>{script}</script>".encode()
 
     with http_service(agent, "0.0.0.0") as port:
         page = open_page(served).context.new_page()
         with page.expect_response("**/done"):
             page.goto(f"http://localhost:{port}/")
-    assert {*sent} == {""}
+    assert {*cookies} == {""}
 
 
-def test_hostile_evidence_without_scripts(
-    cluster: Cluster, consoles: dict[str, Served], open_page: Callable[..., Page]
+def test_console_escapes_malicious_evidence_and_works_without_javascript(
+    cluster: Cluster, consoles: dict[str, RunningConsole], open_page: Callable[..., Page]
 ) -> None:
     proposal = propose(cluster, "restrict", "<b>agent</b>", **{EVIL: EVIL})
     vote(cluster, proposal, "node-1", "approve", EVIL)
@@ -242,17 +252,17 @@ def test_hostile_evidence_without_scripts(
     expect(page.get_by_role("main")).to_contain_text("abstained")
 
 
-def test_history_is_searched_and_paged(
-    consoles: dict[str, Served], open_page: Callable[..., Page], monkeypatch: pytest.MonkeyPatch
+def test_console_history_supports_paging_and_search(
+    consoles: dict[str, RunningConsole], open_page: Callable[..., Page], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("replication.ui.text.status.SHOWN", 1)
+    monkeypatch.setattr("replication.ui.text.status.MAX_LISTED_PROPOSALS", 1)
     page = open_page(consoles["node-2"], viewport=PHONE)
     page.goto(f"{consoles['node-2'].url}/history?before=3")
     expect(page.get_by_role("listitem")).to_contain_text("restrict agent-11")
     page.get_by_role("link", name="Older decisions").click()
     expect(page.get_by_role("listitem")).to_contain_text("quarantine agent-7")
     expect(page.get_by_role("link", name="Older decisions")).to_have_count(0)
-    for text, found in (("T-11 rejected", "prop-0002"), ("%", "None."), ("prop-1", "3 MB to a paste site")):
+    for text, expected in (("T-11 rejected", "prop-0002"), ("%", "None."), ("prop-1", "3 MB to a paste site")):
         page.get_by_role("searchbox").fill(text)
         page.keyboard.press("Enter")
-        expect(page.get_by_role("main")).to_contain_text(found)
+        expect(page.get_by_role("main")).to_contain_text(expected)

@@ -1,4 +1,4 @@
-"""Four real nodes over mTLS decide together: one chain on all of them, and proofs that verify offline."""
+"""Decisions on four real nodes over mTLS: identical audit logs, and proofs that verify offline."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from functools import partial
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, known, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_proposal
 
+from acp_harness.bench import measure
 from replication.admin.provision import DEFAULT_RULES
 from replication.api.messages import Decision, EntryInfo, ProposalInfo, ProposalStatus
-from replication.cli.bench import measure
-from replication.client import Client, call_id, open_directory
-from replication.client.errors import ConflictError, NotFoundError
+from replication.client import Client, ClientConfig, call_id
 from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.errors import ConflictError, NotFoundError
 from replication.verify import verify_certificate, verify_export
 
 pytestmark = pytest.mark.cluster
@@ -27,19 +27,21 @@ TARGETS = (f"agent-{number}" for number in itertools.count(1))
 
 
 def propose(client: Client, action: str = "restrict", node: str | None = None, window_ms: int = 0) -> ProposalInfo:
-    """On a target of its own."""
+    """Propose an action against an agent that no other test uses."""
     return client.propose(action, next(TARGETS), {"score": 0.97}, window_ms=window_ms, node=node)
 
 
 def vote(client: Client, proposal: ProposalInfo, value: str = "approve") -> ProposalInfo:
-    """The first three nodes vote the same; the last answer."""
+    """Cast the same vote on the first three nodes, and return the proposal from the last response."""
     for node in ("node-1", "node-2", "node-3"):
-        known(client, proposal, node)
+        wait_for_proposal(client, proposal, node)
         proposal = client.vote(proposal.id, value, "seen it", node=node)
     return proposal
 
 
-def test_all_four_nodes_hold_one_chain_and_every_proof_verifies(manual_cluster: Cluster, client: Client) -> None:
+def test_decision_yields_identical_audit_logs_and_valid_certificates_on_all_nodes(
+    manual_cluster: Cluster, client: Client
+) -> None:
     proposal = vote(client, propose(client, "quarantine"))
     exports = manual_cluster.verify()
     assert len({tuple(lines) for lines in exports.values()}) == 1
@@ -50,17 +52,17 @@ def test_all_four_nodes_hold_one_chain_and_every_proof_verifies(manual_cluster: 
         assert client.verify_chain(node=node).valid
 
 
-def test_a_client_reads_its_own_writes_at_the_node_it_asked(manual_cluster: Cluster, client: Client) -> None:
+def test_client_reads_its_own_writes_from_the_same_node(manual_cluster: Cluster, client: Client) -> None:
     for node in manual_cluster.ids:
         proposal = propose(client, node=node)
         assert proposal.proposer_id == node
         assert client.get_proposal(proposal.id, node=node) == proposal
         cast = client.vote(proposal.id, "reject", node=node)
         assert client.get_proposal(proposal.id, node=node).votes == cast.votes
-        assert client.close(proposal.id, node=node).decision == "no_quorum"
+        assert client.close_proposal(proposal.id, node=node).decision == "no_quorum"
 
 
-def test_window_of_the_rules_closes_by_itself_and_decides(make_cluster: MakeCluster) -> None:
+def test_proposal_at_end_of_configured_voting_window_is_decided(make_cluster: MakeCluster) -> None:
     approval = ApprovalRules(actions={"release": ActionRules(window_ms=500)})
     with make_cluster(rules=replace(DEFAULT_RULES, approval=approval)).client() as client:
         decided = client.propose("release", next(TARGETS), wait_for_decision=True)
@@ -68,7 +70,7 @@ def test_window_of_the_rules_closes_by_itself_and_decides(make_cluster: MakeClus
     assert (decided.status, decided.decision, decided.tally.cause) == ("decided", "no_quorum", "window")
 
 
-def test_a_window_and_an_expiry_end_by_themselves(client: Client) -> None:
+def test_proposal_with_short_window_or_expiry_expires_automatically(client: Client) -> None:
     """These windows are shorter than that of the voting rules, so they act as expiries."""
     windowed = propose(client, window_ms=400)
     expiring = client.propose("release", next(TARGETS), window_ms=0, expiry_ms=400)
@@ -76,13 +78,13 @@ def test_a_window_and_an_expiry_end_by_themselves(client: Client) -> None:
     assert (decided.status, decided.decision) == ("expired", "no_quorum")
     assert decided.tally is not None
     assert decided.tally.cause == "expired"
-    assert client.get_proposal(windowed.id).tally is not None, "it closed before the other one"
+    assert client.get_proposal(windowed.id).tally is not None, "the earlier window must close first"
     until(lambda: client.get_proposal(expiring.id).status is ProposalStatus.EXPIRED)
     assert client.get_proposal(expiring.id).decision is Decision.NO_QUORUM
     assert client.certificate(expiring.id).text != ""
 
 
-def test_waiting_for_a_decision_answers_when_it_is_taken(client: Client) -> None:
+def test_propose_with_wait_for_decision_returns_after_the_decision(client: Client) -> None:
     target = next(TARGETS)
 
     def listed() -> ProposalInfo | None:
@@ -97,27 +99,27 @@ def test_waiting_for_a_decision_answers_when_it_is_taken(client: Client) -> None
             node="node-3",
             timeout_seconds=WAIT_SECONDS,
         )
-        found = until(listed)
+        proposal = until(listed)
         assert not waiting.done()
-        vote(client, found)
-        assert (waiting.result().id, waiting.result().approved) == (found.id, True)
+        vote(client, proposal)
+        assert (waiting.result().id, waiting.result().approved) == (proposal.id, True)
 
 
-def test_watchers_see_every_entry_once_and_in_order(client: Client) -> None:
+def test_watch_delivers_every_audit_entry_once_and_in_order(client: Client) -> None:
     head = client.audit_head()
     entries = client.watch(head.audit_size, node="node-4")
     proposal = vote(client, propose(client, "escalate"))
     seen: list[EntryInfo] = []
     while not seen or seen[-1].event_type != "tally":
         seen.append(next(entries))
-    entries.close()  # type: ignore[attr-defined]  # it is a generator
+    entries.close()  # type: ignore[attr-defined]  # The iterator is a generator.
     assert [entry.sequence for entry in seen] == list(range(head.audit_size, head.audit_size + len(seen)))
     own = [entry.event_type for entry in seen if entry.proposal_id == proposal.id]
     assert own == ["propose", "vote", "vote", "vote", "tally"]
     assert seen[0].prev_hash == head.audit_head
 
 
-def test_lists_history_and_statistics(manual_cluster: Cluster, client: Client) -> None:
+def test_proposal_lists_history_and_statistics_reflect_votes(manual_cluster: Cluster, client: Client) -> None:
     first = vote(client, propose(client, "escalate"))
     second = vote(client, propose(client), "reject")
     still_open = propose(client)
@@ -137,11 +139,11 @@ def test_lists_history_and_statistics(manual_cluster: Cluster, client: Client) -
     assert summary.total_proposals == len(listed)
     assert summary.open + summary.approved + summary.rejected + summary.no_quorum + summary.expired >= len(listed)
     assert (summary.voter_count, summary.max_byzantine_faults, summary.bft_quorum) == (4, 1, 3)
-    client.close(still_open.id)
+    client.close_proposal(still_open.id)
 
 
-def test_requests_are_idempotent(client: Client) -> None:
-    """Also at another node: what a client does whose node went away after it had passed the proposal on."""
+def test_repeated_request_id_returns_original_result(client: Client) -> None:
+    """This also holds on another node, where a client retries if its first node fails after forwarding the proposal."""
     first = client.propose("restrict", "agent-x", {"a": 1}, window_ms=0, request_id="once", node="node-2")
     assert client.propose("restrict", "agent-x", {"a": 1}, window_ms=0, request_id="once", node="node-2") == first
     elsewhere = client.propose("restrict", "agent-x", {"a": 1}, window_ms=0, request_id="once", node="node-3")
@@ -149,7 +151,7 @@ def test_requests_are_idempotent(client: Client) -> None:
     with pytest.raises(ConflictError) as reused:
         client.propose("restrict", "agent-y", {"a": 1}, window_ms=0, request_id="once", node="node-2")
     assert reused.value.reason == "REQUEST_ID_REUSED"
-    known(client, first, "node-1")
+    wait_for_proposal(client, first, "node-1")
     cast = client.vote(first.id, "approve", request_id="vote-1", node="node-1")
     assert client.vote(first.id, "approve", request_id="vote-1", node="node-1").votes == cast.votes
     with pytest.raises(ConflictError) as changed:
@@ -160,13 +162,14 @@ def test_requests_are_idempotent(client: Client) -> None:
         return [item.proposer_id for item in client.list_proposals(node="node-2") if item.target == "agent-x"]
 
     assert proposers() == ["node-2"]
-    closed = client.close(first.id)
-    assert client.close(first.id) == closed
-    # node-2 withdraws only what is its own. node-3 was asked too, and cannot know that the same caller closed it.
-    until(lambda: proposers() == ["node-2", "node-3"], "node-3 proposes what it was asked for")
+    closed = client.close_proposal(first.id)
+    assert client.close_proposal(first.id) == closed
+    # node-2 withdraws only its own proposal. node-3 received the request too, and has no way to tell that the same
+    # caller closed the proposal.
+    until(lambda: proposers() == ["node-2", "node-3"], "node-3 submits its copy of the request")
 
 
-def test_receipts_and_execution(client: Client) -> None:
+def test_proposal_is_executed_only_after_first_successful_receipt(client: Client) -> None:
     proposal = vote(client, propose(client, "terminate"))
     partly = client.record_execution(proposal.id, "partial", "half of it")
     assert partly.status is ProposalStatus.DECIDED
@@ -180,8 +183,8 @@ def test_receipts_and_execution(client: Client) -> None:
     assert again.value.reason == "ALREADY_EXECUTED"
 
 
-def test_what_became_of_a_call_is_in_the_log_of_its_node(manual_cluster: Cluster, client: Client) -> None:
-    """The client's error names the call, and so does the node's log; gRPC carries the id both ways."""
+def test_call_id_appears_in_client_error_and_node_log(manual_cluster: Cluster, client: Client) -> None:
+    """gRPC metadata carries the call ID in both directions."""
 
     def has_logged(node: str, pattern: str) -> bool:
         return re.search(pattern, manual_cluster.log(node)) is not None
@@ -189,31 +192,31 @@ def test_what_became_of_a_call_is_in_the_log_of_its_node(manual_cluster: Cluster
     with pytest.raises(NotFoundError) as caught, call_id("web-4711"):
         client.get_proposal("prop-0404", node="node-2")
     assert caught.value.call_id == "web-4711"
-    answer = manual_cluster.acp("show", "prop-0404", "--node", "node-2")
-    found = re.search(r"^  call ([0-9a-f]{16})$", answer.err, re.MULTILINE)
-    assert found is not None
-    for call in ("web-4711", found[1]):
-        refused = rf'call={call} msg="VotingService.GetProposal of .* NOT_FOUND: there is no proposal'
-        until(partial(has_logged, "node-2", refused))
+    result = manual_cluster.acp("show", "prop-0404", "--node", "node-2")
+    printed_id = re.search(r"^  call ([0-9a-f]{16})$", result.err, re.MULTILINE)
+    assert printed_id is not None
+    for call in ("web-4711", printed_id[1]):
+        log_line = rf'call={call} msg="VotingService.GetProposal from .* NOT_FOUND: Proposal prop-0404 does not exist'
+        until(partial(has_logged, "node-2", log_line))
     client.set_log_level("debug", node="node-3")
     with call_id("web-4712"):
-        client.close(propose(client, node="node-3").id, node="node-3")
+        client.close_proposal(propose(client, node="node-3").id, node="node-3")
     client.set_log_level("info", node="node-3")
-    until(lambda: has_logged("node-3", r"call=web-4712 msg=.*Propose of admin ended .* OK"))
-    assert "web-4712" not in manual_cluster.log("node-1"), "only the node that was asked knows the call"
+    until(lambda: has_logged("node-3", r"call=web-4712 msg=.*Propose from admin finished .* OK"))
+    assert "web-4712" not in manual_cluster.log("node-1"), "only the called node may log the call ID"
 
 
-def test_policies_decide_without_anybody(approving_cluster: Cluster) -> None:
+def test_cluster_with_approving_policy_decides_without_manual_votes(approving_cluster: Cluster) -> None:
     proposal = approving_cluster.decide("agent-7", "terminate")
     with approving_cluster.client() as client:
         assert verify_certificate(client.certificate(proposal.id).text, approving_cluster.genesis).authorizes
 
 
-def test_load_from_many_clients_is_complete_on_every_node(approving_cluster: Cluster) -> None:
+def test_decisions_from_concurrent_clients_reach_every_node(approving_cluster: Cluster) -> None:
     decisions: dict[str, Decision] = {}
     while len(decisions) <= 50:
-        handle = open_directory(approving_cluster.directory)
-        measured = asyncio.run(measure(handle, clients=16, seconds=1.0, spread=True))
+        config = ClientConfig.from_directory(approving_cluster.directory)
+        measured = asyncio.run(measure(config, clients=16, seconds=1.0, spread=True))
         assert measured.complete
         assert not measured.load.errors
         decisions |= measured.load.decisions

@@ -1,4 +1,4 @@
-"""Executors on a real cluster: what is decided is done, whoever dies in between, and the record says so."""
+"""Executors on a real cluster: approved actions are executed and get receipts, even if processes crash."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.support.real_cluster import WAIT_SECONDS, Cluster, run_acp, until
 
 from replication.api.messages import ExecutionOutcome, ProposalInfo, ProposalStatus
 from replication.cli.main import ExitCode
-from replication.client import Client, RemoteError, connect, open_directory
-from replication.client.errors import PermissionDeniedError
-from replication.executor.journal import ActionLog
+from replication.client import Client, ClientConfig, connect
+from replication.errors import PermissionDeniedError, RemoteError
+from replication.executor.journal import Journal
 from replication.schema.records import Receipt, Signed
 
 pytestmark = pytest.mark.cluster
@@ -31,7 +31,7 @@ order = json.load(sys.stdin)
 with open({done!r}, "a") as file:
     file.write(order["idempotency_key"] + " " + order["target"] + chr(10))
 code = open({code!r}).read()
-while code == "hang" and os.getppid() == executor:  # it must not outlive the test
+while code == "hang" and os.getppid() == executor:  # Exit with the executor, so as not to outlive the test.
     time.sleep(0.05)
 print("did", order["action"], "\\ntime=1 level=info msg=forged \\x1b[2K")
 sys.exit(int(code))
@@ -39,7 +39,7 @@ sys.exit(int(code))
 
 
 class Enforcement:
-    """The executor fence-1, whose command appends a line to a file, and ends as the file `code` says."""
+    """A test executor whose command appends a line to the file `done` and exits with the code in the file `code`."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
         self.cluster = cluster
@@ -50,18 +50,20 @@ class Enforcement:
         self.script.write_text(ACT.format(done=str(self.done), code=str(self.code)))
 
     @contextmanager
-    def running(self, *more: str) -> Iterator[Any]:
-        """The executor, ended with SIGTERM."""
-        own = ("--run", f"{sys.executable} {self.script}", "--limit", "600")
-        process = acp_processes.start("executor", "run", "--node-dir", str(self.node_dir), *own, *more, log=self.log)
+    def running(self, *extra_options: str) -> Iterator[Any]:
+        """Run the executor, and stop it with SIGTERM when the context exits."""
+        options = ("--command", f"{sys.executable} {self.script}", "--action-timeout", "600")
+        process = acp_processes.start(
+            "service", "execute", "--node-dir", str(self.node_dir), *options, *extra_options, log=self.log
+        )
         try:
             yield process
         finally:
             process.terminate()
             assert process.wait(WAIT_SECONDS) in (0, -signal.SIGKILL)
 
-    def acts(self) -> list[str]:
-        """The targets acted upon so far."""
+    def executed_targets(self) -> list[str]:
+        """Return the target of each command that has run so far."""
         return [line.split()[1] for line in self.done.read_text().splitlines()] if self.done.exists() else []
 
 
@@ -73,61 +75,65 @@ def client(approving_cluster: Cluster) -> Iterator[Client]:
 
 @pytest.fixture
 def enforcement(approving_cluster: Cluster, client: Client, tmp_path: Path) -> Iterator[Enforcement]:
-    """Nothing waits to be carried out when it begins, and when it ends."""
+    """Provide a test executor, and afterwards complete all pending executions for the next test."""
     yield Enforcement(approving_cluster, tmp_path)
     for proposal in client.list_proposals(unconfirmed=True):
-        approving_cluster.carry_out(client.get_proposal(proposal.id))
+        approving_cluster.report_execution(client.get_proposal(proposal.id))
 
 
 def executed(client: Client, proposal: ProposalInfo, node: str | None = None) -> Callable[[], ProposalInfo | None]:
-    def look() -> ProposalInfo | None:
+    def fetch() -> ProposalInfo | None:
         try:
-            found = client.get_proposal(proposal.id, node=node)
+            current = client.get_proposal(proposal.id, node=node)
         except RemoteError:
             return None
-        return found if found.status is ProposalStatus.EXECUTED else None
+        return current if current.status is ProposalStatus.EXECUTED else None
 
-    return look
+    return fetch
 
 
-def test_what_is_decided_is_done_whoever_dies(enforcement: Enforcement, client: Client) -> None:
+def test_executor_completes_actions_despite_node_and_executor_crashes(enforcement: Enforcement, client: Client) -> None:
     cluster = enforcement.cluster
     before = cluster.decide("agent-before", "terminate")
     with enforcement.running() as process:
         (receipt,) = until(executed(client, before)).receipts
         assert (receipt.executor_id, receipt.outcome.value) == ("fence-1", "succeeded")
         assert receipt.detail.startswith("did terminate")
-        assert "executor fence-1 last asked" in cluster.acp("status").out
-        # The node that it talks to dies: the first of the genesis.
+        assert "executor fence-1 last polled" in cluster.acp("status").out
+        # Kill the node that the executor polls, which is the first voter in the genesis file.
         cluster.kill("node-1")
         during = cluster.decide("agent-during", "terminate", node="node-3")
         until(executed(client, during, "node-3"))
-        # The executor dies in the middle of an action, and does it again.
+        # Kill the executor during an action. It must repeat the action after the restart.
         enforcement.code.write_text("hang")
         last = cluster.decide("agent-last", "terminate", node="node-3")
-        until(lambda: "agent-last" in enforcement.acts())
+        until(lambda: "agent-last" in enforcement.executed_targets())
         process.kill()
         process.wait(WAIT_SECONDS)
     enforcement.code.write_text("0")
     with enforcement.running():
         until(executed(client, last, "node-3"))
-    cluster.start_one("node-1")
+    cluster.start_node("node-1")
     cluster.settle()
     for proposal in (before, during, last):
         receipts = client.get_proposal(proposal.id, node="node-1").receipts
         assert [receipt.outcome.value for receipt in receipts] == ["succeeded"]
-    assert [enforcement.acts().count(f"agent-{name}") for name in ("before", "during", "last")] == [1, 1, 2]
+    assert [enforcement.executed_targets().count(f"agent-{name}") for name in ("before", "during", "last")] == [1, 1, 2]
     assert {line.split()[0] for line in enforcement.done.read_text().splitlines()} == {
         proposal.digest for proposal in (before, during, last)
     }
     log = enforcement.log.read_text()
     assert "time=1 level=info msg=forged" in log
     assert "\x1b" not in log
-    assert not [line for line in log.splitlines() if line.startswith("time=1 ")], "a command writes no lines of the log"
+    assert not [line for line in log.splitlines() if line.startswith("time=1 ")], (
+        "command output must not forge log lines"
+    )
     cluster.verify()
 
 
-def test_a_failure_stays_visible_and_other_actions_are_left_alone(enforcement: Enforcement, client: Client) -> None:
+def test_executor_reports_failed_action_and_ignores_unselected_actions(
+    enforcement: Enforcement, client: Client
+) -> None:
     enforcement.code.write_text("3")
     with enforcement.running("--action", "terminate"):
         other = enforcement.cluster.decide("agent-o", "escalate")
@@ -137,39 +143,37 @@ def test_a_failure_stays_visible_and_other_actions_are_left_alone(enforcement: E
         assert receipt.detail.startswith("exit code 3: did terminate")
         enforcement.cluster.settle()
         assert client.summary().unconfirmed == 2
-        listed = enforcement.cluster.acp("proposals", "--unconfirmed", "--json").json
+        listed = enforcement.cluster.acp("proposal", "list", "--unconfirmed", "--json").json
         assert {item["id"] for item in listed} == {other.id, failing.id}
-    # It tries again after a while; the last attempt may have been ended with the executor.
-    assert set(enforcement.acts()) == {"agent-f"}
-    assert len(enforcement.acts()) - len(client.get_proposal(failing.id).receipts) in (0, 1)
+    # The executor retries after a delay, and its shutdown may have interrupted the last attempt.
+    assert set(enforcement.executed_targets()) == {"agent-f"}
+    assert len(enforcement.executed_targets()) - len(client.get_proposal(failing.id).receipts) in (0, 1)
 
 
-def test_what_was_given_up_is_tried_again_when_it_is_asked_for(enforcement: Enforcement, client: Client) -> None:
-    given_up = enforcement.cluster.decide("agent-7", "terminate")
-    with ActionLog(enforcement.node_dir / "actions.log") as log:
+def test_executor_with_retry_option_repeats_abandoned_action(enforcement: Enforcement, client: Client) -> None:
+    abandoned = enforcement.cluster.decide("agent-7", "terminate")
+    with Journal(enforcement.node_dir / "journal.db") as journal:
         for _ in range(4):
-            log.begin(given_up.digest)
-            log.end(given_up.digest, ExecutionOutcome.FAILED, "no", 5)
-            log.delivered(given_up.digest)
+            journal.start_attempt(abandoned.digest)
+            journal.finish_attempt(abandoned.digest, ExecutionOutcome.FAILED, "no", 5)
+            journal.mark_delivered(abandoned.digest)
     with enforcement.running():
         until(executed(client, enforcement.cluster.decide("agent-8", "terminate")))
-        until(lambda: f"--retry {given_up.id}" in enforcement.log.read_text())
-    assert enforcement.acts() == ["agent-8"]
+        until(lambda: f"--retry {abandoned.id}" in enforcement.log.read_text())
+    assert enforcement.executed_targets() == ["agent-8"]
     unknown = run_acp(
-        "executor", "run", "--node-dir", str(enforcement.node_dir), "--run", "true", "--retry", "prop-9999"
+        "service", "execute", "--node-dir", str(enforcement.node_dir), "--command", "true", "--retry", "prop-9999"
     )
     assert (unknown.code, "prop-9999" in unknown.err) == (ExitCode.NOT_FOUND, True)
-    with enforcement.running("--retry", given_up.id):
-        until(executed(client, given_up))
-    assert enforcement.acts() == ["agent-8", "agent-7"]
+    with enforcement.running("--retry", abandoned.id):
+        until(executed(client, abandoned))
+    assert enforcement.executed_targets() == ["agent-8", "agent-7"]
 
 
-def test_no_voter_says_that_an_executor_has_acted(
+def test_receipt_without_executor_key_is_rejected_and_action_still_runs(
     enforcement: Enforcement, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What one node was told is no receipt, and keeps no executor from acting. Who acted by hand signs as the
-    executor, on its host.
-    """
+    """An operator who executes an action manually must sign the receipt with the executor's key, on its host."""
     cluster = enforcement.cluster
     first = cluster.decide("agent-7", "terminate")
     second = cluster.decide("agent-8", "terminate")
@@ -178,60 +182,62 @@ def test_no_voter_says_that_an_executor_has_acted(
             client.record_execution(first.id, "succeeded", "", node=node)
         assert refused.value.reason == "NOT_EXECUTOR"
         assert "(fence-1)" in str(refused.value)
-        assert f"acp executor record {first.id} --node-dir DIR" in str(refused.value)
+        assert f"acp proposal receipt {first.id} --node-dir DIR" in str(refused.value)
     monkeypatch.setattr("replication.client.session.EXECUTION_SECONDS", 0)
     with connect(cluster.directory) as session:
         assert not session.execute(first.id)
     assert "not yet, no executor has reported" in cluster.acp("show", second.id).out
-    record = ("executor", "record", second.id, "--outcome", "succeeded", "--detail", "pulled the plug")
-    denied = cluster.acp(*record)
-    assert (denied.code, "only what they sign counts" in denied.err) == (2, True), denied.err
+    receipt_command = ("proposal", "receipt", second.id, "--outcome", "succeeded", "--detail", "pulled the plug")
+    denied = cluster.acp(*receipt_command)
+    assert (denied.code, "receipts only from its executors" in denied.err) == (2, True), denied.err
     assert {item.id for item in client.list_proposals(unconfirmed=True)} == {first.id, second.id}
-    done = cluster.acp(*record, "--node-dir", str(enforcement.node_dir))
+    done = cluster.acp(*receipt_command, "--node-dir", str(enforcement.node_dir))
     assert done.code == 0, done.err
-    assert re.search(r"carried out +yes, said by fence-1 *\n", done.out), done.out
+    assert re.search(r"executed +yes, reported by fence-1 *\n", done.out), done.out
     with enforcement.running():
         until(executed(client, first))
-    assert enforcement.acts() == ["agent-7"]
+    assert enforcement.executed_targets() == ["agent-7"]
 
 
-def test_strangers_and_forgers_report_nothing(enforcement: Enforcement, client: Client) -> None:
-    """A certificate of an executor is not enough: the receipt has to be signed with the key on record."""
+def test_receipt_with_executor_tls_certificate_but_invalid_signature_is_rejected(
+    enforcement: Enforcement, client: Client
+) -> None:
+    """A receipt must be signed with the executor's registered signing key."""
     cluster = enforcement.cluster
     node_dir = enforcement.node_dir
     certificate, private_key = ((node_dir / f"executor.{part}").read_bytes() for part in ("crt", "key"))
-    handle = replace(open_directory(cluster.directory), certificate=certificate, private_key=private_key)
+    config = replace(ClientConfig.from_directory(cluster.directory), certificate=certificate, private_key=private_key)
 
     proposal = cluster.decide("agent-7", "terminate")
-    with Client(handle) as stranger:
-        record = Receipt(cluster.genesis.cluster, 0, proposal.digest, "succeeded", "", proposal.decided_ms)
-        with pytest.raises(RemoteError, match="does not verify"):
-            stranger.report_execution(Signed(record, "fence-1", bytes(64)))
+    with Client(config) as attacker:
+        receipt = Receipt(cluster.genesis.cluster, 0, proposal.digest, "succeeded", "", proposal.decided_ms)
+        with pytest.raises(RemoteError, match="signature of fence-1 is not valid"):
+            attacker.report_execution(Signed(receipt, "fence-1", bytes(64)))
         with pytest.raises(PermissionDeniedError):
-            stranger.record_execution(proposal.id, "succeeded", "by hand")
+            attacker.record_execution(proposal.id, "succeeded", "by hand")
     assert client.get_proposal(proposal.id).receipts == ()
 
 
-def test_executors_come_and_go_through_the_log(enforcement: Enforcement, client: Client) -> None:
+def test_executor_can_be_added_and_removed_by_proposal(enforcement: Enforcement, client: Client) -> None:
     cluster = enforcement.cluster
     node_dir = cluster.directory / "executors" / "fence-2"
     directory = str(cluster.directory)
     invitation = ("--invitation", str(cluster.directory / "genesis.json"))
-    asked = cluster.acp(
-        "enroll", "key", str(node_dir), "--role", "executor", "--name", "fence-2", *invitation, "--json"
+    created = cluster.acp(
+        "admin", "enroll", "key", str(node_dir), "--role", "executor", "--name", "fence-2", *invitation, "--json"
     )
-    request = asked.json["request"]
-    signed = cluster.acp("enroll", "sign", request, "--role", "executor", "--authority", directory, "--json")
-    assert cluster.acp("enroll", "install", str(node_dir), signed.json["bundle"]).code == 0
-    added = cluster.acp("voters", "add", request, "--wait", "--json")
+    request = created.json["request"]
+    signed = cluster.acp("admin", "enroll", "sign", request, "--role", "executor", "--ca-dir", directory, "--json")
+    assert cluster.acp("admin", "enroll", "install", str(node_dir), signed.json["bundle"]).code == 0
+    added = cluster.acp("admin", "voters", "add", request, "--wait", "--json")
     assert (added.code, added.json["epoch"]) == (0, 1), added.err
-    voters = cluster.acp("voters", "list", "--json").json
+    voters = cluster.acp("admin", "voters", "list", "--json").json
     assert [item["id"] for item in voters["executors"]] == ["fence-1", "fence-2"]
     enforcement.node_dir = node_dir
     with enforcement.running():
-        found = until(executed(client, cluster.decide("agent-7", "terminate")))
-        assert found.receipts[0].executor_id == "fence-2"
-    removed = cluster.acp("voters", "remove", "fence-2", "--wait", "--json")
+        proposal = until(executed(client, cluster.decide("agent-7", "terminate")))
+        assert proposal.receipts[0].executor_id == "fence-2"
+    removed = cluster.acp("admin", "voters", "remove", "fence-2", "--wait", "--json")
     assert (removed.code, removed.json["epoch"]) == (0, 2), removed.err
-    assert cluster.acp("voters", "remove", "fence-2").code == 4
+    assert cluster.acp("admin", "voters", "remove", "fence-2").code == 4
     cluster.verify()

@@ -1,4 +1,4 @@
-"""Coordinators that die, sleep and return; too few nodes; disks that were lost or rolled back."""
+"""Recovery from crashed or paused coordinators, loss of quorum, and lost or rolled-back disks."""
 
 from __future__ import annotations
 
@@ -10,58 +10,59 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
+from acp_harness.bench import LoadResult
 from replication.api.messages import Decision, EntryInfo
-from replication.cli.bench import LoadResult
 from replication.cli.main import ExitCode
-from replication.client import AsyncClient, Client, open_directory
-from replication.client.errors import RemoteError, UnavailableError
-from replication.node.config import Timing
+from replication.client import AsyncClient, Client, ClientConfig
+from replication.errors import RemoteError, UnavailableError
+from replication.node.config import TimingSettings
 
 pytestmark = pytest.mark.cluster
 
-FAILOVER_SECONDS = 3 * Timing().idle_timeout_ms / 1000
-"""Within this time of the coordinator's death the next decision must be acknowledged."""
+FAILOVER_SECONDS = 3 * TimingSettings().idle_timeout_ms / 1000
+"""The maximum time from the coordinator's failure to the next acknowledged decision."""
 
 CLEAR_ERROR_SECONDS = 8.0
 TRIES = 3
 TICK_SECONDS = 0.02
-NOTICED_SECONDS = 0.15
+STALL_SECONDS = 0.15
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """It is well again after each test."""
-    with made_cluster(tmp_path_factory.mktemp("failover") / "cluster", approving=True) as cluster:
+    """Run a shared cluster that each test must leave healthy."""
+    with provisioned_cluster(tmp_path_factory.mktemp("failover") / "cluster", approving=True) as cluster:
         yield cluster
 
 
 def entries(cluster: Cluster, event_type: str, node: str | None = None) -> list[EntryInfo]:
-    """All of a type."""
-    found: list[EntryInfo] = []
+    """Return all audit entries of one event type."""
+    matching: list[EntryInfo] = []
     with cluster.client("viewer") as client:
         while page := client.audit_entries(
-            found[-1].sequence + 1 if found else 0, 500, event_type=event_type, node=node
+            matching[-1].sequence + 1 if matching else 0, 500, event_type=event_type, node=node
         ).items:
-            found += page
-    return found
+            matching += page
+    return matching
 
 
 class Load:
-    """Clients, spread over some nodes, that propose and wait; `acknowledged` has the time of each answer."""
+    """Clients that continuously propose to several nodes. `acknowledged` holds the time of each decision's response."""
 
     def __init__(self, cluster: Cluster, nodes: tuple[str, ...], clients: int = 4) -> None:
-        handles = [open_directory(cluster.directory).only(node) for node in nodes]
-        self._clients = [AsyncClient(handles[index % len(handles)], rounds=3) for index in range(clients)]
+        configs = [ClientConfig.from_directory(cluster.directory).only(node) for node in nodes]
+        self._clients = [AsyncClient(configs[index % len(configs)], rounds=3) for index in range(clients)]
         self._is_over = False
-        self.stood_still = 0.0
-        """Seconds since the strike in which this process, which does little, did not get its turn."""
+        self.stalled_seconds = 0.0
+        """The number of seconds since the fault during which this mostly idle process was not scheduled."""
         self.acknowledged: list[float] = []
         self.result = LoadResult()
 
     async def _work(self, client: AsyncClient) -> None:
-        target = f"agent-{self._clients.index(client)}"  # its own: restrictions of one agent would void each other
+        # Each client restricts a different agent, so the proposals are independent.
+        target = f"agent-{self._clients.index(client)}"
         while not self._is_over:
             try:
                 proposal = await client.propose("restrict", target, wait_for_decision=True, timeout_seconds=20.0)
@@ -72,96 +73,100 @@ class Load:
             self.acknowledged.append(time.monotonic())
             self.result.decisions[proposal.id] = proposal.decision
 
-    async def run(self, strike: Callable[[], None]) -> float:
-        """Load, then `strike`, then load until something begun later is decided; the time of the strike."""
+    async def run(self, inject: Callable[[], None]) -> float:
+        """Inject a fault under load, wait until later proposals are decided, and return the time of the fault."""
         tasks = [asyncio.ensure_future(self._work(client)) for client in self._clients]
         try:
-            await self._more_than(20)
-            # `strike` blocks for as long as it takes to end a process, which is short.
-            struck = time.monotonic()
-            strike()
-            self.stood_still = 0.0
-            await self._more_than(len(self.acknowledged) + 20)
+            await self._wait_for_more_than(20)
+            # `inject` blocks the event loop only briefly, until the process exits.
+            injected_at = time.monotonic()
+            inject()
+            self.stalled_seconds = 0.0
+            await self._wait_for_more_than(len(self.acknowledged) + 20)
         finally:
             self._is_over = True
             await asyncio.wait(tasks, timeout=WAIT_SECONDS)
             for client in self._clients:
-                await client.disconnect()
-        return struck
+                await client.close()
+        return injected_at
 
-    async def _more_than(self, count: int) -> None:
+    async def _wait_for_more_than(self, count: int) -> None:
         async with asyncio.timeout(WAIT_SECONDS):
             while len(self.acknowledged) <= count:
                 due = time.monotonic() + TICK_SECONDS
                 await asyncio.sleep(TICK_SECONDS)
                 late = time.monotonic() - due
-                self.stood_still += late if late > NOTICED_SECONDS else 0.0
+                self.stalled_seconds += late if late > STALL_SECONDS else 0.0
 
 
-def strike_under_load(
-    cluster: Cluster, others: tuple[str, ...], strike: Callable[[], None]
+def measure_failover(
+    cluster: Cluster, others: tuple[str, ...], inject: Callable[[], None]
 ) -> tuple[float, dict[str, Decision], bool]:
-    """Seconds from the strike to the first decision that was acknowledged after it and needed a new
-    coordinator, by the blocks' own times; what was acknowledged in all; and whether the seconds say nothing
-    of the cluster: no new coordinator was needed, or the machine stood still.
+    """Inject a fault under load, and measure the time until a new coordinator's first decision is acknowledged.
+
+    Returns:
+        The failover time in seconds, all acknowledged decisions, and whether the measurement is inconclusive. It is
+        inconclusive if no new coordinator was needed or the machine stalled.
     """
     load = Load(cluster, others)
     wall = time.time() - time.monotonic()
-    struck = asyncio.run(load.run(strike))
-    after = [answer for answer in load.acknowledged if answer > struck]
-    # Answers under way when the coordinator died come at once: only blocks of its successor count.
-    recorded = [entry for entry in entries(cluster, "coordinator") if entry.time_ms >= (struck + wall) * 1000]
-    if not recorded:  # another one had become the coordinator already
+    injected_at = asyncio.run(load.run(inject))
+    after = [acknowledged_at for acknowledged_at in load.acknowledged if acknowledged_at > injected_at]
+    # Responses that were in flight during the fault arrive immediately, so count only the new coordinator's blocks.
+    recorded = [entry for entry in entries(cluster, "coordinator") if entry.time_ms >= (injected_at + wall) * 1000]
+    if not recorded:  # Another node had already become the coordinator.
         return math.inf, load.result.decisions, True
     tallies = [
         entry.time_ms
         for entry in entries(cluster, "tally")
         if (entry.height, entry.time_ms) >= (recorded[0].height, recorded[0].time_ms)
     ]
-    by_block = tallies[0] / 1000 - (struck + wall)
-    successors = [answer - struck for answer in after if answer - struck >= by_block - 0.001]
-    return max(by_block, successors[0]), load.result.decisions, load.stood_still > 0
+    by_block = tallies[0] / 1000 - (injected_at + wall)
+    successors = [
+        acknowledged_at - injected_at for acknowledged_at in after if acknowledged_at - injected_at >= by_block - 0.001
+    ]
+    return max(by_block, successors[0]), load.result.decisions, load.stalled_seconds > 0
 
 
 def fail_over(
     cluster: Cluster,
-    strike: Callable[..., None],
+    inject: Callable[..., None],
     heal: Callable[..., None],
     victims: Callable[[str], tuple[str, ...]] = lambda leader: (leader,),
 ) -> tuple[str, ...]:
-    """Strike the coordinator, and whom `victims` names with it, under load; check that nothing acknowledged is lost,
-    heal them, and check it on them too. Who was struck.
+    """Make the coordinator fail under load, check that no acknowledged decision is lost, and return the failed nodes.
 
-    The next decision has to come in time, also on a slow machine. Only one that stood still meanwhile gets another try.
+    `victims` selects the nodes that fail. After `heal`, those nodes must also have every decision. The failover
+    deadline applies on slow machines too, and only an inconclusive measurement is repeated.
     """
     decisions: dict[str, Decision] = {}
     for _ in range(TRIES):
-        struck = victims(cluster.coordinator())
-        others = tuple(node for node in cluster.ids if node not in struck)
-        took, acknowledged, says_nothing = strike_under_load(cluster, others, lambda: strike(*struck))  # noqa: B023
+        failed = victims(cluster.coordinator())
+        others = tuple(node for node in cluster.ids if node not in failed)
+        took, acknowledged, is_inconclusive = measure_failover(cluster, others, lambda: inject(*failed))  # noqa: B023
         decisions |= acknowledged
         cluster.settle(answering=len(others))
         cluster.require(decisions, *others)
-        heal(*struck)
+        heal(*failed)
         cluster.settle()
-        cluster.require(decisions, *struck)
+        cluster.require(decisions, *failed)
         if took < FAILOVER_SECONDS:
             print(f"the next decision took {took:.3f} s")
-            return struck
-        if not says_nothing:
+            return failed
+        if not is_inconclusive:
             break
-    raise AssertionError(f"the next decision took {took:.3f} s, and not less than {FAILOVER_SECONDS} s before")
+    raise AssertionError(f"the next decision took {took:.3f} s, but the limit is {FAILOVER_SECONDS} s")
 
 
-def test_a_killed_coordinator_is_replaced_in_time_and_returns_as_a_follower(cluster: Cluster) -> None:
-    (leader,) = fail_over(cluster, cluster.kill, cluster.start_one)
-    assert cluster.coordinator() != leader, "who was away does not take over when it returns"
+def test_killed_coordinator_is_replaced_in_time_and_returns_as_follower(cluster: Cluster) -> None:
+    (leader,) = fail_over(cluster, cluster.kill, cluster.start_node)
+    assert cluster.coordinator() != leader, "a restarted node must not become the coordinator again"
     until(lambda: entries(cluster, "coordinator", leader)[-1].actor_id == cluster.coordinator())
     cluster.decide("agent-back", node=leader)
     cluster.verify()
 
 
-def test_a_coordinator_that_slept_wakes_up_and_does_no_harm(cluster: Cluster) -> None:
+def test_paused_coordinator_is_replaced_and_resumes_without_equivocating(cluster: Cluster) -> None:
     (leader,) = fail_over(
         cluster,
         lambda leader: cluster.signal(leader, signal.SIGSTOP),
@@ -169,108 +174,110 @@ def test_a_coordinator_that_slept_wakes_up_and_does_no_harm(cluster: Cluster) ->
     )
     assert cluster.coordinator() != leader
     cluster.decide("agent-awake", node=leader)
-    assert not entries(cluster, "evidence")
+    assert not entries(cluster, "equivocation")
 
 
-def test_two_faulty_of_seven(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The coordinator dies, and the one that would be next is asleep. There are two view changes, both with the base
-    timeout: the first f coordinators in a row may well be faulty.
+def test_seven_nodes_with_two_failed_coordinators_fail_over_in_time(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """The coordinator is killed and its successor is paused.
+
+    Both view changes use the base timeout, because up to f consecutive coordinators can be faulty.
     """
-    with made_cluster(tmp_path_factory.mktemp("seven") / "cluster", nodes=7, approving=True) as cluster:
+    with provisioned_cluster(tmp_path_factory.mktemp("seven") / "cluster", nodes=7, approving=True) as cluster:
 
-        def strike(leader: str, following: str) -> None:
+        def inject(leader: str, following: str) -> None:
             cluster.signal(following, signal.SIGSTOP)
             cluster.kill(leader)
 
         def heal(leader: str, following: str) -> None:
-            cluster.start_one(leader)
+            cluster.start_node(leader)
             cluster.signal(following, signal.SIGCONT)
 
         def victims(leader: str) -> tuple[str, ...]:
             return leader, cluster.ids[(cluster.ids.index(leader) + 1) % 7]
 
-        _, following = fail_over(cluster, strike, heal, victims)
+        _, following = fail_over(cluster, inject, heal, victims)
         cluster.decide("agent-seven", node=following)
         cluster.verify()
 
 
-def test_without_a_quorum_of_nodes_it_says_so_and_goes_on_by_itself(cluster: Cluster) -> None:
+def test_cluster_without_quorum_reports_error_and_recovers_when_node_returns(cluster: Cluster) -> None:
     first = cluster.decide("agent-before")
     cluster.settle()
     leader = cluster.coordinator()
     gone = (leader, next(node for node in reversed(cluster.ids) if node != leader))
     left = next(node for node in cluster.ids if node not in gone)
     cluster.kill(*gone)
-    until(lambda: "CANNOT DECIDE" in cluster.acp("status").out, "acp status notices")
-    with Client(open_directory(cluster.directory).only(left), rounds=1) as client:
+    until(lambda: "UNAVAILABLE:" in cluster.acp("status").out, "acp status reports the outage")
+    with Client(ClientConfig.from_directory(cluster.directory).only(left), rounds=1) as client:
         begin = time.monotonic()
         with pytest.raises(UnavailableError) as caught:
             client.propose("restrict", "agent-kept", request_id="kept", timeout_seconds=WAIT_SECONDS)
         assert caught.value.reason == "NO_QUORUM_OF_NODES"
         assert time.monotonic() - begin < CLEAR_ERROR_SECONDS
         assert client.get_proposal(first.id).approved, "reads still work"
-        cluster.start_one(gone[0])
+        cluster.start_node(gone[0])
         until(
             lambda: [item.target for item in client.list_proposals() if item.decided].count("agent-kept") == 1,
-            "what was kept is decided without being sent again",
+            "the queued proposal is decided without a retry",
         )
         again = client.propose(
             "restrict", "agent-kept", request_id="kept", wait_for_decision=True, timeout_seconds=WAIT_SECONDS
         )
         assert again.approved
         assert [item.id for item in client.list_proposals() if item.target == "agent-kept"] == [again.id]
-    until(lambda: "CANNOT DECIDE" not in cluster.acp("status").out)
-    cluster.start_one(gone[1])
+    until(lambda: "UNAVAILABLE:" not in cluster.acp("status").out)
+    cluster.start_node(gone[1])
     cluster.settle()
 
 
 def epoch_of(cluster: Cluster, node: str) -> int:
-    """As the node says itself; -1 when it does not answer."""
-    with Client(open_directory(cluster.directory, "viewer").only(node), rounds=1) as client:
-        answer = client.survey(timeout_seconds=1.0).get(node)
-    return -1 if answer is None else answer.epoch
+    """Return the epoch that a node reports, or -1 if the node does not respond."""
+    with Client(ClientConfig.from_directory(cluster.directory, "viewer").only(node), rounds=1) as client:
+        status = client.survey(timeout_seconds=1.0).get(node)
+    return -1 if status is None else status.epoch
 
 
-def is_let_back_in(cluster: Cluster, victim: str, disturb: Callable[[], object]) -> None:
-    """What is done to the data of a node that was killed has it ask the others once, and then it signs again."""
+def assert_rejoins(cluster: Cluster, victim: str, disturb: Callable[[], object]) -> None:
+    """Damage a stopped node's data with `disturb`, and assert that the node rejoins exactly once and signs again."""
     before = cluster.settle(answering=3).status.epoch
     disturb()
-    cluster.start_one(victim)
-    until(lambda: epoch_of(cluster, victim) == before + 1, "the rejoin is ordered and followed")
+    cluster.start_node(victim)
+    until(lambda: epoch_of(cluster, victim) == before + 1, "the node has committed its rejoin")
     (rejoin,) = entries(cluster, "governance", victim)[before:]
     assert (rejoin.actor_id, "rejoin" in str(rejoin.data)) == (victim, True)
     cluster.settle()
     other = next(node for node in cluster.ids if node not in (victim, cluster.coordinator()))
     cluster.kill(other)
-    cluster.decide("agent-needs-it", node=victim)  # three of four are left, so that it must sign
-    cluster.start_one(other)
-    assert not entries(cluster, "evidence"), "it contradicted nothing that it had signed"
+    cluster.decide("agent-needs-it", node=victim)  # Only three nodes are running, so the victim must sign.
+    cluster.start_node(other)
+    assert not entries(cluster, "equivocation"), "the rejoined node equivocated"
     cluster.verify()
 
 
-def test_a_node_without_its_disk_is_let_back_in(cluster: Cluster) -> None:
+def test_node_with_lost_disk_rejoins_cluster(cluster: Cluster) -> None:
     decided = cluster.decide("agent-early")
     victim = cluster.coordinator()
     cluster.kill(victim)
-    is_let_back_in(cluster, victim, lambda: shutil.rmtree(cluster.node_dir(victim) / "data"))
+    assert_rejoins(cluster, victim, lambda: shutil.rmtree(cluster.node_dir(victim) / "data"))
     assert "observer" in cluster.log(victim)
     cluster.require({decided.id: decided.decision}, victim)
 
 
-def test_a_node_with_an_old_backup_is_muted_and_let_back_in(cluster: Cluster) -> None:
+def test_node_with_rolled_back_disk_rejoins_without_equivocating(cluster: Cluster) -> None:
     cluster.settle()
-    before = {entry.actor_id for entry in entries(cluster, "governance")}  # who may not ask again so soon
-    victim = next(node for node in cluster.ids if node not in {cluster.coordinator(), *before})
+    # These nodes rejoined too recently to rejoin again.
+    rejoined = {entry.actor_id for entry in entries(cluster, "governance")}
+    victim = next(node for node in cluster.ids if node not in {cluster.coordinator(), *rejoined})
     data = cluster.node_dir(victim) / "data"
     backup = cluster.node_dir(victim) / "backup"
     assert cluster.stop(victim) == ExitCode.OK
     shutil.copytree(data, backup)
-    cluster.start_one(victim)
+    cluster.start_node(victim)
     until(lambda: not cluster.settle().signing_disabled_reason)
     other = next(node for node in cluster.ids if node not in (victim, cluster.coordinator()))
-    cluster.kill(other)  # so that the victim must sign, which it would have forgotten
+    cluster.kill(other)  # Force the victim to sign statements that the backup does not contain.
     decided = cluster.decide("agent-forgotten", node=victim)
-    cluster.start_one(other)
+    cluster.start_node(other)
     cluster.settle()
     cluster.kill(victim)
 
@@ -278,5 +285,5 @@ def test_a_node_with_an_old_backup_is_muted_and_let_back_in(cluster: Cluster) ->
         shutil.rmtree(data)
         shutil.copytree(backup, data)
 
-    is_let_back_in(cluster, victim, roll_back)
+    assert_rejoins(cluster, victim, roll_back)
     cluster.require({decided.id: decided.decision}, victim)

@@ -7,20 +7,20 @@ from typing import Any
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.support.real_cluster import APPROVE_ALL, Cluster, known, made_cluster, until
+from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, until, wait_for_proposal
 from tests.support.served_console import served_console
 
 from replication.api.messages import Decision, ProposalInfo
 from replication.cli.main import ExitCode
-from replication.client import AsyncClient, open_directory
-from replication.client.errors import InvalidArgumentError, RemoteError
-from replication.policy.settings import PolicySettings
+from replication.client import AsyncClient, ClientConfig
+from replication.errors import InvalidArgumentError, RemoteError
+from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster
 
 POLICY = """
 [[rule]]
-when = 'action == "release" && ends.exists(hold, hold.action == "terminate")'
+when = 'action == "release" && released_holds.exists(hold, hold.action == "terminate")'
 vote = "reject"
 reason = "a terminated agent stays terminated"
 """
@@ -28,15 +28,17 @@ reason = "a terminated agent stays terminated"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Four voters that approve everything except the release of a terminated agent."""
+    """Run four nodes that approve everything except the release of a terminated agent."""
     directory = tmp_path_factory.mktemp("holds")
     (directory / "policy.toml").write_text(POLICY + APPROVE_ALL)
-    with made_cluster(directory / "cluster", policy=PolicySettings("cel", str(directory / "policy.toml"))) as running:
+    with provisioned_cluster(
+        directory / "cluster", policy=PolicySettings(PolicyKind.CEL, str(directory / "policy.toml"))
+    ) as running:
         yield running
 
 
 def test_release_with_keep_moves_an_agent_from_quarantined_to_restricted(cluster: Cluster) -> None:
-    gate = cluster.keep_gate()
+    gate = cluster.start_gate()
     cluster.decide("mover")
     cluster.settle()
     restricted = cluster.acp("propose", "restrict", "mover", "--evidence", '{"deny": "shell"}', "--wait")
@@ -45,14 +47,14 @@ def test_release_with_keep_moves_an_agent_from_quarantined_to_restricted(cluster
         _, restriction = client.holds("mover")
     assert f"acp propose release mover --keep {restriction.proposal_id}" in restricted.out + restricted.err
     until(lambda: len(gate.check("mover").holds) == 2)
-    assert gate.check("mover").state == "quarantined"
+    assert gate.check("mover").status == "quarantined"
 
     assert cluster.acp("propose", "release", "mover", "--keep", restriction.proposal_id, "--wait").code == ExitCode.OK
-    until(lambda: gate.check("mover").state == "restricted")
+    until(lambda: gate.check("mover").status == "restricted")
     assert gate.require("mover").restrictions == ({"deny": "shell"},)
 
 
-def test_policy_with_a_release_sees_the_holds_that_it_would_end(cluster: Cluster) -> None:
+def test_policy_for_release_receives_the_holds_that_would_end(cluster: Cluster) -> None:
     quarantine = cluster.decide("ended")
     cluster.decide("ended", "terminate")
     cluster.settle()
@@ -62,11 +64,13 @@ def test_policy_with_a_release_sees_the_holds_that_it_would_end(cluster: Cluster
         assert client.propose("release", "ended", seen=seen, wait_for_decision=True).approved
         assert [hold.action for hold in client.holds("ended")] == ["terminate"]
     policy = cluster.directory.parent / "policy.toml"
-    replay = cluster.acp("policy", "--record", "--last", "2", "--voter", "node-1", "--file", str(policy), "--json")
+    replay = cluster.acp(
+        "policy", "test", "--from-cluster", "--last", "2", "--voter", "node-1", "--file", str(policy), "--json"
+    )
     assert [result["vote"] for result in replay.json["incidents"]] == ["reject", "approve"]
 
 
-def test_release_retried_after_a_newer_hold_stays_one_release(cluster: Cluster) -> None:
+def test_release_retried_after_newer_hold_keeps_that_hold(cluster: Cluster) -> None:
     """With a new default for `seen`, the retry would end a hold that its caller has never seen."""
     cluster.decide("retried", node="node-1")
     with cluster.client() as client:
@@ -78,7 +82,7 @@ def test_release_retried_after_a_newer_hold_stays_one_release(cluster: Cluster) 
         assert [hold.proposal_id for hold in client.holds("retried")] == [newer.id]
 
 
-def test_release_after_another_request_with_the_same_id_keeps_its_own_seen(cluster: Cluster) -> None:
+def test_release_with_request_id_used_on_another_node_still_ends_holds(cluster: Cluster) -> None:
     """Request ids clash only within one proposer, so node-4 must not choose which holds node-1's release ends."""
     cluster.decide("shared-id", node="node-1")
     with cluster.client() as client:
@@ -110,28 +114,28 @@ def test_release_with_a_hold_that_arrives_during_the_call_keeps_that_hold(
 
 
 @pytest.mark.parametrize("options", [(), ("--seen", "1")])
-def test_release_of_a_name_without_holds_warns(cluster: Cluster, options: tuple[str, ...]) -> None:
+def test_release_of_agent_without_holds_prints_warning(cluster: Cluster, options: tuple[str, ...]) -> None:
     cluster.decide("spelled")
     cluster.settle()
-    answer = cluster.acp("propose", "release", "misspelled", *options, "--wait")
-    assert "Warning: this release ends no holds" in answer.out + answer.err
+    result = cluster.acp("propose", "release", "misspelled", *options, "--wait")
+    assert "Warning: this release ends no holds" in result.out + result.err
 
 
-def test_release_that_repeats_a_narrower_one_warns(cluster: Cluster) -> None:
+def test_release_deduplicated_to_narrower_release_warns_of_remaining_hold(cluster: Cluster) -> None:
     """A node cannot tell a faulty voter's copy with a lower `seen` from the caller's earlier attempt."""
     hold = cluster.decide("copied")
     cluster.settle()
     request = ("propose", "release", "copied", "--request-id", "predictable", "--wait")
     cluster.acp(*request, "--seen", "0", "--node", "node-4")
     cluster.settle()
-    answer = cluster.acp(*request, "--node", "node-1")
-    assert f"does not end quarantine {hold.id}" in " ".join((answer.out + answer.err).split())
+    result = cluster.acp(*request, "--node", "node-1")
+    assert f"does not end quarantine {hold.id}" in " ".join((result.out + result.err).split())
 
 
-def test_node_without_a_quorum_lists_no_holds(make_cluster: MakeCluster) -> None:
-    """Its answer could be out of date, and the client would make a release from it at another node."""
+def test_list_holds_on_node_without_quorum_fails(make_cluster: MakeCluster) -> None:
+    """The node's list could be stale, and the client would use that list to propose a release on another node."""
     cluster = make_cluster(start=False)
-    cluster.start_one("node-1")
+    cluster.start_node("node-1")
     with cluster.client() as client, pytest.raises(RemoteError) as refused:
         client.holds("agent-7", node="node-1")
     assert refused.value.reason == "NO_QUORUM_OF_NODES"
@@ -149,7 +153,7 @@ def test_propose_with_misused_release_options_fails(cluster: Cluster, arguments:
     assert cluster.acp("propose", *arguments).code == ExitCode.USAGE
 
 
-def test_node_with_an_invalid_seen_refuses_it(cluster: Cluster) -> None:
+def test_propose_with_invalid_seen_argument_is_rejected(cluster: Cluster) -> None:
     with cluster.client() as client:
         with pytest.raises(InvalidArgumentError) as misplaced:
             client.propose("quarantine", "agent-7", seen=1)
@@ -170,13 +174,13 @@ def test_open_release_shows_the_holds_that_end_and_those_that_remain(manual_clus
         assert [hold.proposal_id for hold in shown.remaining] == [newer.id, parent.id]
         assert f"quarantine {older.id} (pending)" in manual_cluster.acp("show", release.id).out
 
-        with served_console(open_directory(manual_cluster.directory).only("node-2")) as served:
-            page = served.visitor().ask(f"/proposals/{release.id}").text
+        with served_console(ClientConfig.from_directory(manual_cluster.directory).only("node-2")) as served:
+            page = served.visitor().request(f"/proposals/{release.id}").text
         ends, remains = page.split("Holds that this release ends")[1].split("Holds that remain")
         assert (older.id in ends, newer.id in ends, newer.id in remains) == (True, False, True)
 
         for node in ("node-1", "node-2", "node-3"):
-            known(client, release, node)
+            wait_for_proposal(client, release, node)
             client.vote(release.id, "approve", node=node)
         manual_cluster.settle()
         tallies = [client.get_proposal(proposal.id).tally for proposal in (older, newer)]

@@ -1,4 +1,4 @@
-"""Approvers are told, by a process beside a node: what waits, what became of it, and what nobody carried out."""
+"""`acp service notify` on a real cluster: notifications about pending votes, decisions and missing executions."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.conftest import MakeCluster
-from tests.e2e.test_monitoring import metrics_port, value
+from tests.e2e.test_monitoring import metric, metrics_port
 from tests.support import acp_processes
 from tests.support.real_cluster import WAIT_SECONDS, run_acp, until
 from tests.support.webhooks import webhook
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.cluster
 
 @contextmanager
 def notifier(node_dir: Path) -> Iterator[None]:
-    """`acp notify` beside the node of a node directory, ended with SIGTERM."""
-    process = acp_processes.start("notify", "--node-dir", str(node_dir), log=node_dir.parent / "notify.log")
+    """Run `acp service notify` for a node directory, and stop the service with SIGTERM when the context exits."""
+    process = acp_processes.start("service", "notify", "--node-dir", str(node_dir), log=node_dir.parent / "notify.log")
     try:
         yield
     finally:
@@ -30,40 +30,41 @@ def notifier(node_dir: Path) -> Iterator[None]:
         assert process.wait(WAIT_SECONDS) == 0
 
 
-def noted(node_dir: Path) -> str:
-    """What it remembers to have said."""
+def notifier_state(node_dir: Path) -> str:
+    """Return the content of the file in which the notifier records the notifications that it has sent."""
     state = node_dir / "notify.state"
     return state.read_text() if state.exists() else ""
 
 
-def test_from_a_proposal_to_what_was_not_carried_out(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(executors=["fence-1"], metrics=True)  # which does not run
+def test_notifier_reports_pending_vote_approval_and_missing_execution(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(executors=["fence-1"], metrics=True)  # The executor is never started.
     node_dir = cluster.node_dir("node-2")
     with webhook() as approvers, cluster.client() as client:
         settings = (
-            f'urls = ["{approvers.url}"]\nconsole = "https://votes.example"\npolicy_seconds = 0\nexecutor_seconds = 0'
+            f'urls = ["{approvers.url}"]\nconsole = "https://votes.example"\n'
+            "vote_delay_seconds = 0\nexecution_timeout_seconds = 0"
         )
         write_private(node_dir / "notify.toml", settings.encode())
-        assert run_acp("notify", "--node-dir", str(node_dir), "--test").out == "JSON (address 1): sent\n"
+        assert run_acp("service", "notify", "--node-dir", str(node_dir), "--test").out == "JSON (URL 1): sent\n"
 
         with notifier(node_dir):
-            made = client.propose("terminate", "agent-42 <!channel> @here", {"score": 0.97}, node="node-1")
-            until(lambda: "prop-0001" in noted(node_dir), "approvers hear of it")
-            matter = 'terminate "agent-42 [<]!channel> [@]here"'
-            assert approvers.titles[1] == f"{matter}: your vote is needed"
-            proposer, missing, command, link = approvers.taken[1]["message"].split("\n")
-            assert proposer == "prop-0001, proposed by node-1 (says: for admin)"
+            proposal = client.propose("terminate", "agent-42 <!channel> @here", {"score": 0.97}, node="node-1")
+            until(lambda: "prop-0001" in notifier_state(node_dir), "the vote notification is sent")
+            subject = 'terminate "agent-42 [<]!channel> [@]here"'
+            assert approvers.titles[1] == f"{subject}: your vote is needed"
+            proposer, missing, command, link = approvers.received[1]["message"].split("\n")
+            assert proposer == "prop-0001, proposed by node-1 (reportedly for admin)"
             assert missing.startswith("needs 3 more approvals from node-1, node-2, node-3 or node-4; ")
             assert "the vote closes in 59 min" in missing
             assert link == "https://votes.example/proposals/prop-0001"
-            assert value(metrics_port(cluster, "node-2"), "acp_votes_awaited") == 1
-            assert value(metrics_port(cluster, "node-2"), "acp_vote_half_time_timestamp_seconds") > time.time()
+            assert metric(metrics_port(cluster, "node-2"), "acp_proposals_awaiting_vote") == 1
+            assert metric(metrics_port(cluster, "node-2"), "acp_vote_midpoint_timestamp_seconds") > time.time()
             assert run_acp(*command.split()[1:]).out.count("agent-42") == 1
         with notifier(node_dir):
             for node in ("node-2", "node-3", "node-4"):
-                client.vote(made.id, "approve", node=node)
-            until(lambda: len(approvers.taken) == 4, "approvers hear of the end")
-        assert value(metrics_port(cluster, "node-2"), "acp_votes_awaited") == 0
-        assert approvers.titles[2:] == [f"{matter}: approved", f"{matter}: approved, but not carried out"]
-        assert "carried out: not yet, no executor has reported" in approvers.taken[3]["message"]
+                client.vote(proposal.id, "approve", node=node)
+            until(lambda: len(approvers.received) == 4, "the outcome notifications are sent")
+        assert metric(metrics_port(cluster, "node-2"), "acp_proposals_awaiting_vote") == 0
+        assert approvers.titles[2:] == [f"{subject}: approved", f"{subject}: approved, but not executed"]
+        assert "executed: not yet, no executor has reported" in approvers.received[3]["message"]
     assert "secret-path" not in (cluster.directory / "notify.log").read_text()

@@ -1,4 +1,4 @@
-"""`acp report` on a real cluster whose coordinator died."""
+"""`acp audit report` on a real cluster whose coordinator has crashed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ pytestmark = pytest.mark.cluster
 EVIL = "<script>console.error('it ran')</script><img src='http://127.0.0.1:9/x'>"
 
 
-def test_the_report_tells_the_truth_when_the_coordinator_died(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_report_after_coordinator_crash_shows_view_change_and_unreachable_node(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
     cluster = make_cluster(approving=True)
     with cluster.client() as client:
         confirmed = client.propose("escalate", EVIL, {"score": 1.0}, wait_for_decision=True)
@@ -25,46 +27,53 @@ def test_the_report_tells_the_truth_when_the_coordinator_died(make_cluster: Make
         client.propose("terminate", "agent-8", wait_for_decision=True)
     cluster.settle()
 
-    def calm() -> Any:
-        """The report of a cluster with which nothing is wrong, but that one decision was not carried out."""
-        answer = cluster.acp("report", "--json")
-        if answer.code != ExitCode.OK or not answer.json["can_decide"]:
+    def healthy_report() -> Any:
+        """Return the report once its only finding is the decision that was not executed."""
+        result = cluster.acp("audit", "report", "--json")
+        if result.code != ExitCode.OK or not result.json["can_decide"]:
             return None
-        found = [item["what"] for item in answer.json["findings"]]
-        return answer.json if len(found) == 1 and "not carried out" in found[0] else None
+        messages = [item["message"] for item in result.json["findings"]]
+        return result.json if len(messages) == 1 and "no successful execution" in messages[0] else None
 
-    before = until(calm)
-    turns = len(before["coordinators"])
+    before = until(healthy_report)
+    view_changes = len(before["view_changes"])
     assert [item["confirmed"] for item in before["proposals"]] == [True, False]
     leader = cluster.settle().status.coordinator
     cluster.kill(leader)
-    others = [state for state in cluster.ids if state != leader]
+    others = [node for node in cluster.ids if node != leader]
     with cluster.client() as client:
         client.propose("escalate", "agent-9", wait_for_decision=True, node=others[0], timeout_seconds=WAIT_SECONDS)
     target = tmp_path / "page.html"
 
-    def made() -> Any:
-        """The report, once another coordinator is on record and the old one's silence noticed."""
-        answer = cluster.acp("report", "--html", str(target), "--json")
-        if answer.code != ExitCode.OK:
+    def report_after_failover() -> Any:
+        """Return the report once it shows a new coordinator and the silence of the old coordinator."""
+        result = cluster.acp("audit", "report", "--html", str(target), "--json")
+        if result.code != ExitCode.OK:
             return None
-        noticed = ">silent<" in target.read_text(encoding="utf-8")
-        return answer if noticed and len(answer.json["coordinators"]) > turns else None
+        shows_outage = ">unreachable<" in target.read_text(encoding="utf-8")
+        return result if shows_outage and len(result.json["view_changes"]) > view_changes else None
 
-    shown = until(made, "the report shows what happened")
-    assert shown.json["coordinators"][-1]["who"] in others
+    shown = until(report_after_failover, "the report shows the failover")
+    assert shown.json["view_changes"][-1]["actor"] in others
     assert shown.json["can_decide"] is True
     assert leader in {item["subject"] for item in shown.json["findings"]}
-    assert {voter["id"]: voter["asked"] for voter in shown.json["voters"]} == dict.fromkeys(cluster.ids, 3)
-    part = cluster.acp("report", "--json", "--last", "4").json
+    assert {voter["id"]: voter["eligible"] for voter in shown.json["voters"]} == dict.fromkeys(cluster.ids, 3)
+    part = cluster.acp("audit", "report", "--json", "--last", "4").json
     assert (part["first_entry"], len(part["proposals"])) == (part["audit_size"] - 4, 1)
-    assert len(part["voters"]) == 4  # known from the beginning of the record
+    assert len(part["voters"]) == 4  # The voters come from the start of the audit log.
 
     page = Page(target.read_text(encoding="utf-8"))
     assert {"script", "img"}.isdisjoint(page.tags)
-    for words in ("Can decide", "silent", "nothing listens at", EVIL, "Approved, and not carried out", "agent-8"):
-        assert words in page.text, words
-    record = tmp_path / "record.jsonl"
-    assert cluster.acp("audit", "export", "-o", str(record), "--node", others[0]).code == ExitCode.OK
-    offline = cluster.acp("report", "--from", str(record), "--json").json
+    for fragment in (
+        "Healthy",
+        "unreachable",
+        "no process is listening on",
+        EVIL,
+        "Approved but not executed",
+        "agent-8",
+    ):
+        assert fragment in page.text, fragment
+    export = tmp_path / "export.jsonl"
+    assert cluster.acp("audit", "export", "-o", str(export), "--node", others[0]).code == ExitCode.OK
+    offline = cluster.acp("audit", "report", "--from", str(export), "--json").json
     assert offline["proposals"] == [{**item, "missing": []} for item in shown.json["proposals"]]

@@ -1,4 +1,4 @@
-"""One program, two places: what a voting session does in one process, it does on a cluster of four real nodes."""
+"""Parity between the in-process `ConsensusProtocol` and a `ClusterSession` on four real nodes."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.e2e.conftest import MakeCluster
 from tests.support.real_cluster import Cluster, until
 
 from replication.api import messages
-from replication.client import ClusterSession, connect, open_directory
-from replication.client.errors import PermissionDeniedError, ResponseError
+from replication.client import ClientConfig, ClusterSession, connect
 from replication.client.transport import Transport
 from replication.consensus import (
     AuditEntry,
@@ -26,10 +25,12 @@ from replication.consensus import (
     Vote,
     VoteValue,
 )
-from replication.consensus.errors import (
+from replication.errors import (
     AlreadyVotedError,
     InvalidEvidenceError,
+    PermissionDeniedError,
     ProposalNotOpenError,
+    ResponseError,
     UnknownProposalError,
     UnknownVoterError,
 )
@@ -54,14 +55,14 @@ def session(request: pytest.FixtureRequest) -> Iterator[Session]:
 
 
 def decide(session: Session, votes: str, action: str = "quarantine") -> TallyResult:
-    """Propose, cast a vote for each letter (y, n, a), tally."""
+    """Submit a proposal, cast one vote per letter (y: approve, n: reject, a: abstain), and return the tally."""
     proposal_id = session.propose("node-1", action, next(TARGETS), {"score": 0.97})
     for voter_id, letter in zip(VOTERS, votes, strict=False):
         session.vote(proposal_id, voter_id, {"y": "approve", "n": "reject", "a": "abstain"}[letter], f"said {letter}")
     return session.tally(proposal_id)
 
 
-def found(session: Session, proposal_id: str) -> Proposal:
+def require_proposal(session: Session, proposal_id: str) -> Proposal:
     proposal = session.get_proposal(proposal_id)
     assert proposal is not None
     return proposal
@@ -77,7 +78,7 @@ def found(session: Session, proposal_id: str) -> Proposal:
         ("aa", "restrict", Decision.NO_QUORUM, (0, 0, 2)),
     ],
 )
-def test_votes_decide(
+def test_session_tally_returns_decision_and_vote_counts(
     session: Session, votes: str, action: str, decision: Decision, counts: tuple[int, int, int]
 ) -> None:
     result = decide(session, votes, action)
@@ -98,10 +99,10 @@ def test_votes_decide(
     assert session.tally(result.proposal_id) == result
 
 
-def test_a_proposal_holds_what_was_said(session: Session) -> None:
+def test_session_get_proposal_returns_submitted_fields_and_votes(session: Session) -> None:
     evidence = {"score": 0.97, "nested": {"list": [1, "ä", None]}}
     proposal_id = session.propose("node-2", "quarantine", "agent-x", evidence, expiry_seconds=600)
-    proposal = found(session, proposal_id)
+    proposal = require_proposal(session, proposal_id)
     assert (proposal.id, proposal.proposer_id, proposal.action, proposal.target, proposal.evidence) == (
         proposal_id,
         "node-2",
@@ -114,24 +115,24 @@ def test_a_proposal_holds_what_was_said(session: Session) -> None:
     vote = session.vote(proposal_id, "node-3", VoteValue.REJECT, "seen this before")
     assert (vote.voter_id, vote.value, vote.reason) == ("node-3", VoteValue.REJECT, "seen this before")
     assert vote.hash == vote.compute_hash()
-    assert found(session, proposal_id).votes == {"node-3": vote}
+    assert require_proposal(session, proposal_id).votes == {"node-3": vote}
 
 
-def test_execution_happens_once(session: Session) -> None:
+def test_session_executes_only_approved_proposal_and_only_once(session: Session) -> None:
     approved = decide(session, "yyy").proposal_id
     rejected = decide(session, "nnn").proposal_id
     assert session.execute(approved)
     assert not session.execute(approved)
     assert not session.execute(rejected)
-    assert found(session, approved).status is ProposalStatus.EXECUTED
+    assert require_proposal(session, approved).status is ProposalStatus.EXECUTED
     assert approved in [proposal.id for proposal in session.list_proposals("executed")]
 
 
-def test_lists_hold_whole_proposals_in_order(session: Session) -> None:
+def test_session_lists_complete_proposals_in_order(session: Session) -> None:
     still_open = session.propose("node-1", "release", next(TARGETS))
     ids = [still_open, decide(session, "yyy").proposal_id, decide(session, "nnn").proposal_id]
     listed = [proposal for proposal in session.list_proposals() if proposal.id in ids]
-    assert listed == [found(session, proposal_id) for proposal_id in ids]
+    assert listed == [require_proposal(session, proposal_id) for proposal_id in ids]
     assert [proposal.id for proposal in session.list_proposals(ProposalStatus.OPEN) if proposal.id in ids] == ids[:1]
     history = dict(session.get_voter_history("node-2"))
     assert [history[proposal_id].value for proposal_id in ids[1:]] == ["approve", "reject"]
@@ -154,7 +155,7 @@ def test_lists_hold_whole_proposals_in_order(session: Session) -> None:
         (lambda session: session.detect_voting_blocs(0), ValueError, ValueError),
     ],
 )
-def test_the_same_is_refused(
+def test_session_with_invalid_argument_raises_same_error_locally_and_on_cluster(
     session: Session, ask: Callable[[Session], object], error: type[Exception], family: type[Exception]
 ) -> None:
     with pytest.raises(error) as refusal:
@@ -163,7 +164,7 @@ def test_the_same_is_refused(
     assert session.get_proposal("prop-9999") is None
 
 
-def test_votes_are_refused_for_the_same_reasons(session: Session) -> None:
+def test_session_with_invalid_vote_raises_same_error_locally_and_on_cluster(session: Session) -> None:
     proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
     with pytest.raises(UnknownVoterError):
         session.vote(proposal_id, "anna", "approve")
@@ -180,8 +181,8 @@ def test_votes_are_refused_for_the_same_reasons(session: Session) -> None:
     assert session.tally(proposal_id).approved
 
 
-def test_the_record_verifies_and_an_edit_shows(session: Session) -> None:
-    session.propose("node-1", "escalate", evidence={"seen_ns": 1.7e18})  # beyond the integers that JSON has
+def test_session_audit_chain_verifies_until_an_entry_is_modified(session: Session) -> None:
+    session.propose("node-1", "escalate", evidence={"seen_ns": 1.7e18})  # Exceeds JSON's safe integer range.
     proposal_id = decide(session, "yyy").proposal_id
     log = session.audit_log
     assert [entry.sequence for entry in log] == list(range(len(log)))
@@ -189,15 +190,16 @@ def test_the_record_verifies_and_an_edit_shows(session: Session) -> None:
     assert [entry.event_type for entry in about] == ["propose", "vote", "vote", "vote", "tally"]
     assert all(isinstance(entry, AuditEntry) and entry.hash == entry.compute_hash(entry.prev_hash) for entry in log)
     assert session.verify_audit_chain()
-    about[1].actor_id, kept = "node-4", about[1].actor_id
+    original_actor = about[1].actor_id
+    about[1].actor_id = "node-4"
     assert not session.verify_audit_chain()
-    about[1].actor_id = kept
+    about[1].actor_id = original_actor
 
 
-def story(session: Session) -> dict[str, object]:
-    """A session from its beginning, and what it says of itself in the end."""
+def run_and_summarize(session: Session) -> dict[str, object]:
+    """Run a fixed series of votes on a new session, and return the session's statistics."""
     for votes in ("yyy", "yyy", "nnn", "yynn", "aa"):
-        decide(session, votes, "escalate")  # a quarantine is carried out by a cluster itself
+        decide(session, votes, "escalate")  # A cluster would execute a quarantine automatically.
     assert session.execute("prop-0001")
     heading, _, *lines = session.render().splitlines()
     facts = session.summary()
@@ -212,18 +214,18 @@ def story(session: Session) -> dict[str, object]:
     }
 
 
-def test_both_tell_the_same_story(make_cluster: MakeCluster) -> None:
+def test_cluster_session_and_local_session_report_same_statistics(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     with connect(cluster.directory) as session:
-        assert story(session) == story(ConsensusProtocol(VOTERS))
+        assert run_and_summarize(session) == run_and_summarize(ConsensusProtocol(VOTERS))
         cluster.kill("node-3")
-        assert session.tally("prop-0001").approved, "it goes on when the node it wrote to is gone"
+        assert session.tally("prop-0001").approved, "the session must fail over to another node"
 
 
-# ------------------------------------------------------------------------------------------ what only a cluster does
+# --------------------------------------------------------------------------------------------- cluster-only behavior
 
 
-def test_a_vote_that_is_not_settled_is_pending(manual_cluster: Cluster) -> None:
+def test_cluster_session_tally_of_undecided_proposal_is_pending(manual_cluster: Cluster) -> None:
     with connect(manual_cluster.directory) as session:
         proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
         session.vote(proposal_id, "node-1", "approve")
@@ -232,7 +234,7 @@ def test_a_vote_that_is_not_settled_is_pending(manual_cluster: Cluster) -> None:
         assert not session.execute(proposal_id)
 
 
-def test_nobody_speaks_for_others_without_the_right(manual_cluster: Cluster) -> None:
+def test_cluster_session_with_viewer_role_cannot_vote_or_propose(manual_cluster: Cluster) -> None:
     with connect(manual_cluster.directory, "operator") as session:
         proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
     with connect(manual_cluster.directory, "viewer") as session:
@@ -243,39 +245,43 @@ def test_nobody_speaks_for_others_without_the_right(manual_cluster: Cluster) -> 
             session.propose("node-1", "quarantine")
 
 
-def test_a_monitor_speaks_for_itself_on_its_own_host(manual_cluster: Cluster) -> None:
+def test_cluster_session_with_node_certificate_votes_only_for_that_node(manual_cluster: Cluster) -> None:
     node_dir = NodeDirectory(manual_cluster.node_dir("node-2"))
     certificate = node_dir.tls_certificate.read_bytes()
     private_key = node_dir.tls_key.read_bytes()
-    handle = replace(open_directory(manual_cluster.directory), certificate=certificate, private_key=private_key)
-    with ClusterSession(handle) as session:
+    config = replace(
+        ClientConfig.from_directory(manual_cluster.directory), certificate=certificate, private_key=private_key
+    )
+    with ClusterSession(config) as session:
         proposal_id = session.propose("node-2", "quarantine", next(TARGETS))
         assert session.vote(proposal_id, "node-2", "approve").value is VoteValue.APPROVE
-        with pytest.raises(PermissionDeniedError, match="speaks only for itself"):
+        with pytest.raises(PermissionDeniedError, match="only on that node"):
             session.vote(proposal_id, "node-1", "approve")
 
 
-@pytest.mark.parametrize("wish", [("terminate", "agent-old"), ("quarantine", "agent-new"), ("quarantine", "agent-old")])
-def test_an_older_decision_does_not_approve_what_is_proposed_now(
-    manual_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, wish: tuple[str, str]
+@pytest.mark.parametrize(
+    "action_and_target", [("terminate", "agent-old"), ("quarantine", "agent-new"), ("quarantine", "agent-old")]
+)
+def test_cluster_session_rejects_old_decision_presented_as_new_proposal(
+    manual_cluster: Cluster, monkeypatch: pytest.MonkeyPatch, action_and_target: tuple[str, str]
 ) -> None:
-    """A node passes it off as the new proposal, and shows its certificate, which is genuine."""
+    """A Byzantine node returns an old proposal and its valid decision certificate in place of the new proposal."""
     with connect(manual_cluster.directory) as session:
         old = session.propose("node-1", "quarantine", "agent-old")
         for voter_id in VOTERS[:3]:
             session.vote(old, voter_id, "approve")
     honest = Transport.unary
-    said = dict[str, str]()
+    forged_fields = dict[str, str]()
 
-    async def lie(self: Transport, request: Any, seconds: float, node: str | None = None) -> Any:
+    async def byzantine_unary(self: Transport, request: Any, seconds: float, node: str | None = None) -> Any:
         if isinstance(request, messages.ProposeRequest):
-            said.update(request_id=request.request_id, action=request.action, target=request.target)
+            forged_fields.update(request_id=request.request_id, action=request.action, target=request.target)
             request = messages.GetProposalRequest(old)
-        answer = await honest(self, request, seconds, node)
-        return structs.replace(answer, **said) if isinstance(answer, messages.ProposalInfo) else answer
+        response = await honest(self, request, seconds, node)
+        return structs.replace(response, **forged_fields) if isinstance(response, messages.ProposalInfo) else response
 
-    monkeypatch.setattr(Transport, "unary", lie)
+    monkeypatch.setattr(Transport, "unary", byzantine_unary)
     with connect(manual_cluster.directory) as session:
-        proposal_id = session.propose("node-1", *wish)
-        with pytest.raises(ResponseError, match="quarantine agent-old, and was something else before"):
+        proposal_id = session.propose("node-1", *action_and_target)
+        with pytest.raises(ResponseError, match="as quarantine agent-old, which differs from an earlier report"):
             session.tally(proposal_id)

@@ -1,4 +1,4 @@
-"""The list on its way from real nodes to a gate: from a node itself, and by the units and the nginx of the handbook."""
+"""Distribution of the status list from real nodes to a gate, directly and through the documented nginx mirror."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from urllib.request import urlopen
 import pytest
 from tests.support import acp_processes
 from tests.support.nginx import NGINX, mirror, nginx, running
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, made_cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, until
 
 from replication.admin.addresses import pick_free_ports
 from replication.admin.local_cluster import ACP
 from replication.admin.provision import DEFAULT_RULES, configure
-from replication.gate.gate import Gate, GateState
+from replication.gate.gate import AgentStatus, Gate
 from replication.node.config import StatusListSettings, read_config
 from replication.verify.status_list import read_head
 
@@ -35,8 +35,10 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    rules = replace(DEFAULT_RULES, fresh_interval_ms=500)
-    with made_cluster(tmp_path_factory.mktemp("list") / "cluster", start=False, approving=True, rules=rules) as cluster:
+    rules = replace(DEFAULT_RULES, attestation_interval_ms=500)
+    with provisioned_cluster(
+        tmp_path_factory.mktemp("list") / "cluster", start=False, approving=True, rules=rules
+    ) as cluster:
         configure(cluster.node_dir("node-2"), status_list=StatusListSettings(f"127.0.0.1:{pick_free_ports(1)[0]}"))
         cluster.start()
         yield cluster
@@ -44,15 +46,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:
-    with ExitStack() as ending_with_the_test:
-        yield ending_with_the_test
+    with ExitStack() as exit_stack:
+        yield exit_stack
 
 
 def address_of(cluster: Cluster) -> str:
     return read_config(cluster.node_dir("node-2") / "config.toml").status_list.listen
 
 
-def test_a_node_answers_who_waits_with_the_next_fresh(cluster: Cluster) -> None:
+def test_status_list_long_poll_returns_next_signed_head(cluster: Cluster) -> None:
     connection = HTTPConnection(address_of(cluster), timeout=WAIT_SECONDS)
 
     def get(path: str, etag: str = "") -> tuple[int, str, bytes]:
@@ -69,31 +71,31 @@ def test_a_node_answers_who_waits_with_the_next_fresh(cluster: Cluster) -> None:
     connection.close()
 
 
-def test_a_host_follows_a_node(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
+def test_follow_service_updates_gate_with_holds_and_epochs(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
     gate = Gate(cluster.genesis, tmp_path)
-    place = ("--gate", str(tmp_path), "--dir", str(cluster.directory))
+    options = ("--gate-dir", str(tmp_path), "--dir", str(cluster.directory))
     stack.enter_context(
         running(
-            acp_processes.start("status-list", "follow", f"http://{address_of(cluster)}", *place, log=tmp_path / "log")
+            acp_processes.start("service", "follow", f"http://{address_of(cluster)}", *options, log=tmp_path / "log")
         )
     )
-    for action, state in (("quarantine", "quarantined"), ("release", "free"), ("restrict", "restricted")):
+    for action, state in (("quarantine", "quarantined"), ("release", "active"), ("restrict", "restricted")):
         assert cluster.decide("crew", action).status == "executed"
-        until(lambda: gate.check("crew/2").state == state, state)  # noqa: B023  # called at once
+        until(lambda: gate.check("crew/2").status == state, state)  # noqa: B023  # The lambda is called immediately.
     assert gate.require("crew/2").restrictions == ({"score": 1},)
-    assert cluster.acp("voters", "reweight", "node-4", "2", "--wait").code == 0
-    until(lambda: gate.voters().number == 1, "the host knows the new epoch")
+    assert cluster.acp("admin", "voters", "reweight", "node-4", "2", "--wait").code == 0
+    until(lambda: gate.voters().number == 1, "the gate has the new epoch")
     shown = cluster.acp("show", cluster.decide("crew", "terminate").id).out
-    assert "its gates are closed; nobody ends its processes" in shown
+    assert "gates deny the agent, but its processes were not stopped" in shown
 
 
-def test_the_way_of_the_handbook(
+def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
     cluster: Cluster, stack: ExitStack, tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
     if NGINX is None:
         not_run("nginx is not installed")
     web, metrics = (f"127.0.0.1:{port}" for port in pick_free_ports(2))
-    here = {
+    replacements = {
         "/var/lib/acp/%i": str(cluster.node_dir("node-1")),
         "/var/lib/acp-": f"{tmp_path}/",
         "/etc/acp": str(cluster.directory),
@@ -101,60 +103,68 @@ def test_the_way_of_the_handbook(
         "$ACP_FOLLOW": f"http://{web} --epoch {cluster.acp('status', '--json').json['epoch_pin']}",
     }
 
-    def localised(name: str) -> str:
-        return re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], (DEPLOY / name).read_text())
+    def with_test_paths(name: str) -> str:
+        return re.sub(
+            "|".join(map(re.escape, replacements)),
+            lambda placeholder: replacements[placeholder[0]],
+            (DEPLOY / name).read_text(),
+        )
 
     stack.enter_context(mirror(tmp_path / "list", web))
     for name in ("acp-publish@.service", "acp-follow.service"):
-        unit = dict(re.findall(r"^(\w+)=(.*)$", localised(f"systemd/{name}"), re.M))
-        assert unit["StateDirectoryMode"] == "0755", "the web server and the agents are other users"
+        unit = dict(re.findall(r"^(\w+)=(.*)$", with_test_paths(f"systemd/{name}"), re.M))
+        assert unit["StateDirectoryMode"] == "0755", "the web server and the agents run as other users"
         stack.enter_context(running(acp_processes.start(*unit["ExecStart"].split()[1:], log=tmp_path / f"{name}.log")))
 
     gate = Gate(cluster.genesis, tmp_path / "gate")
-    until(lambda: gate.check("agent-7").is_open, "the host has the list")
+    until(lambda: gate.check("agent-7").allowed, "the gate has a status list")
     cluster.decide("agent-7")
-    until(lambda: gate.check("agent-7").state is GateState.QUARANTINED, "the gate is closed")
+    until(lambda: gate.check("agent-7").status is AgentStatus.QUARANTINED, "the agent is quarantined")
 
     def is_watched() -> bool:
         with urlopen(f"http://{metrics}/metrics", timeout=WAIT_SECONDS) as response:
             return f'acp_status_list_unusable{{cause="missing",list="http://{web}"}} 0.0' in response.read().decode()
 
-    until(is_watched, "the publisher has seen its own list")
-    doctor = cluster.acp("doctor", "--published", f"http://{web}", "--published", f"http://{web}/none", "--json")
-    assert re.search(rf"http://{web}: its list is \d+ s old", doctor.err)
-    assert [one["subject"] for one in doctor.json if one["severity"] == "critical"] == [f"http://{web}/none"]
+    until(is_watched, "the publisher has fetched the status list from the mirror")
+    doctor = cluster.acp(
+        "doctor", "--status-list-url", f"http://{web}", "--status-list-url", f"http://{web}/none", "--json"
+    )
+    assert re.search(rf"http://{web}: the status list is \d+ s old", doctor.err)
+    assert [finding["subject"] for finding in doctor.json if finding["severity"] == "critical"] == [
+        f"http://{web}/none"
+    ]
 
 
-def test_a_mirror_over_https_and_an_agent_that_is_another_user(
+def test_status_list_from_https_mirror_is_read_only_for_unprivileged_agent(
     cluster: Cluster, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
 ) -> None:
     if NGINX is None or shutil.which("openssl") is None or os.geteuid():
-        not_run("it needs nginx, openssl, and root to become another user")
+        not_run("the test needs nginx, openssl, and root privileges to switch users")
     host = Path(stack.enter_context(TemporaryDirectory()))
     web = f"127.0.0.1:{pick_free_ports(1)[0]}"
     host.chmod(0o755)
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mirror -addext subjectAltName=IP:127.0.0.1"
     subprocess.run([*request.split(), "-keyout", "key", "-out", "crt"], cwd=host, check=True, capture_output=True)
     tls = f"ssl_certificate {host}/crt; ssl_certificate_key {host}/key;"
-    way = f"location /acp/ {{ proxy_pass http://{address_of(cluster)}/; }}"
-    stack.enter_context(nginx(f"server {{ listen {web} ssl; {tls} {way} }}"))
+    location = f"location /acp/ {{ proxy_pass http://{address_of(cluster)}/; }}"
+    stack.enter_context(nginx(f"server {{ listen {web} ssl; {tls} {location} }}"))
 
     monkeypatch.setenv("SSL_CERT_FILE", str(host / "crt"))
     follow = (
-        "status-list",
+        "service",
         "follow",
         f"https://{web}/acp",
-        "--gate",
+        "--gate-dir",
         str(host / "gate"),
         "--dir",
         str(cluster.directory),
     )
     stack.enter_context(running(subprocess.Popen([*ACP, *follow], umask=0o077)))
-    until(lambda: Gate(cluster.genesis, host / "gate").check("agent-1").is_open, "the host has the list")
+    until(lambda: Gate(cluster.genesis, host / "gate").check("agent-1").allowed, "the gate has a status list")
     agent = (
         "import os; from replication.gate.gate import Gate, load_genesis\n"
         f"genesis = load_genesis('{cluster.directory}/genesis.json')\n"
-        f"Gate(genesis, '{host}/gate').check_all()\n"  # imports all: Python itself may be readable by root only
+        f"Gate(genesis, '{host}/gate').check_all()\n"  # Import everything first: Python may be readable only by root.
         "os.setgid(65534); os.setuid(65534)\n"
         f"Gate(genesis, '{host}/gate').require('agent-1'); assert not os.access('{host}/gate', os.W_OK)"
     )

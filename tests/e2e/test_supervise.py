@@ -1,4 +1,4 @@
-"""From a vote to the last process of an agent: nodes, an executor, and a guard with its program, all real."""
+"""Termination of a supervised agent, with real nodes, a real executor and a real supervisor."""
 
 from __future__ import annotations
 
@@ -18,39 +18,41 @@ pytestmark = pytest.mark.cluster
 CONFIRM = Path(__file__).parents[2] / "deploy" / "examples" / "executors" / "supervised.py"
 ACP = (sys.executable, "-m", "replication.cli")
 USER = os.getuid() or 54321
-"""Whom the agent runs as: not as root, as the handbook says."""
+"""The agent's user ID, which is never root, as the documentation requires."""
 
 
-def test_an_agent_is_stopped(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_supervisor_after_terminate_decision_stops_all_agent_processes(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
     cluster = make_cluster(approving=True, executors=["fence-1"])
     node_dir = cluster.directory / "executors" / "fence-1"
-    acting = (
-        "executor",
-        "run",
+    execute = (
+        "service",
+        "execute",
         "--node-dir",
         str(node_dir),
-        "--run",
+        "--command",
         f"env AGENTS_UID={USER} {sys.executable} {CONFIRM}",
     )
-    guarding = (*ACP, "supervise", "agent-7", "--dir", str(cluster.directory), "--")
-    executor = acp_processes.start(*acting, log=tmp_path / "log")
+    supervise = (*ACP, "service", "supervise", "agent-7", "--dir", str(cluster.directory), "--")
+    executor = acp_processes.start(*execute, log=tmp_path / "log")
     try:
-        cluster.keep_gate()
+        cluster.start_gate()
         program = ("setpriv", f"--reuid={USER}", "sh", "-c", "setsid sleep 600 & echo running; wait")
-        guard = subprocess.Popen((*guarding, *program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-        assert guard.stdout
-        assert guard.stdout.readline() == "running\n"
+        supervisor = subprocess.Popen((*supervise, *program), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        assert supervisor.stdout
+        assert supervisor.stdout.readline() == "running\n"
         with cluster.client() as client:
             stopped = client.propose("terminate", "agent-7", {"score": 1}, wait_for_decision=True, timeout_seconds=60)
-            said = guard.communicate(timeout=WAIT_SECONDS)[1]
-            assert guard.returncode == 77, said
-            assert stopped.id in said
-            found = until(lambda: client.get_proposal(stopped.id).receipts, "the executor has reported")
-        assert [(one.outcome.value, one.detail) for one in found] == [
-            ("succeeded", "no guarded process is left on this host")
+            stderr = supervisor.communicate(timeout=WAIT_SECONDS)[1]
+            assert supervisor.returncode == 77, stderr
+            assert stopped.id in stderr
+            receipts = until(lambda: client.get_proposal(stopped.id).receipts, "the executor has reported")
+        assert [(receipt.outcome.value, receipt.detail) for receipt in receipts] == [
+            ("succeeded", "no supervised process is left on this host")
         ]
-        (seconds,) = re.findall(r"gone ([0-9.]+) s after the decision", said)
-        print(f"decided, and {seconds} s later the last process was gone")
+        (seconds,) = re.findall(r"exited ([0-9.]+) s after the decision", stderr)
+        print(f"the last process exited {seconds} s after the decision")
     finally:
         executor.terminate()
         executor.wait(WAIT_SECONDS)

@@ -1,8 +1,7 @@
-"""Runs of `acp`, nodes among them, each a process of its own, without the second that importing everything takes each
-time.
+"""A fork server that runs `acp` commands and nodes as separate processes, without one second of imports for each.
 
-A process that has imported the program, and done nothing else yet, waits for orders; each run is a fork of it, with the
-arguments, environment, working directory and standard streams that were ordered.
+The server imports the program once and then waits for requests. For each request, it forks a process with the requested
+arguments, environment, working directory and standard streams.
 """
 
 from __future__ import annotations
@@ -26,50 +25,50 @@ from typing import IO, Any, NoReturn
 
 from tests.support import pauses
 
-MAX_ORDER_BYTES = 1 << 20
+MAX_REQUEST_BYTES = 1 << 20
 MAX_COMMAND_LINE = 1_000
 
 
 @cache
-def _office() -> socket.socket:
-    """Where orders are given: a socket to the process that waits for them. It ends with this one."""
+def _fork_server() -> socket.socket:
+    """Start the fork server on first use, and return its request socket. The server exits with this process."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
-        waiting = subprocess.Popen(
+        server = subprocess.Popen(
             [sys.executable, "-m", __name__, str(theirs.fileno()), " " * MAX_COMMAND_LINE],
             pass_fds=[theirs.fileno()],
-            env={**os.environ, "GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"},  # as acp does
+            env={**os.environ, "GRPC_VERBOSITY": "NONE", "GRPC_ENABLE_FORK_SUPPORT": "0"},  # Same settings as `acp`.
         )
 
     def close() -> None:
         ours.close()
-        waiting.wait()
+        server.wait()
 
     atexit.register(close)
     return ours
 
 
 class AcpProcess:
-    """A run of `acp`, to be used like `subprocess.Popen`. `streams` are stdin, stdout and stderr."""
+    """An `acp` process with the interface of `subprocess.Popen`. `streams` holds stdin, stdout and stderr."""
 
     def __init__(self, arguments: Sequence[str], streams: Sequence[int], environment: Mapping[str, str]) -> None:
         self.args = arguments
         self.returncode: int | None = None
-        self._answers, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._replies, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            order = json.dumps([list(arguments), dict(environment), str(Path.cwd())]).encode()
-            assert len(order) <= MAX_ORDER_BYTES
-            socket.send_fds(_office(), [order], [*streams, theirs.fileno()])
-        self.pid = int(self._answers.recv(20))
+            request = json.dumps([list(arguments), dict(environment), str(Path.cwd())]).encode()
+            assert len(request) <= MAX_REQUEST_BYTES
+            socket.send_fds(_fork_server(), [request], [*streams, theirs.fileno()])
+        self.pid = int(self._replies.recv(20))
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:
-            self._answers.settimeout(timeout)
+            self._replies.settimeout(timeout)
             try:
-                self.returncode = int(self._answers.recv(20))
+                self.returncode = int(self._replies.recv(20))
             except (TimeoutError, BlockingIOError):
                 raise subprocess.TimeoutExpired(list(self.args), timeout or 0) from None
-            self._answers.close()
+            self._replies.close()
         return self.returncode
 
     def poll(self) -> int | None:
@@ -89,11 +88,15 @@ class AcpProcess:
 
 
 def run(arguments: Sequence[str], environment: Mapping[str, str], stdin: str, seconds: float) -> tuple[int, str, str]:
-    """Exit code, standard output and standard error of one run. Raises TimeoutExpired after `seconds`."""
-    with TemporaryFile() as given, TemporaryFile() as out, TemporaryFile() as err:
-        given.write(stdin.encode())
-        given.seek(0)
-        process = AcpProcess(arguments, [file.fileno() for file in (given, out, err)], environment)
+    """Run an `acp` command, and return its exit code, standard output and standard error.
+
+    Raises:
+        subprocess.TimeoutExpired: The command did not exit within `seconds`.
+    """
+    with TemporaryFile() as input_file, TemporaryFile() as out, TemporaryFile() as err:
+        input_file.write(stdin.encode())
+        input_file.seek(0)
+        process = AcpProcess(arguments, [file.fileno() for file in (input_file, out, err)], environment)
         try:
             return process.wait(seconds), _text(out), _text(err)
         finally:
@@ -106,43 +109,43 @@ def _text(file: IO[bytes]) -> str:
 
 
 def start(*arguments: str, log: Path) -> Any:
-    """Start `acp` in the background. What it prints is added to a file."""
-    with log.open("ab") as file, Path(os.devnull).open("rb") as nothing:
-        return AcpProcess(arguments, (nothing.fileno(), file.fileno(), file.fileno()), os.environ)
+    """Start an `acp` command in the background, and append its output to the file `log`."""
+    with log.open("ab") as file, Path(os.devnull).open("rb") as devnull:
+        return AcpProcess(arguments, (devnull.fileno(), file.fileno(), file.fileno()), os.environ)
 
 
-def _wait_for_orders(office: socket.socket) -> None:
+def _serve(requests: socket.socket) -> None:
     for package in ("cli", "node", "node.rpc", "client", "admin", "gate", "executor", "ui.text", "ui.report"):
         for module in iter_modules(import_module(f"replication.{package}").__path__, f"replication.{package}."):
             if not module.name.endswith("__main__"):
-                import_module(module.name)  # commands import what they need when they run
+                import_module(module.name)  # The commands would otherwise import these lazily.
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
-        order, descriptors, _, _ = socket.recv_fds(office, MAX_ORDER_BYTES, 4)
-        if not order:
+        request, descriptors, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 4)
+        if not request:
             return
         if os.fork() == 0:
-            office.close()
-            _carry_out(order, descriptors)
+            requests.close()
+            _fork_and_wait(request, descriptors)
         for descriptor in descriptors:
             os.close(descriptor)
 
 
-def _carry_out(order: bytes, descriptors: Sequence[int]) -> NoReturn:
-    """Say which process it is, and how it has ended."""
+def _fork_and_wait(request: bytes, descriptors: Sequence[int]) -> NoReturn:
+    """Fork the requested process, and send its process ID and later its exit code to the requester."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    answers = socket.socket(fileno=descriptors[3])
+    replies = socket.socket(fileno=descriptors[3])
     pid = os.fork()
     if pid == 0:
-        answers.close()
-        _run(descriptors[:3], *json.loads(order))
+        replies.close()
+        _run(descriptors[:3], *json.loads(request))
     for descriptor in descriptors[:3]:
         os.close(descriptor)
-    answers.send(str(pid).encode())
+    replies.send(str(pid).encode())
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with suppress(OSError):
-        answers.send(str(code).encode())
+        replies.send(str(code).encode())
     os._exit(0)
 
 
@@ -159,7 +162,7 @@ def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, st
         os.environ.clear()
         os.environ.update(environment)
         sys.argv = ["acp", *arguments]
-        _show_command_line(sys.argv)
+        _set_command_line(sys.argv)
         pauses.stall_this_process()
         code = main(arguments)
         sys.stdout.flush()
@@ -168,8 +171,8 @@ def _run(streams: Sequence[int], arguments: list[str], environment: dict[str, st
         os._exit(code)
 
 
-def _show_command_line(words: Sequence[str]) -> None:
-    """In /proc, where nodes are told apart by it: over that of the process which was forked."""
+def _set_command_line(words: Sequence[str]) -> None:
+    """Overwrite the inherited command line in /proc, because `acp` identifies node processes by their command line."""
     start, end = map(int, Path("/proc/self/stat").read_text().rpartition(") ")[2].split()[45:47])
     with Path("/proc/self/mem").open("r+b", buffering=0) as memory:
         memory.seek(start)
@@ -177,4 +180,4 @@ def _show_command_line(words: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    _wait_for_orders(socket.socket(fileno=int(sys.argv[1])))
+    _serve(socket.socket(fileno=int(sys.argv[1])))

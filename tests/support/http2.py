@@ -1,4 +1,4 @@
-"""HTTP/2 by hand, for clients that gRPC would not let be rude: RFC 9113, as much of it as an attack needs."""
+"""A minimal HTTP/2 client (RFC 9113) for attacks that the gRPC library cannot be made to send."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MAX_FRAME_BYTES: Final = 16_384
 
 
 def tls_context(certificate: bytes = b"", key: bytes = b"") -> ssl.SSLContext:
-    """TLS that trusts everybody, with a certificate of one's own or none."""
+    """Return a TLS context that accepts any server and optionally presents a client certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -41,7 +41,7 @@ def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
 
 
 def headers(path: str) -> bytes:
-    """The headers of a gRPC call, uncompressed (RFC 7541, section 6.2.2)."""
+    """Return the uncompressed headers of a gRPC call (RFC 7541, section 6.2.2)."""
     fields = {
         ":method": "POST",
         ":scheme": "https",
@@ -58,21 +58,21 @@ def headers(path: str) -> bytes:
 
 
 class Connection:
-    """One connection. It reads no answer beyond `window` bytes a stream; `run` answers pings and settings,
-    and comes back when the other side has closed.
-    """
+    """An HTTP/2 client connection that accepts at most `window` bytes of response per stream."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, window: int) -> None:
         self._reader = reader
         self._writer = writer
         self._next_stream = 1
-        self.room: dict[int, int] = {}
-        """What may still be sent on each stream."""
-        self.room_in_all = 65_535
-        """The same for the connection. The other side closes it when more is sent (RFC 9113, section 6.9.1)."""
+        self.stream_windows: dict[int, int] = {}
+        """The remaining send window of each stream, in bytes."""
+        self.connection_window = 65_535
+        """The remaining send window of the connection, in bytes. The server disconnects a client that exceeds the
+        window (RFC 9113, section 6.9.1).
+        """
         self.ended: dict[int, None] = {}
-        """Streams that the other side has ended."""
-        self._room_of_new = 65_535
+        """The streams that the server has ended."""
+        self._initial_window = 65_535
         settings = struct.pack(">HI", INITIAL_WINDOW_SIZE, window)
         writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, settings))
 
@@ -82,21 +82,22 @@ class Connection:
         return cls(*await asyncio.open_connection(host, int(port), ssl=context), window)
 
     def call(self, path: str, request: bytes, *, announced: int | None = None) -> int:
-        """Begin a call; its stream. With `announced`, the request is said to be that long, and more may
-        follow.
+        """Start a gRPC call, and return its stream ID.
+
+        If `announced` is given, the message header declares that length and the stream stays open for more data.
         """
         stream = self._next_stream
         self._next_stream = self._next_stream + 2
-        self.room[stream] = self._room_of_new
+        self.stream_windows[stream] = self._initial_window
         self._writer.write(frame(HEADERS, END_HEADERS, stream, headers(path)))
         size = len(request) if announced is None else announced
         self.send(stream, b"\0" + size.to_bytes(4, "big") + request, end=announced is None)
         return stream
 
     def send(self, stream: int, data: bytes, *, end: bool = False) -> None:
-        """Send some of a request, all of which must have room."""
-        self.room[stream] -= len(data)
-        self.room_in_all -= len(data)
+        """Send request data, which must fit into the send windows."""
+        self.stream_windows[stream] -= len(data)
+        self.connection_window -= len(data)
         while True:
             part = data[:MAX_FRAME_BYTES]
             data = data[MAX_FRAME_BYTES:]
@@ -104,34 +105,34 @@ class Connection:
             if not data:
                 return
 
-    def give_up(self, stream: int) -> None:
-        """Say that nobody waits for an answer any more."""
+    def cancel(self, stream: int) -> None:
+        """Cancel a call by resetting its stream."""
         self._writer.write(frame(RST_STREAM, 0, stream, struct.pack(">I", CANCEL)))
 
     async def run(self) -> None:
-        """Go on until the connection ends."""
+        """Acknowledge pings and settings, and track the send windows, until the server closes the connection."""
         try:
             while True:
                 head = await self._reader.readexactly(9)
                 body = await self._reader.readexactly(int.from_bytes(head[:3], "big"))
-                self._take(head[3], head[4], int.from_bytes(head[5:], "big"), body)
+                self._handle_frame(head[3], head[4], int.from_bytes(head[5:], "big"), body)
         except (OSError, EOFError):
             self.close()
 
-    def _take(self, kind: int, flags: int, stream: int, body: bytes) -> None:
+    def _handle_frame(self, kind: int, flags: int, stream: int, body: bytes) -> None:
         if kind == PING and not flags & ACK:
             self._writer.write(frame(PING, ACK, 0, body))
         elif kind == SETTINGS and not flags & ACK:
             self._writer.write(frame(SETTINGS, ACK, 0))
             for number, value in struct.iter_unpack(">HI", body):
                 if number == INITIAL_WINDOW_SIZE:
-                    self._room_of_new = value
+                    self._initial_window = value
         elif (kind == HEADERS and flags & END_STREAM) or kind == RST_STREAM:
             self.ended[stream] = None
         elif kind == WINDOW_UPDATE and not stream:
-            self.room_in_all += int.from_bytes(body, "big")
-        elif kind == WINDOW_UPDATE and stream in self.room:
-            self.room[stream] += int.from_bytes(body, "big")
+            self.connection_window += int.from_bytes(body, "big")
+        elif kind == WINDOW_UPDATE and stream in self.stream_windows:
+            self.stream_windows[stream] += int.from_bytes(body, "big")
 
     def close(self) -> None:
-        self._writer.transport.abort()  # gRPC does not answer the alert that ends TLS
+        self._writer.transport.abort()  # gRPC does not respond to the TLS close_notify alert.

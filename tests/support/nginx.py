@@ -1,4 +1,4 @@
-"""A real nginx, and the processes that publish and follow the list through it."""
+"""Helpers that run a real nginx as a reverse proxy or as a status list mirror."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MIRROR = Path(__file__).parents[2] / "deploy" / "examples" / "mirror" / "nginx.c
 
 @contextmanager
 def running(process: Any) -> Iterator[Any]:
-    """End a process when the block is left."""
+    """Terminate a process when the context exits."""
     try:
         yield process
     finally:
@@ -29,7 +29,10 @@ def running(process: Any) -> Iterator[Any]:
 
 @contextmanager
 def nginx(servers: str, connections: int = 512) -> Iterator[int]:
-    """Run nginx as one process, with `servers` in its http block; its process id. The caller checks `NGINX`."""
+    """Run a single nginx process with `servers` in its `http` block, and yield the process ID.
+
+    The caller must first check that `NGINX` is set.
+    """
     assert NGINX
     temporary = "".join(f"{kind}_temp_path tmp;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     main = f"daemon off; master_process off; pid pid; events {{ worker_connections {connections}; }}"
@@ -42,5 +45,5 @@ def nginx(servers: str, connections: int = 512) -> Iterator[int]:
 
 
 def mirror(directory: Path, address: str, connections: int = 512) -> AbstractContextManager[int]:
-    """The handbook's mirror of a directory, at HOST:PORT."""
+    """Serve a directory at `address` (HOST:PORT) with the example configuration of a status list mirror."""
     return nginx(MIRROR.read_text().replace("8080", address).replace("/var/lib/acp-list", str(directory)), connections)

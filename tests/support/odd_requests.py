@@ -9,26 +9,29 @@ from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from acp_harness.simulation.forge import DEAR, MOST_EVIDENCE
+from acp_harness.simulation.message_generator import EVIDENCE_SIZE_BYTES, EXPENSIVE_JSON
 from replication.api.methods import Call
 
-USUAL: Final = {
+VALID_FIELDS: Final = {
     "action": "restrict",
     "target": "agent-1",
     "proposal_id": "prop-0001",
     "voter_id": "node-1",
-    "value": "approve",
-    "outcome": "failed",
-    "level": "info",
+    "value": "VOTE_VALUE_APPROVE",
+    "outcome": "EXECUTION_OUTCOME_FAILED",
+    "level": "LOG_LEVEL_INFO",
 }
-"""For the other fields, so that a request gets as far as it can."""
+"""Valid values for the fields that are not under test, so that a request passes as much validation as possible."""
 
 LARGEST_BYTES: Final = 4_000_000
 
 _TEXTS: Final = {"empty": "", "odd": "\0\n\u202e\U0010ffff'%s", "long": "9" * 5_000, "largest": "x" * LARGEST_BYTES}
-_JSON: Final = {name: make(MOST_EVIDENCE) for name, make in DEAR.items()} | {"largest": DEAR["nested"](LARGEST_BYTES)}
+_JSON: Final = {name: make(EVIDENCE_SIZE_BYTES) for name, make in EXPENSIVE_JSON.items()} | {
+    "largest": EXPENSIVE_JSON["nested"](LARGEST_BYTES)
+}
 _NUMBERS: Final[dict[int, tuple[float, ...]]] = {
     FieldDescriptor.CPPTYPE_BOOL: (True,),
+    FieldDescriptor.CPPTYPE_ENUM: (-1, 0, 1, 2**31 - 1),
     FieldDescriptor.CPPTYPE_INT32: (-1, 1, 2**31 - 1),
     FieldDescriptor.CPPTYPE_UINT32: (1, 2**32 - 1),
     FieldDescriptor.CPPTYPE_INT64: (-1, 1, 2**53 - 1, 2**63 - 1),
@@ -38,11 +41,11 @@ _NUMBERS: Final[dict[int, tuple[float, ...]]] = {
 
 
 def odd_requests(call: Call) -> Iterator[tuple[str, bytes]]:
-    """The usual request of a call, and then each with one field changed: by name, serialised."""
-    described: Any = call.request_message.DESCRIPTOR
-    for name, changed in (("as usual", {}), *_changes(described)):
-        usual = USUAL | {"request_id": sha256(name.encode()).hexdigest()}
-        fields = {key: value for key, value in usual.items() if key in described.fields_by_name}
+    """Yield the name and bytes of a valid request, and then of each variant that has one extreme field value."""
+    descriptor: Any = call.request_message.DESCRIPTOR
+    for name, changed in (("valid", {}), *_changes(descriptor)):
+        valid = VALID_FIELDS | {"request_id": sha256(name.encode()).hexdigest()}
+        fields = {key: value for key, value in valid.items() if key in descriptor.fields_by_name}
         yield f"{call.method}, {name}", call.request_message(**fields | changed).SerializeToString()
 
 
@@ -52,7 +55,10 @@ def _changes(message: Descriptor) -> Iterator[tuple[str, dict[str, Any]]]:
         for name, value in values.items():
             yield f"{field.name} {name}", {field.name: [value] if field.is_repeated else value}
         if field.is_repeated:
-            yield f"{field.name} many", {field.name: [min(values.values(), key=lambda one: len(str(one)))] * 50_000}
+            yield (
+                f"{field.name} many",
+                {field.name: [min(values.values(), key=lambda candidate: len(str(candidate)))] * 50_000},
+            )
 
 
 def _values(field: FieldDescriptor) -> dict[str, Any]:

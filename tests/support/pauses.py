@@ -1,11 +1,13 @@
-"""Pauses that a busy machine makes now and then, made all the time: a test that depends on winning a race loses it.
+"""Artificial delays that make tests with race conditions fail reliably.
 
-`make races` runs the tests of clusters once for each value of the variable PAUSES:
+`make races` runs the cluster tests once for each value of the environment variable PAUSES:
 
-    callers: each call of a client waits first. Finds tests that look before something happens in the background.
-    nodes: each process of `acp` stalls at random. Finds tests that look before a node has what another one answered.
+- `callers` delays every client call. This finds tests that must check a state before a background task changes it.
+- `nodes` stalls every `acp` process at random. This finds tests that read from one node immediately after a write to
+  another node.
 
-Nothing is seeded: the scheduler decides as much as the draws do, so no seed would repeat a run.
+The delays are not seeded. A run depends on the scheduler as much as on the random numbers, so a seed would not
+reproduce it.
 """
 
 from __future__ import annotations
@@ -20,14 +22,15 @@ from typing import Any
 import pytest
 
 CALLER_SECONDS = 0.15
-"""Several decisions long."""
+"""The delay before each client call, which is long enough for several decisions."""
 
 STALL_SECONDS = 0.2
-"""At most. Well below the timeouts of the protocol: a node that stalls so is slow, and not faulty."""
+"""The longest stall of a process. It is well below the protocol's timeouts, so a stalled node is slow but not faulty.
+"""
 
 
 def delay_callers(patch: pytest.MonkeyPatch) -> None:
-    """If PAUSES says so, have the clients of this process wait before each call."""
+    """Delay every client call in this process if PAUSES is `callers`."""
     if os.environ.get("PAUSES") != "callers":
         return
     from replication.client.transport import Transport
@@ -42,7 +45,7 @@ def delay_callers(patch: pytest.MonkeyPatch) -> None:
 
 
 def stall_this_process() -> None:
-    """If PAUSES says so, have the main thread stand still for a fifth of the time from now on."""
+    """Stall the main thread for about a fifth of the time from now on if PAUSES is `nodes`."""
     if os.environ.get("PAUSES") != "nodes":
         return
 

@@ -1,6 +1,6 @@
-"""Real clusters for tests: node processes on this machine, over mTLS, made and run as `acp` does it.
+"""Real clusters for tests: local node processes that communicate over mTLS, provisioned and started as `acp up` does.
 
-Everything here waits for conditions, and ends what it started.
+The helpers wait for conditions instead of sleeping, and stop every process that they start.
 """
 
 from __future__ import annotations
@@ -24,34 +24,28 @@ from tests.support.certificates import issue
 
 from replication.admin import local_cluster
 from replication.admin.local_cluster import LocalCluster
-from replication.admin.provision import DEFAULT_RULES, node_node_dirs, provision_cluster
+from replication.admin.provision import DEFAULT_RULES, list_node_dirs, provision_cluster
 from replication.api.messages import Decision, ProposalInfo
-from replication.client import (
-    AsyncClient,
-    Client,
-    ClusterOverview,
-    open_directory,
-    wait_until_ready,
-    wait_until_settled,
-)
-from replication.client.errors import NotFoundError
+from replication.client import AsyncClient, Client, ClientConfig, ClusterOverview, wait_until_ready, wait_until_settled
 from replication.crypto.keys import SigningKey
 from replication.crypto.roles import Role, server_name
+from replication.errors import NotFoundError
 from replication.gate.gate import Gate
-from replication.policy.settings import PolicySettings
-from replication.schema.genesis import Genesis, load_genesis
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.genesis import Genesis
 from replication.schema.records import Receipt, Signed
 from replication.verify import verify_export
+from replication.verify.genesis_file import load_genesis
 
 WAIT_SECONDS = 90.0
-"""Nothing takes that long, but on a machine that has much else to do."""
+"""The default timeout of a wait, which is generous so that tests also pass on a heavily loaded machine."""
 
 APPROVE_ALL = '[[rule]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What a run of `acp` gave back."""
+class CommandResult:
+    """The exit code, standard output and standard error of one `acp` command."""
 
     code: int
     out: str
@@ -59,7 +53,7 @@ class Answer:
 
     @property
     def json(self) -> Any:
-        """The document on stdout."""
+        """The standard output, parsed as JSON."""
         return json.loads(self.out)
 
 
@@ -69,11 +63,11 @@ class Cluster:
     def __init__(self, directory: Path, genesis: Genesis) -> None:
         self.directory = directory
         self.genesis = genesis
-        self.local = LocalCluster(node_node_dirs(directory))
+        self.local = LocalCluster(list_node_dirs(directory))
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The founding voters."""
+        """The IDs of the voters in the genesis file."""
         return self.genesis.epoch.ids
 
     def node_dir(self, node: str) -> Path:
@@ -82,27 +76,31 @@ class Cluster:
     # ------------------------------------------------------------------------------------------------------- processes
 
     def start(self) -> ClusterOverview:
-        """Start what does not run, and wait until all voters hear each other."""
+        """Start the nodes that are not running, and wait until all voters are connected to each other."""
         self._start(self.local)
-        return asyncio.run(wait_until_ready(open_directory(self.directory), self.local.require_alive, WAIT_SECONDS))
+        return asyncio.run(
+            wait_until_ready(ClientConfig.from_directory(self.directory), self.local.require_alive, WAIT_SECONDS)
+        )
 
-    def start_one(self, node: str) -> None:
-        """Start one node that has ended, or is new."""
-        one = LocalCluster([self.node_dir(node)])
-        self._start(one)
-        self.local.children.update(one.children)
+    def start_node(self, node: str) -> None:
+        """Start a node that is new or has exited."""
+        single_node = LocalCluster([self.node_dir(node)])
+        self._start(single_node)
+        self.local.children.update(single_node.children)
 
-    def keep_gate(self) -> Gate:
-        """Have the directory `gate` kept as `acp up` does; the gate, once it has a list."""
-        self.start_one("gate")
-        until((self.directory / "gate" / "head.json").exists, "the gate has a list")
-        return Gate.of(self.directory)
+    def start_gate(self) -> Gate:
+        """Start the process that syncs the status list into the `gate` directory, and return a gate that reads the
+        list.
+        """
+        self.start_node("gate")
+        until((self.directory / "gate" / "head.json").exists, "the gate has a status list")
+        return Gate.from_directory(self.directory)
 
     @staticmethod
     def _start(nodes: LocalCluster) -> None:
         def start(node_dir: Path, command: Sequence[str] = ()) -> Any:
-            own = ("node", "run", "--node-dir", str(node_dir.resolve()))
-            return acp_processes.start(*command[len(local_cluster.ACP) :] or own, log=node_dir / "node.log")
+            run_node = ("node", "run", "--node-dir", str(node_dir.resolve()))
+            return acp_processes.start(*command[len(local_cluster.ACP) :] or run_node, log=node_dir / "node.log")
 
         with patch.object(local_cluster, "spawn_node", start):
             nodes.start()
@@ -114,37 +112,42 @@ class Cluster:
         os.kill(self.pid(node), number)
 
     def kill(self, *nodes: str) -> None:
-        """kill -9, and wait until the processes are gone."""
+        """Send SIGKILL to the nodes, and wait until their processes have exited."""
         for node in nodes:
             self.local.children[self.node_dir(node)].kill()
         for node in nodes:
-            self.wait_for_end(node)
+            self.wait_for_exit(node)
 
     def stop(self, node: str) -> int:
-        """SIGTERM; the exit code."""
+        """Send SIGTERM to a node, and return its exit code."""
         self.local.children[self.node_dir(node)].terminate()
-        return self.wait_for_end(node)
+        return self.wait_for_exit(node)
 
-    def wait_for_end(self, node: str) -> int:
-        """Wait until a node has ended; its exit code."""
+    def wait_for_exit(self, node: str) -> int:
+        """Wait until a node exits, and return its exit code."""
         return self.local.children[self.node_dir(node)].wait(WAIT_SECONDS)
 
     def log(self, node: str) -> str:
         return (self.node_dir(node) / "node.log").read_text(encoding="utf-8")
 
-    def acp(self, *arguments: str, stdin: str = "", role: str | None = None) -> Answer:
-        """Run `acp` as a program of its own, with this cluster's directory."""
+    def acp(self, *arguments: str, stdin: str = "", role: str | None = None) -> CommandResult:
+        """Run an `acp` command against this cluster in a separate process."""
         return run_acp(*arguments, *(("--role", role) if role else ()), directory=self.directory, stdin=stdin)
 
     # ------------------------------------------------------------------------------------------------------ connections
 
     def client(self, role: str = "admin") -> Client:
-        """A client as approvers have it: it tries again until its time is up."""
-        return Client(open_directory(self.directory, role))
+        """Return a client with the default settings, which retries each call until its timeout."""
+        return Client.from_directory(self.directory, role)
 
     @contextmanager
     def channel(self, pair: tuple[bytes, bytes] | None, node: str = "node-1") -> Iterator[grpc.Channel]:
-        """A bare connection with a certificate and its key, for what the client library would not send."""
+        """Open a raw gRPC channel to a node, for requests that the client library would not send.
+
+        Args:
+            pair: The client's TLS certificate and private key, or None to connect without a certificate.
+            node: The ID of the node.
+        """
         certificate, key = pair or (None, None)
         credentials = grpc.ssl_channel_credentials((self.directory / "ca" / "ca.crt").read_bytes(), key, certificate)
         voter = self.genesis.epoch.get(node)
@@ -154,15 +157,15 @@ class Cluster:
             yield channel
 
     def issue(self, role: Role, name: str, *, cluster: str = "", **more: Any) -> tuple[bytes, bytes]:
-        """A certificate of this authority, and its key."""
+        """Issue a TLS certificate from the cluster's CA, and return the certificate and its private key."""
         files = (self.directory / "ca" / "ca.crt", self.directory / "ca" / "ca.key")
-        authority, key = (file.read_bytes() for file in files)
-        return issue(authority, key, cluster or self.genesis.cluster, role, name, **more)
+        ca_certificate, key = (file.read_bytes() for file in files)
+        return issue(ca_certificate, key, cluster or self.genesis.cluster, role, name, **more)
 
     # -------------------------------------------------------------------------------------------------------- decisions
 
     def decide(self, target: str = "agent-7", action: str = "quarantine", node: str | None = None) -> ProposalInfo:
-        """Have voters decide who approve everything."""
+        """Submit a proposal and wait for its approval, which requires a cluster whose policy approves the proposal."""
         with self.client() as client:
             decided = client.propose(
                 action, target, {"score": 1}, node=node, wait_for_decision=True, timeout_seconds=WAIT_SECONDS
@@ -170,8 +173,10 @@ class Cluster:
         assert decided.approved
         return decided
 
-    def carry_out(self, proposal: ProposalInfo, outcome: str = "succeeded", detail: str = "by hand") -> ProposalInfo:
-        """Say with the key of the executor fence-1 how it ended."""
+    def report_execution(
+        self, proposal: ProposalInfo, outcome: str = "succeeded", detail: str = "by hand"
+    ) -> ProposalInfo:
+        """Report the outcome of an execution with a receipt signed by the executor fence-1."""
         key = SigningKey.load(self.directory / "executors" / "fence-1" / "signing.pem")
         with self.client() as client:
             done_ms = max(time.time_ns() // 1_000_000, proposal.decided_ms)
@@ -179,35 +184,41 @@ class Cluster:
             receipt = Receipt(self.genesis.cluster, epoch, proposal.digest, outcome, detail, done_ms)
             return client.report_execution(Signed.by("fence-1", key, receipt))
 
-    # ------------------------------------------------------------------------------------------------------- the record
+    # -------------------------------------------------------------------------------------------------------- audit log
 
     def coordinator(self) -> str:
-        """Who coordinates the highest view that any node is in."""
+        """Return the coordinator of the highest view that any node reports."""
         with self.client("viewer") as client:
-            answers = until(lambda: client.survey(timeout_seconds=1.0))
-        return str(max(answers.values(), key=lambda answer: (answer.epoch, answer.view)).coordinator)
+            statuses = until(lambda: client.survey(timeout_seconds=1.0))
+        return str(max(statuses.values(), key=lambda status: (status.epoch, status.view)).coordinator)
 
     def settle(self, answering: int | None = None) -> ClusterOverview:
-        """Wait until all nodes that answer, and at least `answering`, have one record."""
+        """Wait until all responding nodes have the same audit log.
+
+        Args:
+            answering: The minimum number of nodes that must respond. By default, all voters in the genesis file.
+        """
 
         async def work() -> ClusterOverview:
-            async with AsyncClient(open_directory(self.directory), rounds=1) as client:
-                picture = await wait_until_settled(client, WAIT_SECONDS, answering or len(self.ids))
-            assert picture is not None, f"no common record within {WAIT_SECONDS:g} s"
-            return picture
+            async with AsyncClient(ClientConfig.from_directory(self.directory), rounds=1) as client:
+                overview = await wait_until_settled(client, WAIT_SECONDS, answering or len(self.ids))
+            assert overview is not None, f"the audit logs did not converge within {WAIT_SECONDS:g} s"
+            return overview
 
         return asyncio.run(work())
 
     def require(self, decisions: dict[str, Decision], *nodes: str) -> None:
-        """These nodes know what was decided."""
+        """Assert that each of the nodes has recorded all the given decisions."""
         with self.client() as client:
             for node in nodes:
-                known = {item.id: item.decision for item in client.list_proposals(page_size=500, node=node)}
-                lost = [key for key, decision in decisions.items() if known.get(key) is not decision]
+                recorded = {item.id: item.decision for item in client.list_proposals(page_size=500, node=node)}
+                lost = [key for key, decision in decisions.items() if recorded.get(key) is not decision]
                 assert not lost, f"{node} lost acknowledged decisions"
 
     def verify(self) -> dict[str, list[bytes]]:
-        """Exports of all nodes, once they have one record; each verifies with only the genesis file."""
+        """Wait for the audit logs to converge, verify each node's export against the genesis file, and return the
+        exports.
+        """
         self.settle()
         with self.client("viewer") as client:
             exports = {node: [f"{line}\n".encode() for line in client.export_chain(node=node)] for node in self.ids}
@@ -216,8 +227,8 @@ class Cluster:
         return exports
 
 
-def refusal(error: Any) -> tuple[str, str, list[str]]:
-    """Status, reason and fields at fault of a call that failed, as any gRPC client gets them."""
+def error_details(error: Any) -> tuple[str, str, list[str]]:
+    """Return the status code, error reason and invalid fields of a failed gRPC call."""
     reason = ""
     fields = list[str]()
     raw = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
@@ -231,18 +242,18 @@ def refusal(error: Any) -> tuple[str, str, list[str]]:
     return error.code().name, reason, fields
 
 
-def run_acp(*arguments: str, directory: Path | None = None, stdin: str = "", seconds: float = 60.0) -> Answer:
-    """Run `acp` as a program of its own."""
+def run_acp(*arguments: str, directory: Path | None = None, stdin: str = "", seconds: float = 60.0) -> CommandResult:
+    """Run an `acp` command in a separate process."""
     environment = {key: value for key, value in os.environ.items() if key != "ACP_DIR"}
     environment |= {"COLUMNS": "200", "NO_COLOR": "1"}
     if directory is not None:
         environment["ACP_DIR"] = str(directory)
-    return Answer(*acp_processes.run(arguments, environment, stdin, seconds))
+    return CommandResult(*acp_processes.run(arguments, environment, stdin, seconds))
 
 
 @contextmanager
 def running_cluster(directory: Path) -> Iterator[Cluster]:
-    """A cluster that is there already, run, and stopped at the end."""
+    """Start an already provisioned cluster, and stop the cluster when the context exits."""
     cluster = Cluster(directory, load_genesis(directory / "genesis.json"))
     try:
         cluster.start()
@@ -252,12 +263,21 @@ def running_cluster(directory: Path) -> Iterator[Cluster]:
 
 
 @contextmanager
-def made_cluster(directory: Path, *, start: bool = True, approving: bool = False, **options: Any) -> Iterator[Cluster]:
-    """Provision a cluster, run it, and stop what is left of it. Its voters approve everything, or wait to be told."""
+def provisioned_cluster(
+    directory: Path, *, start: bool = True, approving: bool = False, **options: Any
+) -> Iterator[Cluster]:
+    """Provision and start a cluster, and stop its processes when the context exits.
+
+    Args:
+        directory: The cluster directory to create.
+        start: Whether to start the nodes.
+        approving: Whether the voters approve every proposal. By default, they vote manually.
+        **options: Arguments for `provision_cluster`.
+    """
     if approving:
         file = directory.with_name("approve.toml")
         file.write_text(APPROVE_ALL, encoding="utf-8")
-        options["policy"] = PolicySettings("cel", str(file))
+        options["policy"] = PolicySettings(PolicyKind.CEL, str(file))
     genesis = provision_cluster(directory, **{"nodes": 4, "rules": DEFAULT_RULES, **options})
     cluster = Cluster(directory, genesis)
     try:
@@ -270,27 +290,27 @@ def made_cluster(directory: Path, *, start: bool = True, approving: bool = False
         cluster.local.stop()
 
 
-def known(client: Client, proposal: ProposalInfo, node: str) -> ProposalInfo:
-    """Wait until a node has a proposal, and its decision if it is decided; what it says of it.
+def wait_for_proposal(client: Client, proposal: ProposalInfo, node: str) -> ProposalInfo:
+    """Wait until a node has a proposal, including any decision, and return that node's copy of the proposal.
 
-    An answer means that the node which gave it has the block, and that the others will get it.
+    A successful write only shows that the responding node has committed the block. The other nodes may commit it later.
     """
 
-    def look() -> ProposalInfo | None:
+    def fetch() -> ProposalInfo | None:
         try:
-            found = client.get_proposal(proposal.id, node=node)
+            current = client.get_proposal(proposal.id, node=node)
         except NotFoundError:
             return None
-        return found if found.decided or not proposal.decided else None
+        return current if current.decided or not proposal.decided else None
 
-    found: ProposalInfo = until(look, f"{node} has {proposal.id}")
-    return found
+    current: ProposalInfo = until(fetch, f"{node} has {proposal.id}")
+    return current
 
 
-def until(condition: Callable[[], Any], what: str = "it", seconds: float = WAIT_SECONDS) -> Any:
-    """Wait for a condition; what it gives once that is true of it."""
-    give_up = time.monotonic() + seconds
-    while not (found := condition()):
-        assert time.monotonic() < give_up, f"not within {seconds:g} s: {what}"
+def until(condition: Callable[[], Any], what: str = "the condition", seconds: float = WAIT_SECONDS) -> Any:
+    """Poll `condition` until it returns a truthy value, and return that value."""
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out after {seconds:g} s waiting for: {what}"
         time.sleep(0.05)
-    return found
+    return result

@@ -1,6 +1,7 @@
-"""Writes the small node_dir of this release that all later ones must open: `python -m tests.support.release`.
+"""The generator of the small node directory that all later releases must be able to open.
 
-It is the node directory of a real node, without its keys and transport certificates, which are standard PEM files.
+Run it with `python -m tests.support.release`. The output is the directory of a real node, without its keys and TLS
+certificates, which are standard PEM files.
 """
 
 from __future__ import annotations
@@ -12,52 +13,59 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.support.approvers import Phone
-from tests.support.real_cluster import Cluster, known, made_cluster, until
+from tests.support.real_cluster import Cluster, provisioned_cluster, until, wait_for_proposal
 
 from replication import __version__
 from replication._util.codec import encode
+from replication.errors import PermitPendingError
 from replication.permits.client import PermitClient
-from replication.schema.permits import PermitPendingError
 
 RELEASES = Path(__file__).parents[1] / "vectors" / "releases"
 VOTER = "node-2"
 
 
 def acp(cluster: Cluster, *arguments: str) -> None:
-    answer = cluster.acp(*arguments)
-    assert answer.code == 0, answer.err
+    result = cluster.acp(*arguments)
+    assert result.code == 0, result.err
 
 
 def approve(cluster: Cluster, number: int, *nodes: str) -> None:
     with cluster.client() as client:
         proposal = client.get_proposal(f"prop-{number:04d}")
         for node in nodes:
-            known(client, proposal, node)
+            wait_for_proposal(client, proposal, node)
             acp(cluster, "vote", str(number), "approve", "--node", node, "--yes")
 
 
 def permit_by_an_approver(cluster: Cluster) -> None:
     phone = Phone(cluster.genesis.cluster, "anna")
-    gate = cluster.keep_gate()
-    with cluster.client() as client, PermitClient.of(cluster.directory, gate) as monitors:
+    gate = cluster.start_gate()
+    with cluster.client() as client, PermitClient.from_directory(cluster.directory, gate) as permits:
         client.propose("governance", "anna", phone.enrollment)
         approve(cluster, 5, *cluster.ids[1:])
         with suppress(PermitPendingError):
-            monitors.permit("agent-9", "pay", {"amount": 900}, wait=False)
+            permits.permit("agent-9", "pay", {"amount": 900}, wait=False)
         cluster.settle(3)
         client.submit_statement(encode(phone.approval(client.get_proposal("prop-0006").digest)))
         approve(cluster, 6, *cluster.ids[1:])
-        until(lambda: len(client.audit_entries(0, 9, event_type="verdicts").items) == 3, "the answers are on record")
+        until(
+            lambda: len(client.audit_entries(0, 9, event_type="verdicts").items) == 3,
+            "the verdicts are in the audit log",
+        )
 
 
 def main() -> None:
-    """A hold, changes of epoch and view, a due decision, an open proposal with a vote, an approver, and a permit."""
+    """Write the compatibility fixture of the current release.
+
+    The fixture contains a hold, an epoch change, a view change, a decision that awaits execution, an open proposal with
+    a vote, an approver and a permit.
+    """
     directory = RELEASES / __version__
     directory.mkdir(parents=True)
-    with tempfile.TemporaryDirectory() as scratch, made_cluster(Path(scratch) / "cluster") as cluster:
+    with tempfile.TemporaryDirectory() as scratch, provisioned_cluster(Path(scratch) / "cluster") as cluster:
         acp(cluster, "propose", "quarantine", "crew-7", "--evidence", '{"score": 0.97}')
         approve(cluster, 1, *cluster.ids[1:])
-        acp(cluster, "voters", "reweight", "node-3", "2")
+        acp(cluster, "admin", "voters", "reweight", "node-3", "2")
         approve(cluster, 2, *cluster.ids[1:])
         cluster.kill("node-1")
         acp(cluster, "propose", "terminate", "agent-8")
@@ -66,7 +74,7 @@ def main() -> None:
         approve(cluster, 4, VOTER)
         permit_by_an_approver(cluster)
         cluster.settle(3)
-        acp(cluster, "certificate", "1", "-o", str(directory / "certificate.json"))
+        acp(cluster, "proposal", "certificate", "1", "-o", str(directory / "certificate.json"))
         acp(cluster, "audit", "export", "-o", str(directory / "export.jsonl"))
         assert cluster.stop(VOTER) == 0
         for name in ("config.toml", "genesis.json"):

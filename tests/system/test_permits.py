@@ -1,0 +1,458 @@
+"""Permits from real voters: requests, redemption, gateways, manual review, and faulty voters or enforcement points."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
+import threading
+import time
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NoReturn
+
+import grpc
+import pytest
+from mcp import Client as McpClient
+from mcp.server.mcpserver import MCPServer
+from tests.support.permits import approvers_decide, bank_cluster, request_for, running_sidecar
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, error_details, until
+
+from replication._util.codec import decode, encode
+from replication.admin import enrollment
+from replication.api import messages as api_messages
+from replication.api import methods
+from replication.cli.main import ExitCode
+from replication.client import ClientConfig
+from replication.crypto.keys import SigningKey
+from replication.crypto.roles import Role
+from replication.errors import PermitDeniedError, PermitPendingError, RemoteError
+from replication.gate.gate import Gate
+from replication.integrations.mcp import PERMIT_KEY, GateExtension
+from replication.node.directory import NodeDirectory
+from replication.permits.client import PermitClient
+from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, read_request
+from replication.schema.voting_rules import ClusterRules
+from replication.v1 import api_pb2
+from replication.v1.api_pb2 import ApprovalStatus, RequestApprovalRequest, RequestPermitsRequest, RequestPermitsResponse
+
+EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples" / "agents"
+SMALL, LARGE, HUGE = ({"amount": amount} for amount in (900, 2000, 9000))
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with bank_cluster(tmp_path_factory.mktemp("bank")) as bank:
+        yield bank
+
+
+@pytest.fixture
+def permits(cluster: Cluster) -> Iterator[PermitClient]:
+    with PermitClient.from_directory(cluster.directory) as permit_client:
+        yield permit_client
+
+
+@pytest.fixture(scope="module")
+def gateway(cluster: Cluster) -> Iterator[Path]:
+    with running_sidecar(cluster, "--listen", f"unix:{cluster.directory}/auth.sock") as socket_path:
+        yield socket_path
+
+
+def raises_denied(message: str) -> Any:
+    return pytest.raises(PermitDeniedError, match=message)
+
+
+def request(cluster: Cluster, amount: int = 900, **other: Any) -> PermitRequest:
+    return request_for(cluster.genesis.cluster, time.time_ns() // 1_000_000, amount, **other)
+
+
+def as_enforcer(cluster: Cluster, node: str = "node-1") -> Any:
+    config = ClientConfig.from_directory(cluster.directory, "enforcer")
+    return cluster.channel((config.certificate, config.private_key), node)
+
+
+def request_verdicts(channel: Any, *lines: bytes) -> SignedVerdicts:
+    """Send permit requests, return the first batch of verdicts, and cancel the stream."""
+    call = channel.stream_stream(methods.REQUEST_PERMITS_PATH)(
+        iter([RequestPermitsRequest(requests=lines).SerializeToString()]), timeout=60
+    )
+    first = next(call)
+    call.cancel()
+    return decode(RequestPermitsResponse.FromString(first).verdicts, SignedVerdicts)
+
+
+def test_permit_is_redeemable_only_once_and_only_for_its_own_call(
+    cluster: Cluster, permits: PermitClient, gateway: Path
+) -> None:
+    with PermitClient.from_socket(f"{gateway}") as remote:
+        for requester, bank in ((permits, remote), (remote, permits)):
+            with raises_denied("agent-7 may not call pay: node-.*: too much"):
+                requester.permit("agent-7", "pay", HUGE)
+            with raises_denied("may not call"):
+                requester.permit("agent-7", "pay", {"amount": object()})
+            text = requester.permit("agent-7", "pay", SMALL, audience="enforcer").text
+            for other in (("agent-7", "pay", HUGE), ("agent-8", "pay", SMALL), ("agent-7", "lend", SMALL)):
+                with raises_denied("different tool call"):
+                    bank.redeem(text, *other)
+            assert bank.redeem(text, "agent-7", "pay", SMALL).arguments == SMALL
+            for presented, message in ((text, "already been redeemed"), ("", "invalid permit")):
+                with raises_denied(message):
+                    requester.redeem(presented, "agent-7", "pay", SMALL)
+
+
+def test_concurrent_permit_requests_are_batched_and_malformed_request_fails_alone(permits: PermitClient) -> None:
+    async def many() -> list[Any]:
+        calls = (permits.apermit("many", "pay" if n else "p y", {"amount": n, "a": "x" * 2000}) for n in range(300))
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    bad, *given = asyncio.run(many())
+    assert isinstance(bad, PermitDeniedError)
+    assert [permit.arguments["amount"] for permit in given] == list(range(1, 300))
+    assert max(proof.size for permit in given for proof in permit.verdicts.values()) > 1
+
+
+def test_call_under_review_is_decided_across_enforcement_point_restart(
+    cluster: Cluster, permits: PermitClient, gateway: Path
+) -> None:
+    with PermitClient.from_socket(f"{gateway}") as before:
+        for call_id in "abca":
+            with pytest.raises(PermitPendingError, match="prop-"):
+                before.permit("patient", "pay", LARGE, call_id=call_id, wait=False)
+        with raises_denied("too many tool calls of this agent"):
+            before.permit("patient", "pay", LARGE, wait=False)
+    assert "allow patient to call pay once" in cluster.acp("proposal", "inbox").out
+    approvers_decide(cluster, "patient")
+    assert permits.permit("patient", "pay", LARGE, call_id="a").certificate
+    with raises_denied("already been redeemed"):
+        permits.permit("patient", "pay", LARGE, call_id="a")
+    cluster.settle()
+    approvers_decide(cluster, "patient", "reject")
+    with raises_denied("was rejected, I looked at it"):
+        permits.permit("patient", "pay", LARGE, call_id="b")
+    cluster.settle()
+    proofs = gateway.with_name("proofs.json")
+    shown = cluster.acp("permits", "--agent", "patient", "-o", str(proofs), "--json").json["decisions"].values()
+    approved, rejected, waiting = (decision.split(" ", 1)[1] for decision in sorted(set(shown)))
+    assert (approved, waiting) == ("approved by node-1 node-2 node-3", "pending")
+    assert rejected.startswith("rejected by node-1 node-2")
+    offline = cluster.acp("verify", str(proofs), "--json").json["decisions"].values()
+    assert set(offline) == {decision for decision in shown if not decision.endswith("pending")}
+    proofs.write_text(proofs.read_text().replace("rejected", "approved"))
+    assert cluster.acp("verify", str(proofs)).code == ExitCode.VERIFICATION
+
+
+def test_call_allowed_by_two_voters_needs_only_one_manual_approval(cluster: Cluster, permits: PermitClient) -> None:
+    def approvals() -> int:
+        return len(client.get_proposal(waiting.value.proposal_id, node="node-1").votes)
+
+    options: Any = {"context": {"trusted": True}, "call_id": "a"}
+    with pytest.raises(PermitPendingError) as waiting:
+        permits.permit("trusted", "pay", LARGE, wait=False, **options)
+    with cluster.client() as client:
+        until(lambda: approvals() == 2, "the two voters that allowed the call have approved it")
+        client.vote(waiting.value.proposal_id, "approve", node="node-1")
+    assert permits.permit("trusted", "pay", LARGE, **options).certificate
+
+
+def test_call_withdrawn_after_its_verdicts_expired_returns_to_review(tmp_path: Path) -> None:
+    """A late withdrawal by the proposing voter must not deny the call."""
+
+    def waiting() -> str:
+        with pytest.raises(PermitPendingError) as pending:
+            requester.permit("agent-7", "pay", LARGE, call_id="a", wait=False)
+        return pending.value.proposal_id
+
+    rules = ClusterRules(permit_ttl_ms=6_000)
+    with (
+        bank_cluster(tmp_path, rules=rules) as bank,
+        PermitClient.from_directory(bank.directory) as requester,
+        bank.client() as client,
+    ):
+        first = until(waiting, "the call is under review")
+        bank.settle()
+        proposal = client.get_proposal(first)
+        until(lambda: time.time() * 1000 > proposal.created_ms + rules.permit_ttl_ms, "the verdicts have expired")
+        client.close_proposal(first, node=proposal.proposer_id)
+        until(lambda: waiting() not in ("", first), "the call is under review again")
+
+
+def test_enforcement_point_gets_permits_only_for_agents_in_its_tls_certificate(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    node_dir = tmp_path / "host"
+    ca_dir = cluster.directory
+    enrollment_request = enrollment.request(node_dir, ca_dir / "genesis.json", Role.ENFORCER, "host-1")
+    sign_command = (
+        "admin",
+        "enroll",
+        "sign",
+        str(enrollment_request),
+        "--ca-dir",
+        str(ca_dir),
+        "--role",
+        "enforcer",
+        "--json",
+    )
+    assert "--agent" in cluster.acp(*sign_command).err
+    enrollment.install(node_dir, Path(cluster.acp(*sign_command, "--agent", "crew 7").json["bundle"]))
+    enrollment.renew_locally(ca_dir, node_dir)
+    with PermitClient.from_directory(node_dir, Gate.from_directory(ca_dir)) as host:
+        with raises_denied("does not name this agent"):
+            host.permit("crew 70", "pay", SMALL)
+        permit = host.permit("crew 7/helper", "pay", SMALL)
+    assert permit.request.enforcer == "host-1"
+    with as_enforcer(cluster) as channel, pytest.raises(grpc.RpcError, match="cannot request permits as host-1"):
+        request_approval(channel, permit)
+
+
+def request_approval(channel: Any, permit: Permit) -> None:
+    message = RequestApprovalRequest(permit=encode(permit)).SerializeToString()
+    channel.unary_unary(methods.CALLS[api_messages.RequestApprovalRequest].path)(message, timeout=60)
+
+
+def test_review_request_without_review_verdicts_or_over_quota_is_rejected(cluster: Cluster) -> None:
+    with (
+        as_enforcer(cluster, "node-2") as two,
+        as_enforcer(cluster, "node-3") as three,
+        as_enforcer(cluster, "node-4") as four,
+    ):
+
+        def send(agent: str, amount: int = 2000) -> None:
+            call = request(cluster, amount, agent=agent)
+            channels = {"node-2": two, "node-3": three, "node-4": four}
+            request_approval(
+                four,
+                Permit(
+                    call, {node: request_verdicts(channel, call.line).proof(0) for node, channel in channels.items()}
+                ),
+            )
+
+        with pytest.raises(grpc.RpcError, match="does not qualify for review"):
+            send("swarm", 9000)
+        with pytest.raises(grpc.RpcError, match="too many tool calls from enforcement point enforcer"):
+            any(map(send, (f"swarm/{number}" for number in range(17))))
+    with cluster.client() as client, pytest.raises(RemoteError, match="cannot be permit"):
+        client.propose("permit", "agent-7")
+
+
+def test_voter_checks_holds_clock_and_identity_without_trusting_enforcement_point(cluster: Cluster) -> None:
+    with as_enforcer(cluster) as channel:
+        assert request_verdicts(channel, request(cluster, agent="rogue/2").line).verdicts[0].value == "allow"
+        cluster.decide("rogue", node="node-1")
+        request_verdicts(channel, *(request(cluster).line for _ in range(300)))
+        for other, fragment in (({"agent": "rogue/2"}, "quarantine rogue"), ({"requested_ms": 2**53 - 1}, "clock")):
+            [verdict] = request_verdicts(channel, request(cluster, 1, **other).line).verdicts
+            assert (verdict.value, fragment in verdict.reason) == ("deny", True)
+        for lines in ([b"{}"], [request(cluster).line] * 1000, [request(cluster, enforcer="other").line]):
+            with pytest.raises(grpc.RpcError) as error:
+                request_verdicts(channel, *lines)
+            assert error_details(error.value)[0] in ("INVALID_ARGUMENT", "PERMISSION_DENIED")
+    assert "Traceback" not in cluster.log("node-1")
+
+
+def test_gateway_allows_only_unambiguous_requests_that_voters_permit(permits: PermitClient, gateway: Path) -> None:
+    def verdict(body: str, more: str = "", target: str = "/x", kind: str = "application/json") -> str:
+        head = f"POST {target} HTTP/1.0\r\nX-Agent-Id: web\r\nX-Acp-Tool: pay\r\nContent-Type: {kind}\r\n"
+        head += f"{more}Content-Length: {len(body)}\r\n\r\n"
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(str(gateway.with_name("auth.sock")))
+            connection.sendall((head + body).encode())
+            return connection.makefile().read()[9:]
+
+    good = '{"amount":900}'
+    bad = ('{"amount":9000}', '{"amount":9000,"amount":900}', '{"amount":9e2}', "")
+    assert [verdict(body)[:3] for body in (good, *bad)] == ["200", *["403"] * 4]
+    for more in ("X-Acp-Tool: read", "X-Forwarded-Uri: /?a", "Content-Encoding: br", "X-Envoy-Auth-Partial-Body: true"):
+        assert verdict(good, f"{more}\r\n")[:3] == "403"
+    assert "the query" in verdict(good, target="/x?amount=9000")
+    assert "differ only in case" in verdict('{"amount":900,"to":[{"userId":1,"userid":2}]}')
+    for kind in ("application/x-www-form-urlencoded", "application/json; charset=utf-7", ""):
+        assert "Content-Type must be" in verdict('{"a":"&amount=9000&","amount":900}', kind=kind)
+    assert "x-acp-call" in verdict('{"amount":2000}').lower()
+    shown = b64encode(permits.permit("web", "pay", SMALL, audience="enforcer").text.encode()).decode()
+    assert [verdict(good, f"X-Acp-Permit: {shown}\r\n")[:3] for _ in range(2)] == ["200", "403"]
+
+
+def test_mcp_server_requests_or_redeems_permit_before_running_tool(cluster: Cluster, permits: PermitClient) -> None:
+    paid: list[int] = []
+    options: Any = {"server": lambda: server, "permits": permits, "require_permit": {"p*"}, "context": {"site": "bank"}}
+    server: MCPServer = MCPServer(
+        "bank", extensions=[GateExtension(Gate.from_directory(cluster.directory), lambda _: "agent-7", **options)]
+    )
+
+    @server.tool()
+    def pay(amount: int = 9000, abroad: bool = False, to: list[str] | str = "") -> None:
+        paid.append(amount)
+
+    def permit_metadata(site: str, **other: Any) -> Any:
+        arguments = {**SMALL, "abroad": False, "to": "", **other}
+        return {
+            PERMIT_KEY: permits.permit("agent-7", "pay", arguments, audience="enforcer", context={"site": site}).text
+        }
+
+    async def errors(*calls: tuple[Any, Any]) -> list[bool]:
+        async with McpClient(server) as client:
+            return [(await client.call_tool("pay", arguments, meta=meta)).is_error for arguments, meta in calls]
+
+    good = permit_metadata("bank")
+    packed = {**SMALL, "to": '["eve"]'}
+    calls = (SMALL, None), (HUGE, None), (HUGE, good), (SMALL, good), (SMALL, good)
+    assert asyncio.run(errors(*calls)) == [False, True, True, False, True]
+    tricks: Any = (
+        ({}, None),
+        ({**SMALL, "abroad": "yes"}, None),
+        (SMALL, permit_metadata("toy")),
+        (packed, permit_metadata("bank", to='["eve"]')),
+    )
+    assert (all(asyncio.run(errors(*tricks))), paid) == (True, [900, 900])
+
+
+def test_javascript_examples_get_permit_and_report_denial(
+    cluster: Cluster, gateway: Path, not_run: Callable[[str], NoReturn]
+) -> None:
+    node = shutil.which("node") or not_run("node not found")
+    for script, target in (("permit.mjs", gateway), ("permit_stream.mjs", cluster.directory)):
+        small, huge = (
+            subprocess.run([node, EXAMPLES / script, target, amount], capture_output=True, text=True, check=False)
+            for amount in ("900", "9000")
+        )
+        assert small.stdout == 'permitted: {"amount":900}\n', small.stderr
+        assert (huge.returncode, "too much" in huge.stderr) == (1, True)
+
+
+def test_permit_audit_proves_verdicts_after_one_voter_deletes_its_verdict_log(
+    cluster: Cluster, permits: PermitClient, tmp_path: Path
+) -> None:
+    def statuses(*arguments: str) -> dict[str, str]:
+        return {item["voter"]: item["status"] for item in cluster.acp(*arguments, "--json").json["verdicts"]}
+
+    cluster.signal("node-4", signal.SIGSTOP)  # A permit does not wait for a slow voter.
+    (kept := tmp_path / "permits").write_text(permits.permit("audited", "pay", SMALL).text)
+    cluster.kill("node-2", "node-3", "node-4")
+    with raises_denied("node-"):
+        permits.permit("agent-7", "pay", SMALL)
+    for file in cluster.node_dir("node-3").glob("data/verdicts.db*"):
+        file.unlink()
+    cluster.start()
+    proven = {"node-1": "committed", "node-2": "committed"}
+    proofs = str(tmp_path / "proofs")
+    until(
+        lambda: statuses("permits", "--agent", "audited", "-o", proofs) == proven, "the verdicts are in the audit log"
+    )
+    assert statuses("verify", proofs) == proven
+    assert statuses("permits", "--check", str(kept)) == {**proven, "node-3": "pending"}
+    listed = cluster.acp("permits", "--agent", "audited", "--since", "2020-01-01")
+    assert "node-1 node-2" in listed.out
+    assert "node-3: returned no matching verdicts" in listed.out + listed.err
+    tried = cluster.acp("policy", "test", str(kept), "--node-dir", str(cluster.node_dir("node-1")), "--json")
+    assert [item["vote"] for item in tried.json["incidents"]] == ["approve"]
+    cluster.verify()
+
+
+def test_byzantine_voter_can_neither_grant_nor_block_permit(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test impersonates node-1 with its keys and address. It returns verdicts immediately and fakes reviews."""
+    node_dir = NodeDirectory(cluster.node_dir("node-1"))
+    forger = SigningKey.generate()
+    key = SigningKey.load(node_dir.signing_key)
+    behavior = ""
+    exercised = set[str]()
+    is_over = threading.Event()
+
+    def verdict(messages: Iterator[bytes], _context: Any) -> Iterator[bytes]:
+        for raw in (raw for message in messages for raw in RequestPermitsRequest.FromString(message).requests):
+            exercised.add(behavior)
+            values: Any = {"both": ["deny", "allow"], "thrice": ["allow"] * 3, "forged": ["allow"]}.get(
+                behavior, [behavior]
+            )
+            for value in values:
+                verdicts = (PermitVerdict.to(read_request(raw), 1, value, ""),)
+                batch = SignedVerdicts.by(forger if behavior == "forged" else key, cluster.genesis.cluster, verdicts)
+                yield RequestPermitsResponse(verdicts=encode(batch)).SerializeToString()
+
+    def fake_review(_message: bytes, _context: Any) -> bytes:
+        if decision == "silent":
+            exercised.add(decision)
+            is_over.wait()
+        return ApprovalStatus(
+            proposal_id="prop-9999", decision=api_pb2.Decision.Value(f"DECISION_{decision.upper()}")
+        ).SerializeToString()
+
+    cluster.stop("node-1")
+    calls: Any = {
+        "RequestPermits": grpc.stream_stream_rpc_method_handler(verdict),
+        "RequestApproval": grpc.unary_unary_rpc_method_handler(fake_review),
+    }
+    service = grpc.method_handlers_generic_handler("replication.v1.PermitService", calls)
+    byzantine = grpc.server(ThreadPoolExecutor(8), [service], options=[("grpc.http2.max_ping_strikes", 0)])
+    tls = grpc.ssl_server_credentials([(node_dir.tls_key.read_bytes(), node_dir.tls_certificate.read_bytes())])
+    byzantine.add_secure_port(cluster.genesis.epoch.voters[0].address, tls)
+    byzantine.start()
+    try:
+        cluster.decide("warm-up", node="node-2")  # Wait until the other nodes have a coordinator.
+        for behavior in ("allow", "deny", "both", "thrice", "forged", "rubbish", "review"):
+            with PermitClient.from_directory(cluster.directory) as permits:
+                while behavior not in exercised:
+                    assert behavior != "forged" or "node-1" not in permits.permit("agent-7", "pay", SMALL).verdicts
+                    permits.permit("agent-7", "pay", SMALL, wait=False)
+                with raises_denied("may not call"):
+                    permits.permit("agent-7", "pay", HUGE)
+        with PermitClient.from_directory(cluster.directory) as permits, cluster.client() as client:
+            for decision in ("pending", "no_quorum", "approved"):
+                with pytest.raises(PermitPendingError) as waiting:
+                    permits.permit(decision, "pay", LARGE, wait=False)
+                cluster.settle(3)
+                assert client.get_proposal(waiting.value.proposal_id, node="node-2").target == decision
+            monkeypatch.setattr(
+                "replication.permits.transport.APPROVAL_REQUEST_SECONDS", 3600
+            )  # The client must not wait for this timeout.
+            decision = "silent"
+            while decision not in exercised:  # The client tries node-1 first only if its verdict arrived early.
+                pending = permits.apermit(f"agent-{secrets.token_hex(4)}", "pay", LARGE, wait=False)
+                with pytest.raises(PermitPendingError, match="prop-"):
+                    asyncio.run(asyncio.wait_for(pending, WAIT_SECONDS))
+            # An agent can have only three calls under review.
+            for expected in (*[PermitPendingError] * 3, PermitDeniedError):
+                with pytest.raises(expected):
+                    asyncio.run(asyncio.wait_for(permits.apermit("eager", "pay", LARGE, wait=False), WAIT_SECONDS))
+            cluster.kill("node-4")
+            behavior = "forged"
+            with raises_denied("signature of the verdict batch is invalid"):
+                permits.permit("agent-7", "pay", SMALL)
+    finally:
+        is_over.set()
+        byzantine.stop(None).wait()
+        cluster.start()
+
+
+def test_voter_without_quorum_signs_verdicts_only_for_limited_time(cluster: Cluster) -> None:
+    def verdict_or_error() -> str:
+        with as_enforcer(cluster) as channel:
+            try:
+                return request_verdicts(channel, request(cluster).line).verdicts[0].value
+            except grpc.RpcError as error:
+                return str(error)
+
+    cluster.kill("node-3", "node-4")
+    assert verdict_or_error() == "allow"
+    assert cluster.stop("node-1") == 0
+    # Age the log by 31 days.
+    with closing(sqlite3.connect(cluster.node_dir("node-1") / "data" / "verdicts.db")) as file, file:
+        file.execute("UPDATE segments SET began_ms = began_ms - 31 * 86400000, ended_ms = ended_ms - 31 * 86400000")
+    cluster.start_node("node-1")
+    until(lambda: "its verdicts for 10 minutes" in verdict_or_error(), "node-1 stops signing verdicts")
+    cluster.start()
+    until(lambda: verdict_or_error() == "allow", "node-1 signs verdicts again")
+    with cluster.client() as client:
+        until(
+            lambda: not client.list_verdicts(api_messages.ListVerdictsRequest(agent="many"), node="node-1").excerpts,
+            "the old verdicts are deleted",
+        )

@@ -1,0 +1,160 @@
+"""The wheels of the product and of the fault-injection harness, installed in new environments outside the repository.
+
+To stay fast and offline, the environments link to the dependencies of the test environment instead of downloading them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import venv
+from importlib.metadata import Distribution, distribution
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from replication.admin.local_cluster import running_pid
+from replication.cli.main import ExitCode
+
+ROOT = Path(__file__).parents[2]
+PIP = (sys.executable, "-P", "-m", "pip", "--disable-pip-version-check", "--no-cache-dir")
+BUILD_ARTIFACTS = shutil.ignore_patterns("__pycache__", ".ruff_cache", "*.egg-info", "build")
+
+REQUEST_PERMIT = """
+from replication import PermitClient
+
+with PermitClient.from_directory("cluster") as permits:
+    print(permits.permit("agent-7", "read_file", {"path": "notes.txt"}, wait=False).arguments["path"])
+"""
+
+
+def run(directory: Path, *command: str | Path, exit_code: int = 0) -> subprocess.CompletedProcess[str]:
+    """Run a command without access to the source tree, and check its exit code."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHONPATH", "ACP_"))}
+    result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == exit_code, result.stdout + result.stderr
+    return result
+
+
+def site_packages(host: Path) -> Path:
+    return next(host.glob("lib/*/site-packages"))
+
+
+def package_files(package: Path) -> set[str]:
+    """Return the relative paths of a package's code and data files."""
+    paths = (path.relative_to(package) for path in package.rglob("*") if path.is_file())
+    return {
+        str(path)
+        for path in paths
+        if path.suffix not in (".pyc", ".md") and not BUILD_ARTIFACTS(package, list(path.parts))
+    }
+
+
+def link_dependencies(package: Distribution, target: Path, extras: tuple[str, ...] = ()) -> None:
+    """Link the required dependencies of a package into `target`, recursively. Optional dependencies are left out."""
+    for requirement in map(Requirement, package.requires or ()):
+        if requirement.marker and not any(requirement.marker.evaluate({"extra": extra}) for extra in ("", *extras)):
+            continue
+        dependency = distribution(requirement.name)
+        for name in {file.parts[0] for file in dependency.files or ()} - {"..", "__pycache__"}:
+            if not (target / name).exists():
+                (target / name).symlink_to(str(dependency.locate_file(name)))
+        link_dependencies(dependency, target, tuple(requirement.extras))
+
+
+def install(host: Path, *wheels: Path) -> Path:
+    """Create an environment with the given wheels and the product's required dependencies, and return its path."""
+    venv.create(host, symlinks=True)
+    run(host, *PIP, "--python", host / "bin/python", "install", "--no-index", "--no-deps", "--no-compile", *wheels)
+    [product] = Distribution.discover(name="agent-consensus", path=[str(site_packages(host))])
+    link_dependencies(product, site_packages(host))
+    return host
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Build both wheels from a temporary copy of the source tree, and return the directory that contains them."""
+    source = tmp_path_factory.mktemp("source")
+    output = tmp_path_factory.mktemp("wheels")
+    shutil.copytree(ROOT / "src", source / "src", ignore=BUILD_ARTIFACTS)
+    for name in ("pyproject.toml", "README.md"):
+        shutil.copy(ROOT / name, source)
+    run(
+        source, *PIP, "wheel", "--no-index", "--no-deps", "--no-build-isolation", "-w", output, ".", "./src/acp_harness"
+    )
+    shutil.rmtree(source)
+    return output
+
+
+@pytest.fixture(scope="module")
+def host(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Create an environment with only the product, without extras."""
+    return install(tmp_path_factory.mktemp("host"), *wheels.glob("agent_consensus-*.whl"))
+
+
+@pytest.fixture(scope="module")
+def harness_host(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Create an environment with the product and the harness."""
+    return install(tmp_path_factory.mktemp("harness-host"), *wheels.glob("*.whl"))
+
+
+def test_product_wheel_contains_all_code_and_data_files(host: Path) -> None:
+    missing = package_files(ROOT / "src/replication") - package_files(site_packages(host) / "replication")
+    assert {Path(path).name for path in missing} == {"ruff.toml"}
+
+
+def test_product_wheel_contains_no_harness_code(host: Path) -> None:
+    code = "import importlib.util, replication; print(importlib.util.find_spec('acp_harness'), replication.__file__)"
+    assert run(host, "bin/python", "-c", code).stdout == f"None {site_packages(host)}/replication/__init__.py\n"
+    assert [path.name for path in host.glob("bin/acp*")] == ["acp"]
+
+
+def test_product_without_extras_starts_cluster_grants_permit_and_stops(host: Path) -> None:
+    def running() -> set[str]:
+        return {directory.name for directory in host.glob("cluster/*/") if running_pid(directory)}
+
+    try:
+        run(host, "bin/acp", "up", "--dir", "cluster", "--detach", "--timeout", "90")
+        assert running() == {"node-1", "node-2", "node-3", "node-4", "gate"}
+        assert run(host, "bin/python", "-c", REQUEST_PERMIT).stdout == "notes.txt\n"
+    finally:
+        run(host, "bin/acp", "down", "--dir", "cluster")
+    assert running() == set()
+
+
+@pytest.mark.parametrize(("command", "extra"), [("service notify", "notify"), ("mcp voter", "mcp")])
+def test_command_without_its_extra_reports_missing_extra(host: Path, command: str, extra: str) -> None:
+    result = run(host, "bin/acp", *command.split(), "--node-dir", ".", exit_code=ExitCode.OPERATOR)
+    assert f"[{extra}]" in result.stderr
+    assert "Traceback" not in result.stderr
+
+
+def test_installed_policy_test_command_finds_built_in_incidents(host: Path) -> None:
+    (host / "policy.toml").write_text('default = { vote = "reject", reason = "never" }')
+    result = run(host, "bin/acp", "policy", "test", "--examples", "--file", "policy.toml", "--json")
+    assert {incident["vote"] for incident in json.loads(result.stdout)["incidents"]} == {"reject"}
+
+
+def test_harness_wheel_contains_all_code_and_data_files(harness_host: Path) -> None:
+    missing = package_files(ROOT / "src/acp_harness") - package_files(site_packages(harness_host) / "acp_harness")
+    assert {Path(path).name for path in missing} - {"ruff.toml"} == {"pyproject.toml"}
+    assert sorted(path.name for path in harness_host.glob("bin/acp*")) == ["acp", "acp-harness"]
+
+
+def test_installed_harness_lists_all_scenarios(harness_host: Path) -> None:
+    listed = json.loads(run(harness_host, "bin/acp-harness", "list", "--json").stdout)
+    expected = [path.stem for path in ROOT.glob("src/acp_harness/scenarios/*.toml")]
+    assert sorted(scenario["name"] for scenario in listed) == sorted(expected) != []
+
+
+def test_installed_harness_demo_passes(harness_host: Path) -> None:
+    assert json.loads(run(harness_host, "bin/acp-harness", "demo", "--json").stdout)["passed"]
+
+
+def test_installed_harness_benchmark_makes_decisions(harness_host: Path) -> None:
+    result = run(harness_host, "bin/acp-harness", "bench", "--nodes", "1", "--seconds", "0.2", "--json")
+    assert json.loads(result.stdout)["decisions"]
