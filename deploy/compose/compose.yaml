@@ -1,6 +1,8 @@
-# Four voters on one machine, to try out. Run from here: docker compose up --build --wait
-# Each node makes its keys on its own volume. What travels between them and the founder is public, and no node can write
-# what another reads, or sends. Then: docker compose run --rm client status
+# Runs four nodes on one machine, for evaluation. See deploy/docs/operate/containers.md.
+#     docker compose up --build --wait
+#     docker compose run --rm client status
+# Each node generates its keys on its own volume. The nodes exchange only public files with the bootstrap service, and no
+# node can modify the files of another node.
 
 name: agent-consensus
 
@@ -22,7 +24,7 @@ x-node: &node
     prepare: {condition: service_completed_successfully}
 
 services:
-  # A new volume belongs to root.
+  # New volumes belong to root, so this service transfers them to the user acp.
   prepare:
     <<: *hardened
     user: "0:0"
@@ -39,16 +41,16 @@ services:
       - request-3:/requests/node-3
       - request-4:/requests/node-4
 
-  founder:
+  bootstrap:
     <<: *hardened
     network_mode: none
     healthcheck: {disable: true}
     depends_on:
       prepare: {condition: service_completed_successfully}
-    entrypoint: [sh, /opt/acp/bin/found.sh]
+    entrypoint: [sh, /opt/acp/bin/bootstrap.sh]
     environment: {NODES: node-1 node-2 node-3 node-4, ACP_CLIENT: /client}
     volumes:
-      - authority:/var/lib/acp
+      - ca:/var/lib/acp
       - exchange:/exchange
       - client:/client
       - request-1:/requests/node-1:ro
@@ -76,7 +78,7 @@ services:
     environment: {NAME: node-4, ADDRESS: "node-4:7001", ACP_OUTBOX: /outbox}
     volumes: ["node-4:/var/lib/acp", "exchange:/exchange:ro", "request-4:/outbox"]
 
-  # For commands: it has the administrator's certificate, and neither the authority's key nor that of any node.
+  # Runs acp commands with the administrator's TLS certificate. It has no access to the keys of the CA or the nodes.
   client:
     <<: *hardened
     profiles: [client]
@@ -85,7 +87,7 @@ services:
     environment: {ACP_DIR: /client}
     volumes: ["client:/client:ro"]
 
-  # Tells approvers which votes are missing. First say whom, then start it:
+  # Sends notifications about missing votes. Copy the configuration into the volume, and then start the service:
   #     docker compose run --rm -T --entrypoint sh notify -c 'umask 077 && cat > /notify/notify.toml' < notify.toml
   #     docker compose up --detach notify
   notify:
@@ -93,12 +95,12 @@ services:
     profiles: [notify]
     restart: unless-stopped
     healthcheck: {disable: true}
-    entrypoint: [acp, notify, --config, /notify/notify.toml]
+    entrypoint: [acp, service, notify, --config, /notify/notify.toml]
     environment: {ACP_DIR: /client}
     volumes: ["client:/client:ro", "notify:/notify"]
 
 volumes:
-  authority: {}
+  ca: {}
   client: {}
   exchange: {}
   notify: {}

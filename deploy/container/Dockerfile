@@ -1,12 +1,12 @@
-# Build from the root of the project: docker build -f deploy/container/Dockerfile -t agent-consensus .
-# Pin PYTHON_IMAGE to a digest (python:3.13-slim@sha256:...) where builds must be repeatable.
+# Build from the root of the repository: docker build -f deploy/container/Dockerfile -t agent-consensus .
+# For reproducible builds, pin PYTHON_IMAGE to a digest (python:3.13-slim@sha256:...).
 ARG PYTHON_IMAGE=python:3.13-slim
 
 FROM ${PYTHON_IMAGE} AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
 RUN python -m venv /opt/acp
 WORKDIR /source
-# Everything that is installed is in the lock, with its hashes; the project itself brings nothing along.
+# The lock file pins every dependency by hash. The project itself is installed without dependencies.
 COPY requirements.lock ./
 RUN /opt/acp/bin/pip install --require-hashes --only-binary :all: -r requirements.lock
 COPY pyproject.toml README.md ./
@@ -20,16 +20,16 @@ FROM ${PYTHON_IMAGE}
 RUN useradd --system --uid 10001 --home-dir /var/lib/acp --create-home --shell /usr/sbin/nologin acp \
     && chmod 0700 /var/lib/acp
 COPY --from=build /opt/acp /opt/acp
-COPY deploy/container/node.sh deploy/container/found.sh /opt/acp/bin/
+COPY deploy/container/node.sh deploy/container/bootstrap.sh /opt/acp/bin/
 ENV PATH=/opt/acp/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
-# Each acp in the container speaks as its node.
+# Every acp command in the container uses the node's credentials.
 ENV ACP_NODE_DIR=/var/lib/acp/node
 USER 10001:10001
 WORKDIR /var/lib/acp
-# Keys and record live here, and nothing else is written: run with a read-only root file system.
+# The node writes only to this volume, so the container can run with a read-only root file system.
 VOLUME ["/var/lib/acp"]
 EXPOSE 7001
-# Whether the process answers; never whether there is a quorum, which no restart brings back.
+# Check only liveness. Restarting a node cannot restore a lost quorum.
 HEALTHCHECK --interval=30s --timeout=10s --start-period=30s --retries=3 \
     CMD ["acp", "node", "health"]
 STOPSIGNAL SIGTERM

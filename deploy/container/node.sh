@@ -1,15 +1,16 @@
 #!/bin/sh
-# Enroll this node, once, and run it. Its keys are made here, on its own volume, and never leave it.
+# Enroll this node on its first start, and then run it. The private keys never leave the node's volume.
 #
-#   NAME, ADDRESS   who it is, and HOST:PORT where the others reach it
-#   ACP_NODE_DIR        where its node directory is to be
-#   ACP_INBOX       directory in which invitation.json and NAME.bundle.json appear (/exchange)
-#   ACP_OUTBOX      directory that its request is copied to, if it is given; no other node may write there
-#   ACP_POLICY      how it votes (manual)
-#   ACP_MAY_VOTE    names whose client certificates may have it vote (nobody: acp vote in its container)
-#   ACP_METRICS     HOST:PORT where it serves metrics and health in plain HTTP (nowhere)
+#   NAME                 Name of the voter.
+#   ADDRESS              HOST:PORT at which other nodes reach this node.
+#   ACP_NODE_DIR         Node directory.
+#   ACP_INBOX            Directory in which invitation.json and NAME.bundle.json appear. Default: /exchange.
+#   ACP_OUTBOX           Directory that receives the join request. No other node may write to it. Optional.
+#   ACP_POLICY           Voting policy. Default: manual.
+#   ACP_VOTE_ALLOWLIST   Names of the clients that may cast this node's vote, separated by spaces. Default: none.
+#   ACP_METRICS          HOST:PORT for metrics and health checks over plain HTTP. Default: disabled.
 #
-# With the argument "enroll" it only enrolls.
+# With the argument "enroll", the script enrolls the node and exits.
 set -eu
 
 node_dir=$ACP_NODE_DIR
@@ -23,7 +24,7 @@ wait_for() {
 if [ ! -f "$node_dir/config.toml" ]; then
     if [ ! -f "$node_dir/$NAME.join.json" ]; then
         wait_for "$inbox/invitation.json"
-        rm -rf "$node_dir" # of a try that did not come to its end: without a request, nobody has seen its key
+        rm -rf "$node_dir" # Left by an interrupted attempt. Without a join request, its key was never used.
         acp admin enroll key "$node_dir" --name "$NAME" --address "$ADDRESS" --invitation "$inbox/invitation.json"
     fi
     if [ -n "${ACP_OUTBOX:-}" ]; then
@@ -32,8 +33,8 @@ if [ ! -f "$node_dir/config.toml" ]; then
     fi
     wait_for "$inbox/$NAME.bundle.json"
     names=
-    for name in ${ACP_MAY_VOTE:-}; do names="$names --vote-allowlist $name"; done
-    # shellcheck disable=SC2086 # names have no spaces in them
+    for name in ${ACP_VOTE_ALLOWLIST:-}; do names="$names --vote-allowlist $name"; done
+    # shellcheck disable=SC2086 # Client names contain no spaces.
     acp admin enroll install "$node_dir" "$inbox/$NAME.bundle.json" --policy "${ACP_POLICY:-manual}" $names \
         ${ACP_METRICS:+--metrics "$ACP_METRICS"}
 fi

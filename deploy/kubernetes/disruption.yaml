@@ -1,5 +1,5 @@
-# 4 nodes survive one fault, so that one may be drained. A larger cluster that is meant to survive a crash during a
-# drain leaves this as it is.
+# Four nodes tolerate one fault, so only one pod may be drained at a time. Keep this value for a larger cluster too, so
+# that the cluster survives a crash during a drain.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

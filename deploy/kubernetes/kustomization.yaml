@@ -1,4 +1,5 @@
-# kubectl apply -k deploy/kubernetes. README.md in deploy/ says how the keys come about.
+# Apply with: kubectl apply -k deploy/kubernetes
+# Then enroll the nodes as described in deploy/docs/operate/containers.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: agent-consensus

@@ -1,5 +1,5 @@
-# Voters reach voters; clients need the label; metrics, which are plain HTTP, are for Prometheus in the namespace
-# "monitoring". Everything else is closed, in both directions.
+# Allows traffic between nodes, from client pods with the label acp-client, and from Prometheus in the namespace
+# "monitoring" to the metrics port. All other traffic is blocked in both directions, except for DNS.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,8 +1,9 @@
-# Tells approvers which votes are missing. No part of the base: kubectl apply -f notify.yaml, once its Secret is there, made in
-# the directory of a viewer (README.md in deploy/ says how one gets a certificate):
+# Sends notifications about missing votes. This file is not part of the Kustomize base.
+# Issue a viewer's TLS certificate (deploy/docs/operate/access-control.md), and run these commands in its directory:
 #     kubectl create secret generic acp-notify --from-file=notify.toml --from-file=clients/viewer.crt \
 #         --from-file=clients/viewer.key --from-file=ca/ca.crt --from-file=genesis.json
-# When the pod moves, approvers hear again of what is open.
+#     kubectl apply -f PATH/TO/notify.yaml
+# When the pod is recreated, it repeats the notifications for open proposals.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -10,7 +11,7 @@ metadata:
   namespace: agent-consensus
 spec:
   replicas: 1
-  strategy: {type: Recreate} # two would say everything twice
+  strategy: {type: Recreate} # Two pods would send every notification twice.
   selector:
     matchLabels: {app: acp-notify}
   template:
@@ -26,7 +27,7 @@ spec:
         fsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # Files of a Secret can be read by their group, and `acp` takes no such key.
+        # A Secret's files are group-readable, and `acp` rejects such a private key, so copy the files with mode 0600.
         - name: files
           image: agent-consensus:0.1.0
           command: [sh, -c, "umask 077 && cd /secret && cp -rL clients ca genesis.json notify.toml /home/acp/"]

@@ -1,5 +1,5 @@
-# A name for each pod: node-1.acp, node-2.acp, ... Those that are not ready keep theirs, or a cluster that has lost its
-# quorum could not find together again.
+# Gives each pod a DNS name: node-1.acp, node-2.acp and so on. Pods that are not ready keep their names, so that the
+# nodes can reconnect after the cluster has lost its quorum.
 apiVersion: v1
 kind: Service
 metadata:

@@ -7,8 +7,8 @@ spec:
   serviceName: acp
   replicas: 4
   ordinals: {start: 1} # node-1 to node-4
-  podManagementPolicy: Parallel # nodes need each other to become ready
-  updateStrategy: {type: RollingUpdate} # one at a time, each ready before the next
+  podManagementPolicy: Parallel # A node becomes ready only when it can reach its peers.
+  updateStrategy: {type: RollingUpdate} # Each pod must be ready before the next pod restarts.
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
@@ -24,7 +24,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        # Only on the empty volume: later it would open the key files to the group, and the node refuses such keys.
+        # Set the group only on a new volume. Otherwise the key files become group-readable, and the node rejects them.
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
@@ -35,7 +35,7 @@ spec:
               labelSelector:
                 matchLabels: {app: acp-node}
       initContainers:
-        # Makes the pod's keys on its own volume, then waits for the authority's answer. There is no Secret to share.
+        # Generates the node's keys on its own volume, and waits for the certificate bundle from the CA.
         - name: enroll
           image: agent-consensus
           command: [sh, /opt/acp/bin/node.sh, enroll]
@@ -44,7 +44,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: ADDRESS, value: "$(NAME).acp:7001"}
             - {name: ACP_INBOX, value: /exchange}
-            - {name: ACP_METRICS, value: "0.0.0.0:9101"} # "[::]:9101" where pods have only IPv6
+            - {name: ACP_METRICS, value: "0.0.0.0:9101"} # Use "[::]:9101" if pods have only IPv6.
           securityContext: &hardened
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -67,13 +67,13 @@ spec:
           securityContext: *hardened
           resources: *resources
           volumeMounts: *mounts
-          # The kubelet cannot speak mutual TLS, so the probes run in the container, with the node's own certificate.
+          # The kubelet does not support mutual TLS, so the probes run in the container with the node's TLS certificate.
           startupProbe:
             exec: {command: [acp, node, health]}
             periodSeconds: 5
             timeoutSeconds: 10
-            failureThreshold: 60 # five minutes; a start takes seconds, however long the record is
-          # Answers as long as the process works, with or without a quorum: a restart cannot bring one back.
+            failureThreshold: 60 # Five minutes. Startup normally takes seconds, regardless of the audit log's size.
+          # Liveness does not depend on a quorum, because restarting a node cannot restore a quorum.
           livenessProbe:
             exec: {command: [acp, node, health]}
             periodSeconds: 30
@@ -92,5 +92,5 @@ spec:
   volumeClaimTemplates:
     - metadata: {name: node-dir}
       spec:
-        accessModes: [ReadWriteOncePod] # two processes with one key must never run
+        accessModes: [ReadWriteOncePod] # Two nodes must never run with the same signing key.
         resources: {requests: {storage: 10Gi}}

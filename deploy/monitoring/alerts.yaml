@@ -1,4 +1,5 @@
-# Prometheus alerting rules for Agent Consensus. One cluster per `cluster` label, as prometheus.yaml sets it.
+# Prometheus alerting rules for Agent Consensus. The `cluster` label, which prometheus.yaml sets, identifies the cluster.
+# Each `runbook` annotation is the path of a guide section in the repository.
 groups:
   - name: agent-consensus
     rules:
@@ -7,170 +8,170 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: One more node lost, and cluster {{ $labels.cluster }} may decide nothing.
-          description: Of its nodes only {{ $value }} sign and are in contact with a quorum.
-          runbook: "deploy/README.md: Without a quorum."
+          summary: Cluster {{ $labels.cluster }} will lose its quorum if one more node fails.
+          description: Only {{ $value }} nodes are signing and can reach a quorum.
+          runbook: deploy/docs/operate/troubleshooting.md#restore-the-quorum
       - alert: AcpNoQuorum
         expr: max by (cluster) (acp_has_quorum) == 0 or sum by (cluster) (up{job="agent-consensus"}) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.cluster }} cannot decide anything.
-          description: No node is in contact with a commit quorum of voters. It goes on by itself when enough are back.
-          runbook: "deploy/README.md: Without a quorum."
+          summary: Cluster {{ $labels.cluster }} has no quorum.
+          description: No node can reach a commit quorum of voters. The cluster resumes automatically when enough nodes return.
+          runbook: deploy/docs/operate/troubleshooting.md#restore-the-quorum
       - alert: AcpNodeNotReady
         expr: acp_has_quorum * acp_signing_enabled == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.instance }} is not ready.
-          description: It signs nothing, or hears no quorum. GET /readyz says why.
-          runbook: "deploy/README.md: Repair a damaged record, Restore a host that is lost."
+          description: The node is not signing or cannot reach a quorum. Its /readyz endpoint returns the reason.
+          runbook: deploy/docs/operate/troubleshooting.md#recover-a-node
       - alert: AcpNodeDown
         expr: up{job="agent-consensus"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.instance }} does not answer.
-          description: The process or its host is gone, or the address of its metrics is wrong.
-          runbook: "deploy/README.md: Replace a node."
+          summary: Node {{ $labels.instance }} is down.
+          description: Prometheus cannot scrape the node. The process or its host is down, or the metrics address is wrong.
+          runbook: deploy/docs/operate/troubleshooting.md#recover-a-node
       - alert: AcpDivergence
         expr: acp_voter_diverged == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.voter }} has another record than {{ $labels.instance }}, and as long a one."
-          description: More voters than the cluster can bear are faulty, or one of the two lies about its head. Stop acting on decisions.
-          runbook: "deploy/README.md: Read the evidence."
+          summary: The audit logs of {{ $labels.voter }} and {{ $labels.instance }} have the same length but different hashes.
+          description: Either a node is misreporting its audit log, or more voters are faulty than the cluster tolerates. Stop acting on decisions.
+          runbook: deploy/docs/operate/troubleshooting.md#investigate-a-faulty-voter
       - alert: AcpEquivocation
         expr: max by (cluster, voter) (acp_voter_faulty) == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.voter }} has contradicted itself, and the proof is on record."
-          description: Its key signed two statements that exclude each other. Its votes count as abstentions.
-          runbook: "deploy/README.md: Read the evidence, Replace a node."
+          summary: Voter {{ $labels.voter }} has signed conflicting statements.
+          description: The audit log contains an equivocation proof against the voter. Its votes now count as abstentions.
+          runbook: deploy/docs/operate/troubleshooting.md#investigate-a-faulty-voter
       - alert: AcpVoteMissing
         expr: min by (cluster) (acp_vote_midpoint_timestamp_seconds) < time()
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: A proposal of cluster {{ $labels.cluster }} waits for approvers, and half of its time is gone.
-          description: No policy has settled it. When its time is over, it is decided without the votes that are missing.
-          runbook: "deploy/README.md: Tell approvers."
+          summary: A proposal in cluster {{ $labels.cluster }} still needs votes halfway through its voting window.
+          description: When the voting window ends, the proposal is decided without the missing votes.
+          runbook: deploy/docs/operate/notifications.md#respond-to-a-notification
       - alert: AcpVotesNotRecorded
         expr: acp_unrecorded_vote_age_seconds > 10
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: The votes of {{ $labels.instance }} do not reach the audit log.
-          description: The oldest vote on an open proposal has waited for {{ $value | humanizeDuration }}.
-          runbook: "deploy/README.md: Unblock a voter."
+          summary: The votes of {{ $labels.instance }} are not reaching the audit log.
+          description: The oldest uncommitted vote on an open proposal was cast {{ $value | humanizeDuration }} ago.
+          runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter
       - alert: AcpEvidenceMissing
         expr: acp_missing_evidence_age_seconds > 10
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot vote, because it lacks the evidence of an open proposal."
+          summary: Node {{ $labels.instance }} cannot vote, because it lacks the evidence of an open proposal.
           description: No peer has supplied the evidence for {{ $value | humanizeDuration }}.
-          runbook: "deploy/README.md: Unblock a voter."
-      - alert: AcpNodeListStale
+          runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter
+      - alert: AcpNodeStatusListStale
         expr: acp_node_status_list_age_seconds > acp_node_status_list_max_age_seconds / 2
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: The status list of {{ $labels.instance }} is {{ $value | humanizeDuration }} old.
-          description: No quorum has signed a newer list. Gates close when the list reaches its maximum age.
-          runbook: "deploy/README.md: Unblock a voter."
+          description: No quorum has signed a newer status list. Gates deny all agents when the list reaches its maximum age.
+          runbook: deploy/docs/operate/troubleshooting.md#unblock-a-voter
       - alert: AcpUnconfirmedExecution
         expr: max by (cluster) (acp_executions_pending) > 0 and max by (cluster) (acp_executors) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} approved decisions of cluster {{ $labels.cluster }} were not carried out."
-          description: No executor has reported success for five minutes. acp proposal list --unconfirmed lists them.
-          runbook: "Look at the executors' logs, and at acp show ID for what they reported."
+          summary: "{{ $value }} approved proposals in cluster {{ $labels.cluster }} have not been executed."
+          description: No executor has reported success for five minutes. Run `acp proposal list --unconfirmed` to list the proposals.
+          runbook: deploy/docs/operate/troubleshooting.md#complete-a-pending-execution
       - alert: AcpSlowCoordinator
         expr: max by (cluster) (acp_pending_commands) > 0 and sum by (cluster) (rate(acp_blocks_total[2m])) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Commands wait in cluster {{ $labels.cluster }}, and no block is committed.
-          description: The coordinator is slow or silent, or no quorum is there.
-          runbook: "acp status names the coordinator of the view."
+          summary: Cluster {{ $labels.cluster }} has pending commands but is not committing blocks.
+          description: The coordinator is slow or unresponsive, or the cluster has no quorum.
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
       - alert: AcpCoordinatorChanges
         expr: max by (cluster) (increase(acp_view_changes_total[10m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: The coordinator of cluster {{ $labels.cluster }} changes again and again.
-          description: "{{ $value }} view changes in ten minutes: a node that flaps, a slow disk, a bad link, or clocks that differ."
-          runbook: "acp audit log shows who coordinated when."
-      - alert: AcpCertificateExpires
+          summary: The coordinator of cluster {{ $labels.cluster }} is changing frequently.
+          description: There were {{ $value }} view changes in ten minutes. Check for a restarting node, a slow disk, a bad network link or clock skew.
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
+      - alert: AcpCertificateExpiring
         expr: acp_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} ends in less than two weeks.
-          description: After that no node accepts its connections.
-          runbook: "deploy/README.md: Rotate transport certificates."
+          summary: The {{ $labels.certificate }} TLS certificate of {{ $labels.instance }} expires in less than 14 days.
+          description: Nodes reject connections that rely on an expired TLS certificate.
+          runbook: deploy/docs/operate/certificates.md#renew-a-tls-certificate
       - alert: AcpSlowDisk
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_duration_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: One write in a hundred of {{ $labels.instance }} takes {{ $value }} s or more.
-          description: Every block waits for the disk of a quorum of nodes.
-          runbook: "Look for what else uses the disk."
-      - alert: AcpDiskFills
+          summary: The 99th percentile of the write latency on {{ $labels.instance }} is {{ $value }} seconds.
+          description: Slow disks delay decisions, because every block waits for the disks of a quorum of nodes.
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
+      - alert: AcpDiskFillingUp
         expr: predict_linear(acp_disk_free_bytes[6h], 5 * 86400) < 0 or acp_disk_free_bytes < 2000000000
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The disk of {{ $labels.instance }} is full in less than five days.
-          description: A node with a full disk stops, and all records grow alike. The rule audit_log_mib_per_day bounds it.
-          runbook: "Give the node a larger disk. acp audit report shows who puts how much on record."
-      - alert: AcpVoterReadsSlowly
+          summary: The disk of {{ $labels.instance }} will be full within five days, or has less than 2 GB free.
+          description: A node stops when its disk is full, and the audit log grows at the same rate on every node.
+          runbook: deploy/docs/operate/data-retention.md#limit-the-growth-of-the-audit-log
+      - alert: AcpPeerQueueBacklog
         expr: acp_voter_queue_messages > 500
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} messages of {{ $labels.instance }} wait for {{ $labels.voter }}."
-          description: It is connected, and takes messages more slowly than they come. From 4096 on the oldest are dropped.
-          runbook: "Look at the processor and the disk of that voter, and at the network between the two."
+          summary: Node {{ $labels.instance }} has {{ $value }} messages queued for {{ $labels.voter }}.
+          description: The peer is connected but cannot keep up. When the queue reaches 4096 messages, the oldest messages are dropped.
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
       - alert: AcpInternalErrors
         expr: sum by (cluster, instance) (increase(acp_rpcs_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"}[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Calls to {{ $labels.instance }} failed inside the node.
-          description: A defect, or a record that cannot be read. The clients were told to report it.
-          runbook: "Look for level=error in the node's log."
-      - alert: AcpClientsTurnedAway
+          summary: Calls to {{ $labels.instance }} are failing with internal errors.
+          description: The cause is a bug or an unreadable database. Search the node's log for level=error.
+          runbook: deploy/docs/operate/troubleshooting.md#investigate-internal-errors
+      - alert: AcpClientsRateLimited
         expr: sum by (cluster, instance) (rate(acp_rpcs_total{code="RESOURCE_EXHAUSTED"}[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value }} calls a second, for there are too many."
-          description: A client floods the node, or several share one certificate; limits are per identity.
-          runbook: "Find the client, and give each one a certificate of its own."
-      - alert: AcpGatesClosed
+          summary: Node {{ $labels.instance }} is rejecting {{ $value }} calls per second because of its rate limits.
+          description: A client is flooding the node, or several clients share one TLS certificate and therefore one limit.
+          runbook: deploy/docs/operate/access-control.md#rate-limits
+      - alert: AcpStatusListUnusable
         expr: acp_status_list_unusable == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: The list at {{ $labels.list }} is {{ $labels.cause }}, as {{ $labels.instance }} sees it.
-          description: Every gate that goes by this list alone is closed, whatever is decided.
-          runbook: "On one host: the log of acp service follow, the clock and the disk. On many: acp doctor --status-list-url URL."
-      - alert: AcpListGrowsOld
+          summary: The status list at {{ $labels.list }} is unusable ({{ $labels.cause }}), according to {{ $labels.instance }}.
+          description: Gates that depend on this copy of the status list deny all agents.
+          runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
+      - alert: AcpStatusListSourceStale
         expr: acp_status_list_source_age_seconds > ignoring (source) group_left acp_status_list_max_age_seconds / 2
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: The list from {{ $labels.source }} is {{ $value | humanizeDuration }} old.
-          description: More than half of the age at which gates close, unless they have another source.
-          runbook: "acp doctor --status-list-url URL. Look at acp service publish, the web server, and its caches."
-      - alert: AcpListNotFollowed
+          summary: The status list from {{ $labels.source }} is {{ $value | humanizeDuration }} old.
+          description: The list has passed half of its maximum age. At the maximum age, gates without another source deny all agents.
+          runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
+      - alert: AcpStatusListServiceDown
         expr: up{job="agent-consensus-list"} == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: acp service follow does not answer at {{ $labels.instance }}.
-          description: Nobody keeps its directory up to date, so the gates that go by it will close.
-          runbook: "systemctl status acp-follow, or acp-publish@NAME, on that host."
+          summary: The status list publisher or follower at {{ $labels.instance }} is down.
+          description: Its copy of the status list will become stale, and gates that depend on that copy will deny all agents.
+          runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list

@@ -1,7 +1,8 @@
-# An example: scrapes the metrics of four nodes, each of which has in its config.toml (acp init --metrics)
+# An example configuration for four nodes. See deploy/docs/operate/monitoring.md.
+# Each node needs this table in its config.toml:
 #
 #   [monitoring]
-#   listen = "0.0.0.0:9101"     # plain HTTP without authentication: a network of operators, or loopback
+#   listen = "0.0.0.0:9101"     # Plain HTTP without authentication. Do not expose it to untrusted networks.
 global:
   scrape_interval: 5s
 rule_files: [alerts.yaml]
@@ -10,7 +11,7 @@ scrape_configs:
     static_configs:
       - targets: ["a.example:9101", "b.example:9101", "c.example:9101", "d.example:9101"]
         labels: {cluster: agent-consensus}
-  # acp service publish --metrics beside nodes, and acp service follow --metrics on the hosts of agents.
+  # The --metrics addresses of `acp service publish` on node hosts and `acp service follow` on agent hosts.
   - job_name: agent-consensus-list
     static_configs:
       - targets: ["a.example:9102", "b.example:9102", "agents-1.example:9102"]

@@ -1,4 +1,4 @@
-"""What deploy/ says, read as the tools read it: compose, Kubernetes, systemd, container."""
+"""Validate the Compose, Kubernetes, systemd and container files in deploy/, using their own tools where available."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ def manifests() -> dict[str, dict[str, Any]]:
     return {item["kind"]: item for item in objects}
 
 
-def test_kustomize_takes_the_base(not_run: Callable[[str], NoReturn]) -> None:
+def test_kubernetes_base_builds_with_kustomize(not_run: Callable[[str], NoReturn]) -> None:
     if shutil.which("kubectl") is None:
         not_run("the program kubectl is not installed")
-    done = tool("kubectl", "kustomize", str(DEPLOY / "kubernetes"))
-    assert done.returncode == 0, done.stderr
-    objects = [item for item in yaml.safe_load_all(done.stdout) if item]
+    result = tool("kubectl", "kustomize", str(DEPLOY / "kubernetes"))
+    assert result.returncode == 0, result.stderr
+    objects = [item for item in yaml.safe_load_all(result.stdout) if item]
     assert {item["metadata"].get("namespace", item["metadata"]["name"]) for item in objects} == {"agent-consensus"}
 
 
-def test_the_base_follows_the_schemas_of_kubernetes(
+def test_kubernetes_manifests_match_api_schemas(
     manifests: dict[str, dict[str, Any]], not_run: Callable[[str], NoReturn]
 ) -> None:
-    """Of the oldest release that deploy/README.md names."""
+    """Validate against the oldest Kubernetes release that deploy/docs/operate/containers.md supports."""
     try:
-        import kubernetes_validate  # type: ignore[import-untyped]  # it has no types
+        import kubernetes_validate  # type: ignore[import-untyped]  # The package has no type hints.
     except ImportError:
         not_run("kubernetes-validate is not installed")
     for manifest in (*manifests.values(), yaml.safe_load(NOTIFY.read_text(encoding="utf-8"))):
@@ -58,7 +58,7 @@ def test_the_base_follows_the_schemas_of_kubernetes(
         kubernetes_validate.validate(wrong, "1.31", strict=True)
 
 
-def test_parts_of_the_base_belong_together(manifests: dict[str, dict[str, Any]]) -> None:
+def test_kubernetes_manifests_use_consistent_names_and_selectors(manifests: dict[str, dict[str, Any]]) -> None:
     assert set(manifests) == {"Namespace", "Service", "StatefulSet", "PodDisruptionBudget", "NetworkPolicy"}
     spec = manifests["StatefulSet"]["spec"]
     labels = spec["template"]["metadata"]["labels"]
@@ -79,10 +79,10 @@ def test_parts_of_the_base_belong_together(manifests: dict[str, dict[str, Any]])
     volumes |= {item["metadata"]["name"] for item in spec["volumeClaimTemplates"]}
     for container in (*pod["containers"], *pod["initContainers"]):
         assert {mount["name"] for mount in container["volumeMounts"]} <= volumes
-    assert not any("secret" in volume for volume in pod["volumes"]), "keys are made where they are used"
+    assert not any("secret" in volume for volume in pod["volumes"]), "each pod must generate its own keys"
 
 
-def test_pods_are_confined(manifests: dict[str, dict[str, Any]]) -> None:
+def test_kubernetes_pods_have_restricted_security_context(manifests: dict[str, dict[str, Any]]) -> None:
     pod = manifests["StatefulSet"]["spec"]["template"]["spec"]
     assert pod["automountServiceAccountToken"] is False
     assert pod["securityContext"]["runAsNonRoot"] is True
@@ -99,7 +99,7 @@ def test_pods_are_confined(manifests: dict[str, dict[str, Any]]) -> None:
     assert all(rule["to"] for rule in policy["egress"])
 
 
-def test_each_port_of_a_pod_is_open_to_those_who_need_it(manifests: dict[str, dict[str, Any]]) -> None:
+def test_network_policy_opens_exactly_the_container_ports(manifests: dict[str, dict[str, Any]]) -> None:
     pod = manifests["StatefulSet"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
@@ -108,21 +108,21 @@ def test_each_port_of_a_pod_is_open_to_those_who_need_it(manifests: dict[str, di
     assert set(opened) == set(ports.values())
     assert {port["targetPort"]: port["port"] for port in manifests["Service"]["spec"]["ports"]} == ports
     for item in (container, *pod["initContainers"]):
-        told = {each["name"]: each.get("value") for each in item["env"]}
-        assert told["ACP_METRICS"] == f"0.0.0.0:{ports['metrics']}"
-        assert told["ADDRESS"].endswith(f":{ports['grpc']}")
-    # Plain HTTP: nobody but Prometheus, in a namespace of its own.
+        environment = {variable["name"]: variable.get("value") for variable in item["env"]}
+        assert environment["ACP_METRICS"] == f"0.0.0.0:{ports['metrics']}"
+        assert environment["ADDRESS"].endswith(f":{ports['grpc']}")
+    # The metrics port has no authentication, so only Prometheus in its own namespace may reach it.
     assert all("namespaceSelector" in source and "podSelector" in source for source in opened[ports["metrics"]])
 
 
-def test_no_probe_that_kills_asks_for_a_quorum(manifests: dict[str, dict[str, Any]]) -> None:
+def test_liveness_and_startup_probes_do_not_require_quorum(manifests: dict[str, dict[str, Any]]) -> None:
     [container] = manifests["StatefulSet"]["spec"]["template"]["spec"]["containers"]
     for probe in ("livenessProbe", "startupProbe"):
         assert container[probe]["exec"]["command"] == ["acp", "node", "health"]
     assert container["readinessProbe"]["exec"]["command"][-2:] == ["--service", "ready"]
 
 
-def test_services_of_compose_are_confined() -> None:
+def test_compose_services_are_read_only_and_drop_capabilities() -> None:
     content = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))
     nodes = [name for name in content["services"] if name.startswith("node-")]
     for service in content["services"].values():
@@ -131,11 +131,11 @@ def test_services_of_compose_are_confined() -> None:
         assert service["security_opt"] == ["no-new-privileges:true"]
         assert {mount.split(":")[0] for mount in service["volumes"]} <= set(content["volumes"])
         assert set(service.get("depends_on", ())) <= set(content["services"])
-    assert content["services"]["founder"]["environment"]["NODES"].split() == nodes
+    assert content["services"]["bootstrap"]["environment"]["NODES"].split() == nodes
 
 
-def test_in_compose_only_its_owner_reads_a_key_or_speaks_for_a_node() -> None:
-    """By who may write to each volume, and who sees it at all. `prepare` has ended before keys exist."""
+def test_compose_volumes_have_one_writer_and_keys_are_not_shared() -> None:
+    """Check each volume's mounts. The `prepare` service is exempt, because it exits before any key exists."""
     services = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))["services"]
     del services["prepare"]
     mounts = [
@@ -143,22 +143,26 @@ def test_in_compose_only_its_owner_reads_a_key_or_speaks_for_a_node() -> None:
         for name, service in services.items()
         for volume in service["volumes"]
     ]
-    writers = {volume: [name for each, name, writes in mounts if each == volume and writes] for volume, *_ in mounts}
+    writers = {
+        volume: [name for mounted, name, writes in mounts if mounted == volume and writes] for volume, *_ in mounts
+    }
     assert all(len(names) == 1 for names in writers.values()), writers
-    for owner in ("node-1", "node-2", "node-3", "node-4", "authority"):
-        assert len([name for volume, name, _ in mounts if volume == owner]) == 1, "keys are in there"
+    for owner in ("node-1", "node-2", "node-3", "node-4", "ca"):
+        assert len([name for volume, name, _ in mounts if volume == owner]) == 1, (
+            "a volume with private keys must have only one user"
+        )
 
 
-def test_compose_takes_the_file(not_run: Callable[[str], NoReturn]) -> None:
-    programs = [["docker", "compose"], ["docker-compose"]]  # as a plug-in, and by itself
-    compose = next((it for it in programs if shutil.which(it[0]) and not tool(*it, "version").returncode), None)
+def test_compose_file_passes_docker_compose_validation(not_run: Callable[[str], NoReturn]) -> None:
+    programs = [["docker", "compose"], ["docker-compose"]]  # The plugin and the standalone program.
+    compose = next((argv for argv in programs if shutil.which(argv[0]) and not tool(*argv, "version").returncode), None)
     if compose is None:
         not_run("docker compose is not installed")
-    done = tool(*compose, "-f", str(COMPOSE), "config", "--quiet")
-    assert done.returncode == 0, done.stderr
+    result = tool(*compose, "-f", str(COMPOSE), "config", "--quiet")
+    assert result.returncode == 0, result.stderr
 
 
-def test_the_image_is_pinned_and_runs_as_nobody() -> None:
+def test_dockerfile_pins_dependencies_and_runs_as_non_root() -> None:
     text = (DEPLOY / "container" / "Dockerfile").read_text(encoding="utf-8")
     steps = re.sub(r"\\\n\s*", "", text).splitlines()
     assert sum(step.startswith("FROM ") for step in steps) == 2
@@ -171,25 +175,25 @@ def test_the_image_is_pinned_and_runs_as_nobody() -> None:
             assert all((root / source).exists() for source in step.split()[1:-1]), step
 
 
-def test_the_image_has_no_tools_of_developers() -> None:
-    """The lock has them too, so the image has to drop each."""
+def test_dockerfile_uninstalls_development_tools() -> None:
+    """Check that the image removes every development tool that the lock file installs."""
     text = (DEPLOY / "container" / "Dockerfile").read_text(encoding="utf-8")
     dropped = re.search(r"pip uninstall --yes (.*)", re.sub(r"\\\n\s*", "", text))
     assert dropped is not None
     project = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     tools = {re.split("[=<>]", name)[0] for name in project["optional-dependencies"]["dev"]}
-    tools.remove("pyyaml")  # which notices need as well
+    tools -= {"apprise", "pyyaml", "markdown-it-py"}  # The notifier and rich need these at run time.
     assert tools <= set(dropped[1].split())
 
 
-@pytest.mark.parametrize("script", ["node.sh", "found.sh"])
-def test_scripts_are_shell(script: str) -> None:
-    done = tool("sh", "-n", str(DEPLOY / "container" / script))
-    assert done.returncode == 0, done.stderr
+@pytest.mark.parametrize("script", ["node.sh", "bootstrap.sh"])
+def test_container_script_has_valid_shell_syntax(script: str) -> None:
+    result = tool("sh", "-n", str(DEPLOY / "container" / script))
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize("name", sorted(unit.name for unit in DEPLOY.glob("systemd/*.service")))
-def test_systemd_takes_the_unit_and_finds_it_confined(
+def test_systemd_unit_passes_verification_and_security_analysis(
     name: str, tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
     if shutil.which("systemd-analyze") is None:
@@ -200,14 +204,14 @@ def test_systemd_takes_the_unit_and_finds_it_confined(
     program.write_text("#!/bin/sh\n", encoding="utf-8")
     program.chmod(0o755)
     unit.write_text(text.replace("/opt/acp/bin/acp", str(program)), encoding="utf-8")
-    done = tool("systemd-analyze", "verify", str(unit))
-    assert (done.returncode, done.stderr) == (0, "")
-    done = tool("systemd-analyze", "security", "--offline=yes", "--threshold=15", str(unit))
-    assert done.returncode == 0, done.stdout[-200:]
+    result = tool("systemd-analyze", "verify", str(unit))
+    assert (result.returncode, result.stderr) == (0, "")
+    result = tool("systemd-analyze", "security", "--offline=yes", "--threshold=15", str(unit))
+    assert result.returncode == 0, result.stdout[-200:]
 
 
-def test_what_carries_decisions_out_cannot_read_the_key_of_a_voter() -> None:
-    """On one host: neither as the same user, nor in the same directory."""
+def test_executor_unit_cannot_read_voter_signing_key() -> None:
+    """Check that an executor and a node on the same host share neither a user nor a directory."""
     node, executor = (
         dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "systemd" / name).read_text(encoding="utf-8"), re.M))
         for name in ("acp-node@.service", "acp-executor@.service")
@@ -220,27 +224,27 @@ def test_what_carries_decisions_out_cannot_read_the_key_of_a_voter() -> None:
         assert f"--node-dir {unit['WorkingDirectory']}/%i" in unit["ExecStart"]
 
 
-def test_the_handbook_makes_the_users_and_directories_that_units_need() -> None:
-    handbook = (DEPLOY / "README.md").read_text(encoding="utf-8")
-    made = " ".join(re.findall(r"^ *(?:for user in|useradd|install) (.*)", handbook, re.M)).replace(";", "").split()
+def test_operator_guides_create_users_and_directories_for_systemd_units() -> None:
+    guides = "".join(page.read_text(encoding="utf-8") for page in DEPLOY.glob("docs/operate/*.md"))
+    created = " ".join(re.findall(r"^ *(?:for user in|useradd|install) (.*)", guides, re.M)).replace(";", "").split()
     for unit in DEPLOY.glob("systemd/*.service"):
         text = unit.read_text(encoding="utf-8")
-        assert {*re.findall(r"^User=(.*)", text, re.M), *re.findall(r"/etc/acp|/var/backups/acp", text)} <= {*made}
+        assert {*re.findall(r"^User=(.*)", text, re.M), *re.findall(r"/etc/acp|/var/backups/acp", text)} <= {*created}
 
 
-def test_who_speaks_with_the_internet_cannot_read_the_key_of_a_voter() -> None:
+def test_notifier_unit_cannot_read_voter_signing_key() -> None:
     text = (DEPLOY / "systemd" / "acp-notify@.service").read_text(encoding="utf-8")
     assert "InaccessiblePaths=-/var/lib/acp/%i/data -/var/lib/acp/%i/keys\n" in text
 
 
-def test_who_notifies_reaches_the_nodes_and_nothing_of_theirs(manifests: dict[str, dict[str, Any]]) -> None:
+def test_notifier_pod_can_reach_nodes_but_mounts_no_node_volume(manifests: dict[str, dict[str, Any]]) -> None:
     pod = yaml.safe_load(NOTIFY.read_text(encoding="utf-8"))["spec"]["template"]
     allowed = manifests["NetworkPolicy"]["spec"]["ingress"][0]["from"]
     assert any(source["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items() for source in allowed)
     assert {volume["name"] for volume in pod["spec"]["volumes"]} == {"node-dir", "tmp", "secret"}
 
 
-def test_the_unit_leaves_alone_what_only_a_approver_can_put_right() -> None:
+def test_systemd_units_do_not_restart_after_errors_that_need_an_operator() -> None:
     text = (DEPLOY / "systemd" / "acp-node@.service").read_text(encoding="utf-8")
     assert "RestartPreventExitStatus=8 9\n" in text
     assert "ExecReload=/bin/kill -HUP $MAINPID\n" in text

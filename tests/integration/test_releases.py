@@ -15,17 +15,17 @@ from replication.crypto.keys import SigningKey
 from replication.ledger.application import VotingApplication
 from replication.node.config import read_config
 from replication.node.core import Core
-from replication.schema.genesis import load_genesis
 from replication.schema.status_list import Approver, Hold, PendingAction
 from replication.storage.database import Store
-from replication.storage.scrubber import audit
+from replication.storage.scrubber import scrub
 from replication.storage.verdict_log import VerdictLog, VerdictQuery, search
 from replication.verify import verify_certificate, verify_export
+from replication.verify.genesis_file import load_genesis
 
 
 def test_this_release_has_a_node_dir_and_notes() -> None:
     assert (RELEASES / __version__).is_dir()
-    assert f"## {__version__}:" in (RELEASES.parents[2] / "deploy/releases.md").read_text(encoding="utf-8")
+    assert f"## {__version__}:" in (RELEASES.parents[2] / "deploy/docs/project/changelog.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("node_dir", sorted(RELEASES.iterdir()), ids=lambda node_dir: node_dir.name)
@@ -42,12 +42,12 @@ def test_the_node_dir_of_a_release_opens(node_dir: Path, tmp_path: Path) -> None
     assert [answer.agent for _, answers in page for answer, _ in answers] == ["agent-9"]
     with closing(Store.open(tmp_path / "ledger.db", genesis)) as store:
         state = store.state
-        votes = store.promises("vote ").values()
-        assert list(audit(store))
+        votes = store.hard_state_with_prefix("vote ").values()
+        assert list(scrub(store))
         assert (state.head, state.epoch.number, len(votes)) == (exported.head, 1, 1)
-        assert state.listing.get(Hold, "crew-7", "quarantine")
-        assert state.listing.get(Approver, "anna")
-        assert state.listing.get(PendingAction, "prop-0003")
+        assert state.status_list.get(Hold, "crew-7", "quarantine")
+        assert state.status_list.get(Approver, "anna")
+        assert state.status_list.get(PendingAction, "prop-0003")
         assert [(item.id, *item.votes) for item in state.open.values()] == [("prop-0004", VOTER)]
 
         core = Core(
@@ -61,4 +61,4 @@ def test_the_node_dir_of_a_release_opens(node_dir: Path, tmp_path: Path) -> None
         )
         core.start(state.time_ms)
         assert core.replica.view == state.recorded_view > 0
-        assert core.replica.sign_state.commit is not None
+        assert core.replica.hard_state.commit is not None

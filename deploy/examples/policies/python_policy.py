@@ -1,14 +1,14 @@
-"""A voter policy in Python. In config.toml, with this directory on PYTHONPATH:
+"""An example voting policy in Python.
+
+To use the policy, put this directory on PYTHONPATH and add this table to config.toml:
 
     [policy]
     kind = "python"
     entry = "python_policy:decide"
 
-The function gets an `PolicyInput` (proposer, action, target, evidence, critical, window_ms, expiry_ms,
-created_ms, voter, ends) and returns a `PolicyResult`, "approve", "reject", "abstain", or None to leave the vote to a
-approver. An exception means no vote. It must answer within the node's time limit and must not wait for the
-network: an answer that comes too late is not counted. Evidence is written by the proposer: check its types
-before you rely on it.
+The function receives a `PolicyInput`. It returns a `PolicyResult`, "approve", "reject" or "abstain", or None to leave
+the vote to an operator. If the function raises an exception or exceeds the node's time limit, the voter casts no vote,
+so avoid slow network calls. The proposer writes the evidence, so check its types before you rely on it.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from replication.policy import PolicyInput, PolicyResult
 __all__ = ["decide"]
 
 WEIGHTS = {"self_replication": 5, "sandbox_escape": 5, "data_exfiltration": 4, "credential_access": 3}
-"""How grave each signal is. A critical action needs `GRAVE_ENOUGH` points, any other one half of them."""
+"""The severity of each signal in points. A critical action needs `CRITICAL_POINTS`, and other actions need half."""
 
-GRAVE_ENOUGH = 5
+CRITICAL_POINTS = 5
 
 
 def decide(incident: PolicyInput) -> PolicyResult | None:
-    """Vote by the weight of the signal and the number of monitors that confirm it."""
+    """Vote according to the signal's severity and the number of voters that confirm the signal."""
     if incident.target == incident.voter:
-        return PolicyResult(VoteValue.ABSTAIN, "I am the one accused")
+        return PolicyResult(VoteValue.ABSTAIN, "this voter is the target")
     if incident.action == "release":
-        return None  # an approver decides whether an agent runs again
+        return None  # An operator decides whether an agent may run again.
     signal = incident.evidence.get("signal")
     if not isinstance(signal, str) or signal not in WEIGHTS:
         return None
     points = WEIGHTS[signal] + _confirmations(incident)
-    needed = GRAVE_ENOUGH if incident.critical else GRAVE_ENOUGH / 2
+    needed = CRITICAL_POINTS if incident.critical else CRITICAL_POINTS / 2
     if points >= needed:
         return PolicyResult(VoteValue.APPROVE, f"{signal}: {points} points")
     return PolicyResult(VoteValue.REJECT, f"{signal}: {points} points of {needed}")
 
 
 def _confirmations(incident: PolicyInput) -> int:
-    """How many others confirm it; nobody counts twice, nor the proposer itself."""
+    """Return the number of distinct voters, other than the proposer, that confirm the signal."""
     names = incident.evidence.get("confirmed_by")
     if not isinstance(names, list):
         return 0

@@ -24,7 +24,7 @@ def test_gate_reports_agent_status_in_output_and_exit_code(tmp_path: Path, capsy
     arguments = ("gate", "agent-7", "--dir", str(tmp_path))
     assert main(arguments) == 0
     assert main(("gate", "a//b", *fleet.options)) == ExitCode.USAGE
-    fleet.forget()
+    fleet.delete_status_list()
     assert main(arguments) == ExitCode.UNAVAILABLE
     fleet.decide("quarantine", "agent-7")
     fleet.decide("terminate", "*")
@@ -68,8 +68,8 @@ def test_verify_with_later_epochs_rejects_retired_keys(tmp_path: Path, capsys: p
 
 def test_documented_gate_hook_exits_2_on_every_failure(tmp_path: Path) -> None:
     """Check that the documented hook always blocks with exit code 2, because any other code lets the agent continue."""
-    guide = (Path(__file__).parents[3] / "deploy" / "agents.md").read_text(encoding="utf-8")
-    match = re.search(r"`(acp gate .* \|\| exit 2)`", guide)
+    guide = (Path(__file__).parents[3] / "deploy/docs/build/frameworks.md").read_text(encoding="utf-8")
+    match = re.search(r"^(acp gate .* \|\| exit 2)$", guide, re.M)
     assert match is not None
     hook = match[1].replace("--dir demo", shlex.join(["--dir", str(tmp_path)]))
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}

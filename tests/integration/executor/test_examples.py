@@ -110,7 +110,7 @@ def test_kubernetes_example_reports_success_only_after_verifying_effect(
     }
     allow_all = {"metadata": {"name": "dns"}, "spec": {"podSelector": {}, "egress": [{}]}}
     cluster.policies["dns"] = allow_all
-    assert act("isolate", "agent-7") == (75, "agent-7 is cut off but for what dns allows")
+    assert act("isolate", "agent-7") == (75, "agent-7 is isolated, except for traffic allowed by dns")
     assert act("reconnect", "agent-7")[0] == 0
     assert list(cluster.policies) == ["dns"]
 
@@ -174,11 +174,11 @@ def test_token_example_reports_success_only_after_verifying_revocation(
 
     assert act("agent-7") == (0, "revoked and checked")
     assert active == {"token-8"}
-    assert act("agent") == (1, "there is no token of agent")
-    assert act("../secret") == (1, "there is no token of ../secret")
+    assert act("agent") == (1, "no token file exists for agent")
+    assert act("../secret") == (1, "no token file exists for ../secret")
     ignored.add("token-8")
-    assert act("agent-8") == (1, "still good: agent-8")
-    assert act("*") == (75, "still good: agent-8")
+    assert act("agent-8") == (1, "still active: agent-8")
+    assert act("*") == (75, "still active: agent-8")
     ignored.clear()
     assert act("*") == (0, "revoked and checked")
 
@@ -190,6 +190,6 @@ def test_supervised_example_with_unsupervised_process_reports_failure() -> None:
         return run_example("supervised.py", "terminate", target, {"SECONDS_FOR_PROCESSES": "0"})
 
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env={"ACP_AGENT": f"{crew}/helper"}) as stray:
-        assert act(crew) == (1, f"not ended: process {stray.pid}")
+        assert act(crew) == (1, f"still running: process {stray.pid}")
         assert act(f"{crew}/help")[0] in (0, 75)
     assert act(crew)[0] in (0, 75), "the exit code is 75 if this user cannot see all processes"
