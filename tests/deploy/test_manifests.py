@@ -182,7 +182,7 @@ def test_dockerfile_uninstalls_development_tools() -> None:
     assert dropped is not None
     project = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     tools = {re.split("[=<>]", name)[0] for name in project["optional-dependencies"]["dev"]}
-    tools -= {"apprise", "pyyaml", "markdown-it-py"}  # The notifier and rich need these at run time.
+    tools -= {"pyyaml", "markdown-it-py"}  # apprise and rich need these at run time.
     assert tools <= set(dropped[1].split())
 
 

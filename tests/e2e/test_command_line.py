@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.real_cluster import WAIT_SECONDS, known, run_acp, until
+from tests.support.real_cluster import WAIT_SECONDS, run_acp, until, wait_for_proposal
 
 from replication.admin.ca import renew_clients
 from replication.admin.local_cluster import running_pid
@@ -50,7 +50,7 @@ def decided(directory: Path, target: str, *votes: str, action: str = "quarantine
     with Client.from_directory(directory) as client:
         proposal = client.propose(action, target, {"score": 0.97}, window_ms=0)
         for number, vote in enumerate(votes, start=1):
-            known(client, proposal, f"node-{number}")
+            wait_for_proposal(client, proposal, f"node-{number}")
             client.vote(proposal.id, vote, "seen it", node=f"node-{number}")
     return proposal.id
 

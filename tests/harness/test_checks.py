@@ -256,10 +256,10 @@ def statements(run: ScenarioRun) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("kind", "change", "fragment"),
     [
-        ("prepare", {"block": "ab" * 32}, "signs two blocks"),
-        ("propose", {"block": "ab" * 32}, "signs two blocks"),
-        ("timeout", {"height": 2, "lock": None}, "in two ways"),
-        ("timeout", {"view": 1, "lock": None}, "hides its lock"),
+        ("prepare", {"block": "ab" * 32}, "signed two blocks"),
+        ("propose", {"block": "ab" * 32}, "signed two blocks"),
+        ("timeout", {"height": 2, "lock": None}, "two different timeouts"),
+        ("timeout", {"view": 1, "lock": None}, "omitted its lock"),
         ("timeout", {"view": 3, "height": 0, "lock": None}, "reports less"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Tests that the message forger derives its variations from type definitions, so that it covers new message types."""
+"""Tests that the message generator derives its variations from type definitions, so that it covers new types."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CLUSTER = "ab" * 32
 
 
 class Gossip(TaggedStruct, frozen=True, tag="gossip"):
-    """A message type that the forger has no specific code for."""
+    """A message type that the generator has no specific code for."""
 
     statement: Signed[Propose]
     rumors: Annotated[tuple[Signed[Prepare], ...], Meta(max_length=500)] = ()
@@ -40,7 +40,7 @@ def generator() -> MessageGenerator:
     return instance
 
 
-def test_forger_generates_valid_variations_of_new_message_type(generator: MessageGenerator) -> None:
+def test_generator_builds_valid_variations_of_new_message_type(generator: MessageGenerator) -> None:
     kind = kinds(Message | Gossip)["gossip"]
     message = generator.make(kind)
     assert decode(encode(message), Gossip) == message
@@ -60,14 +60,14 @@ def test_forger_generates_valid_variations_of_new_message_type(generator: Messag
         assert decode(encode(changed), Gossip) == changed, name
 
 
-def test_forger_signs_modified_statement_again(generator: MessageGenerator) -> None:
+def test_generator_signs_modified_statement_again(generator: MessageGenerator) -> None:
     message = generator.make(Gossip)
     later = generator.changes(Gossip, message)["statement.view at its next turn"]()
     assert later.statement.record.view == 9, "the next view that m1 coordinates"
     assert later.statement.verifies(FastKey("m1").public_key)
 
 
-def test_forger_fills_list_up_to_size_limit(generator: MessageGenerator) -> None:
+def test_generator_fills_list_up_to_size_limit(generator: MessageGenerator) -> None:
     generator.max_bytes = 20_000
     message = generator.make(Gossip)
     many = generator.changes(Gossip, message)["rumors filled, each another view"]()
@@ -75,7 +75,7 @@ def test_forger_fills_list_up_to_size_limit(generator: MessageGenerator) -> None
     assert 15_000 < len(encode(many)) < 25_000
 
 
-def test_forged_batch_matches_its_signed_merkle_root(generator: MessageGenerator) -> None:
+def test_generated_batch_matches_its_signed_merkle_root(generator: MessageGenerator) -> None:
     proposal = Proposal("m0", "r1", "quarantine", "agent", SaltedDigest("ab" * 32, 80), 0, 0, 1)
     generator.observe(SignedBatch.by("m0", FastKey("m0"), CLUSTER, 3, (proposal,)))
     message = generator.make(SignedBatch)
@@ -96,13 +96,13 @@ def test_enumeration_covers_every_message_and_command_type() -> None:
     assert len(ATTACKERS) >= 8
 
 
-def test_forged_message_of_every_type_can_be_decoded(generator: MessageGenerator) -> None:
+def test_generated_message_of_every_type_can_be_decoded(generator: MessageGenerator) -> None:
     for kind in Sends.kinds.values():
         message = generator.make(kind)
         assert read_message(encode(message)) == message
 
 
-def test_kind_of_forged_signed_message_matches_its_type_name(generator: MessageGenerator) -> None:
+def test_kind_of_generated_signed_message_matches_its_type_name(generator: MessageGenerator) -> None:
     for name, kind in kinds(Message).items():
         if "signed" in name:
             assert kind_of(generator.make(kind)) == name

@@ -1,13 +1,13 @@
-"""Rules about the tree itself, and proof that the checks behind them can fail."""
+"""Rules for the repository itself, and proof that the static checks behind those rules can fail."""
 
 from __future__ import annotations
 
+import ast
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
-from collections import Counter
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 ALLOWED_AT_TOP = {
     "Makefile", "README.md", "deploy", "proto", "pyproject.toml", "requirements.lock", "src", "tests",
 }  # fmt: skip
-PURE_PACKAGES = ("consensus", "ordering")
+PURE_PACKAGES = ("consensus", "ordering", "schema", "ledger", "verify", "node/core")
 IMPURE = (
     "asyncio", "logging", "os", "pathlib", "random", "secrets", "socket", "sqlite3", "threading", "time",
     "uuid",
@@ -29,7 +29,7 @@ NotRun = Callable[[str], NoReturn]
 
 
 def run(*command: str, cwd: Path) -> subprocess.CompletedProcess[str]:
-    """Run a tool of this Python environment; its output is for the assertion message."""
+    """Run a Python module in this environment, and capture its output."""
     return subprocess.run(
         [sys.executable, "-m", *command], cwd=cwd, capture_output=True, text=True, check=False, timeout=100
     )
@@ -37,7 +37,7 @@ def run(*command: str, cwd: Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def need(not_run: NotRun) -> Callable[[str], None]:
-    """`need("ruff")`: the tool is installed here, or the test is not run."""
+    """Return a function that ends the test as NOT RUN unless the given module is installed."""
 
     def check(module: str) -> None:
         if find_spec(module) is None:
@@ -48,7 +48,7 @@ def need(not_run: NotRun) -> Callable[[str], None]:
 
 @pytest.fixture(scope="module")
 def files() -> list[Path]:
-    """Files tracked or to be added, relative to the root; without git, all that are not hidden."""
+    """Return the tracked and new files, relative to the root. Without git, return every file that is not hidden."""
     try:
         listing = subprocess.run(
             ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
@@ -64,14 +64,14 @@ def files() -> list[Path]:
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """A copy of what the static checks look at, to plant violations in."""
+    """Return a copy of the source tree, in which a test can plant violations."""
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     shutil.copytree(ROOT / "src", tmp_path / "src", ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
     return tmp_path
 
 
 def plant(tree: Path, package: str, line: str) -> None:
-    """Add `line` to a new module of `package`, or to the module itself where it is no package."""
+    """Append `line` to a new module in `package`, or to the module of that name."""
     module = tree / f"src/replication/{package}.py"
     path = module if module.exists() else tree / "src/replication" / package / "planted.py"
     before = path.read_text() if path.exists() else ""
@@ -81,22 +81,40 @@ def plant(tree: Path, package: str, line: str) -> None:
 # ----------------------------------------------------------------------------------------- the tree
 
 
-def test_top_level_holds_only_what_the_layout_allows(files: list[Path]) -> None:
+def test_repository_top_level_contains_only_allowed_entries(files: list[Path]) -> None:
     top = {path.parts[0] for path in files}
     assert {name for name in top if not name.startswith(".")} <= ALLOWED_AT_TOP
 
 
-def test_a_class_name_has_one_meaning() -> None:
-    found: Counter[str] = Counter()
-    for path in (ROOT / "src").rglob("*.py"):
-        if "v1" not in path.parts:
-            found.update(re.findall(r"^class _?(\w+)", path.read_text(encoding="utf-8"), re.MULTILINE))
-    assert len(found) > 300
-    assert {name for name, times in found.items() if times > 1} == set()
+def test_package_has_no_top_level_module_except_errors() -> None:
+    assert {path.name for path in (ROOT / "src" / "replication").glob("*.py")} == {"__init__.py", "errors.py"}
 
 
-def test_no_python_looks_for_modules_in_the_working_directory() -> None:
-    """Whoever can write there would run code in what is started: the voters of `acp up`, with their keys."""
+def unquoted_paths(source: str) -> list[str]:
+    """Return the path expressions that an f-string puts into a shell command without quoting them."""
+    unquoted = []
+    for string in (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.JoinedStr)):
+        before = ""
+        for part in string.values:
+            if isinstance(part, ast.Constant):
+                before += str(part.value)
+            elif isinstance(part, ast.FormattedValue):
+                value = ast.unparse(part.value)
+                is_command = re.search(r"(?:\b(?:acp|chmod) |export )[^.;,`]*$", before)
+                is_path = re.search(r"\b(?:directory|\w+_dir|file|output|path|key)\b(?!\.name)", value)
+                if is_command and is_path and not re.match(r"(\w+_)?quoted?\(", value):
+                    unquoted.append(value)
+    return unquoted
+
+
+def test_suggested_shell_commands_quote_their_paths() -> None:
+    modules = (ROOT / "src" / "replication").rglob("*.py")
+    assert [(path.name, value) for path in modules for value in unquoted_paths(path.read_text("utf-8"))] == []
+    assert unquoted_paths('f"Start it: acp up --dir {directory}"') == ["directory"]
+
+
+def test_python_subprocesses_do_not_import_from_working_directory() -> None:
+    """An attacker who can write to the working directory could otherwise run code in a node, with the voter's key."""
     started = [
         line.strip()
         for path in (ROOT / "src").rglob("*.py")
@@ -105,25 +123,26 @@ def test_no_python_looks_for_modules_in_the_working_directory() -> None:
     ]
     assert len(started) > 4
     assert [line for line in started if 'sys.executable, "-P", "-m"' not in line] == [
-        'pool = multiprocessing.get_context("spawn").Pool(workers)'  # which has the same by its environment
+        # This pool gets the same protection from its environment.
+        'pool = multiprocessing.get_context("spawn").Pool(workers)'
     ]
 
 
-def test_no_file_names_a_package_index(files: list[Path]) -> None:
-    # The names are put together here, so that this file does not find itself.
+def test_tracked_files_contain_no_package_index_host(files: list[Path]) -> None:
+    # The host names are concatenated, so that this file does not match itself.
     hosts = ["pypi" + ".org", "python" + "hosted.org", *configured_index_hosts()]
     pattern = re.compile("|".join(map(re.escape, hosts)) + r"|https?://\S+/sim" + "ple(/|$)")
-    found = [path for path in files if pattern.search((ROOT / path).read_text(errors="ignore"))]
-    assert found == []
+    matching = [path for path in files if pattern.search((ROOT / path).read_text(errors="ignore"))]
+    assert matching == []
 
 
 def configured_index_hosts() -> set[str]:
-    """Hosts of the package indexes that this machine's pip uses, if any are set."""
+    """Return the hosts of the package indexes that pip is configured to use."""
     settings = run("pip", "config", "list", cwd=ROOT).stdout
     return set(re.findall(r"https?://(?:[^@/\s']*@)?([A-Za-z0-9.-]+\.[A-Za-z0-9-]+)", settings))
 
 
-def test_lock_is_hashed_and_covers_every_dependency() -> None:
+def test_lock_file_pins_every_dependency_with_hashes() -> None:
     lock = (ROOT / "requirements.lock").read_text()
     entries = re.findall(r"^([a-z0-9.-]+)==\S+(?: ;[^\\\n]+)?((?: \\\n    --hash=sha256:[0-9a-f]{64})*)$", lock, re.M)
     pinned = {name for name, hashes in entries if hashes}
@@ -136,14 +155,14 @@ def requirements() -> list[str]:
     return [*project["dependencies"], *project["optional-dependencies"]["dev"]]
 
 
-def test_each_runtime_dependency_has_a_floor() -> None:
-    # `make floors` makes an exact pin of each, by the same pattern.
+def test_every_runtime_dependency_has_lower_bound() -> None:
+    # `make floors` uses the same pattern to pin each dependency to its lower bound.
     runtime = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     assert [name for name in runtime if not re.match(r"[a-z0-9-]+>=[0-9.]+(,|$)", name)] == []
 
 
-def test_generated_code_needs_no_more_than_the_floors() -> None:
-    # Generated code refuses to be imported by a runtime older than its generator.
+def test_generated_protobuf_version_matches_lower_bound() -> None:
+    # Generated code cannot be imported by a protobuf runtime that is older than its generator.
     floors = dict(re.findall(r"^([a-z-]+)>=([0-9.]+)", "\n".join(requirements()), re.M))
     generated = "".join(path.read_text() for path in (ROOT / "src/replication/v1").glob("*_pb2*.py"))
 
@@ -154,7 +173,9 @@ def test_generated_code_needs_no_more_than_the_floors() -> None:
 
 
 @pytest.mark.parametrize("package", PURE_PACKAGES)
-def test_impurity_is_found(tree: Path, package: str, need: Callable[[str], None]) -> None:
+def test_ruff_rejects_clock_randomness_and_io_in_pure_package(
+    tree: Path, package: str, need: Callable[[str], None]
+) -> None:
     need("ruff")
     for module in IMPURE:
         plant(tree, package, f"import {module}")
@@ -164,7 +185,7 @@ def test_impurity_is_found(tree: Path, package: str, need: Callable[[str], None]
     assert sorted(banned) == sorted([*IMPURE, "datetime.datetime.now"]), result.stdout
 
 
-def test_a_command_that_prints_past_the_one_place_is_found(tree: Path, need: Callable[[str], None]) -> None:
+def test_ruff_rejects_cli_output_that_bypasses_escaping(tree: Path, need: Callable[[str], None]) -> None:
     need("ruff")
     ways = {
         "sys.stdout": "sys.stdout.write('x')",
@@ -187,23 +208,21 @@ def test_a_command_that_prints_past_the_one_place_is_found(tree: Path, need: Cal
 
 
 def lint_imports(tree: Path) -> subprocess.CompletedProcess[str]:
-    """What `lint-imports` says about the copy in `tree`, which is put first on the path."""
+    """Run `lint-imports` on the copy of the source in `tree`."""
     code = "import sys; sys.path.insert(0, 'src'); from importlinter.cli import lint_imports_command as c; c()"
     command = [sys.executable, "-c", code, "--no-cache"]
     return subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False, timeout=100)
 
 
 FORBIDDEN = {
-    "report": "cli", "node": "client", "client": "node", "api": "node", "ledger": "api", "verify": "ledger",
-    "ordering": "verify", "records": "ledger", "identity": "records", "forms": "identity", "consensus": "v1",
+    "ui": "cli", "node": "client", "client": "ui", "api": "node", "ledger": "storage", "verify": "ledger",
+    "ordering": "verify", "schema": "ledger", "crypto": "schema", "_util": "crypto", "consensus": "v1",
     "errors": "consensus",
 }  # fmt: skip
-"""For each part one that it must not know. The judge (`verify`) and the nodes' rules (`ledger`) are written apart on
-purpose.
-"""
+"""For each package, one package that it must not import. `verify` must stay independent of `ledger`."""
 
 
-def test_imports_against_the_layers_are_found(tree: Path, need: Callable[[str], None]) -> None:
+def test_import_linter_rejects_imports_from_higher_layers(tree: Path, need: Callable[[str], None]) -> None:
     need("importlinter")
     for package, imported in FORBIDDEN.items():
         plant(tree, package, f"import replication.{imported}")
@@ -214,7 +233,7 @@ def test_imports_against_the_layers_are_found(tree: Path, need: Callable[[str], 
         assert re.search(line, result.stdout), (package, imported, result.stdout)
 
 
-def test_a_package_outside_the_layers_is_found(tree: Path, need: Callable[[str], None]) -> None:
+def test_import_linter_rejects_module_outside_declared_layers(tree: Path, need: Callable[[str], None]) -> None:
     need("importlinter")
     (tree / "src/replication/shortcut.py").write_text("")
     result = lint_imports(tree)

@@ -1,4 +1,4 @@
-"""The same seed gives the same run, event by event, in another process with another hash seed."""
+"""Tests that a seed produces an identical trace in separate processes with different hash seeds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ for seed in range({first}, {first} + {count}):
 """
 
 
-def test_two_fresh_processes_agree() -> None:
+def test_simulation_with_different_hash_seeds_produces_identical_traces() -> None:
     runs = []
     for hash_seed in ("1", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -27,7 +27,7 @@ def test_two_fresh_processes_agree() -> None:
                 text=True,
             )
         )
-    one, other = (run.communicate()[0].splitlines() for run in runs)
+    first, second = (run.communicate()[0].splitlines() for run in runs)
     assert [run.returncode for run in runs] == [0, 0]
-    assert len(one) == SEEDS
-    assert one == other
+    assert len(first) == SEEDS
+    assert first == second

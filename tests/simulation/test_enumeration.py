@@ -1,21 +1,21 @@
-"""Everything that one voter can say, in every way and every place: the others go on, and are well afterwards.
+"""Tests that a cluster keeps working while one voter sends every variation of every message type.
 
-Each failure names the fewest cases that show it; `acp-harness enumerate CASE` runs them again.
+Each failure lists the cases that reproduce it. Run them again with `acp-harness enumerate CASE`.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from acp_harness.simulation.enumeration import WAYS, examine, rows
+from acp_harness.simulation.enumeration import ATTACKERS, rows, run_row
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fast_signatures")
-@pytest.mark.parametrize("how", WAYS)
-def test_nobody_can_stop_the_others_by_what_it_says(how: str) -> None:
-    verdicts = [examine(name) for name, cases in rows().items() if cases[0].how == how]
-    found = [f"{verdict.guilty}: {verdict.problem}" for verdict in verdicts if verdict.problem]
-    print(f"{how}: {sum(verdict.tried for verdict in verdicts)} cases in {len(verdicts)} rows")
-    assert not found, "\n".join(found)
-    assert any(verdict.tried for verdict in verdicts), "what was never tried shows nothing"
+@pytest.mark.parametrize("method", ATTACKERS)
+def test_cluster_under_enumerated_attacks_keeps_deciding(method: str) -> None:
+    results = [run_row(name) for name, cases in rows().items() if cases[0].method == method]
+    failures = [f"{result.failing_cases}: {result.problem}" for result in results if result.problem]
+    print(f"{method}: {sum(result.tried for result in results)} cases in {len(results)} rows")
+    assert not failures, "\n".join(failures)
+    assert any(result.tried for result in results), "no case was exercised"

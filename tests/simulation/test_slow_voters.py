@@ -1,6 +1,6 @@
-"""Slow, and never slow enough for a timeout: a coordinator is replaced for it, and nobody else for anybody's slowness.
+"""Tests that a slow coordinator is replaced even if it never times out, and that other slowness does not replace it.
 
-Whole nodes with the default timeouts, and eight proposals a second from all voters.
+The simulations use the default timeouts and eight proposals per second, spread over all voters.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.world import World
 from replication.ordering.messages import CommandOffer, Message, Proposed
 
-MOST_VIEWS = 2
-"""Two coordinators of four that are no better show that it is the cluster that is slow."""
+MAX_VIEW_CHANGES = 2
+"""The view changes allowed in a slow cluster. Two equally slow successors show that the coordinator is not the cause.
+"""
 
 
 class HoldsBlocksBack(Host):
@@ -32,7 +33,7 @@ class HoldsBlocksBack(Host):
 
 
 class FarAway(Host):
-    """A voter with a long way to all others."""
+    """A voter with high latency to all other voters."""
 
     def send(self, to: str, message: Message) -> None:
         self.engine.after(150_000, super().send, to, message)
@@ -42,7 +43,7 @@ class FarAway(Host):
 
 
 class HidesProposals(Host):
-    """A voter that shows its proposals to all but the coordinator: votes on them have to wait."""
+    """A voter that sends its proposals to every voter except the coordinator, which delays the votes on them."""
 
     def send(self, to: str, message: Message) -> None:
         hidden = isinstance(message, CommandOffer) and b"proposal" in bytes(message.command)[:200]
@@ -51,7 +52,7 @@ class HidesProposals(Host):
 
 
 def last_view(seconds: int, special: dict[str, type[Host]], **changes: Any) -> int:
-    """The highest view after so many seconds with these voters among four."""
+    """Simulate four voters, with the host classes in `special`, and return the highest view at the end."""
 
     class Changed(World):
         def _make_hosts(self) -> dict[str, Host]:
@@ -63,12 +64,12 @@ def last_view(seconds: int, special: dict[str, type[Host]], **changes: Any) -> i
         world = Changed(scenario)
         result = world.run()
     assert result.violations == ()
-    assert result.height > seconds // 2, "it goes on all the while"
+    assert result.height > seconds // 2, "the cluster must keep committing blocks"
     return max(host.core.replica.view for host in world.hosts.values() if host.core is not None)
 
 
 @pytest.mark.parametrize("hold_ms", [300, 700])
-def test_a_slow_coordinator_is_replaced_once(hold_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_coordinator_is_replaced_exactly_once(hold_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HoldsBlocksBack, "hold_ms", hold_ms)
     assert last_view(40, {"m0": HoldsBlocksBack}) == 1
 
@@ -78,10 +79,10 @@ def test_a_slow_coordinator_is_replaced_once(hold_ms: int, monkeypatch: pytest.M
     [{"network": NetworkFaults(min_delay_us=70_000, max_delay_us=90_000)}, {"sync_us": (45_000, 55_000)}],
     ids=["network", "disks"],
 )
-def test_a_cluster_that_is_slow_itself_keeps_its_coordinator_in_the_end(slow: dict[str, Any]) -> None:
-    assert last_view(80, {}, **slow) <= MOST_VIEWS
+def test_uniformly_slow_cluster_stops_replacing_coordinators(slow: dict[str, Any]) -> None:
+    assert last_view(80, {}, **slow) <= MAX_VIEW_CHANGES
 
 
 @pytest.mark.parametrize("special", [FarAway, HidesProposals])
-def test_one_voter_cannot_make_the_coordinator_look_slow(special: type[Host]) -> None:
+def test_slow_or_byzantine_follower_causes_no_view_change(special: type[Host]) -> None:
     assert last_view(40, {"m3": special}) == 0

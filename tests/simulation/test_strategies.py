@@ -1,4 +1,4 @@
-"""A sample of the persistent strategies of faulty voters. `make strategies` runs all of them."""
+"""Runs a sample of the persistent Byzantine strategies. `make strategies` runs all of them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from acp_harness.simulation.strategies import KINDS, Tactic, matching, run_strat
 from acp_harness.simulation.world import run
 
 STRIDE = 47
-"""Has no factor in common with the sizes of the enumeration's dimensions, so the sample varies in each of them."""
+"""The sampling step, which is coprime to the size of each strategy dimension so that the sample varies in all of them.
+"""
 
 FIND_BUGS = [matching(bug.family.removeprefix(STRATEGIES))[0] for bug in BUGS if bug.family.startswith(STRATEGIES)]
 SAMPLE = list(dict.fromkeys([*FIND_BUGS, *list(strategies())[::STRIDE]]))
@@ -18,14 +19,14 @@ SAMPLE = list(dict.fromkeys([*FIND_BUGS, *list(strategies())[::STRIDE]]))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLE)
-def test_strategy_of_faulty_voters_breaks_no_invariant(name: str) -> None:
+def test_persistent_byzantine_strategy_violates_no_invariant(name: str) -> None:
     result = run_strategy(name)
     assert result.problem is None
     assert result.slowest_approval_ms > 0, "no request was made"
 
 
 @pytest.mark.slow
-def test_liveness_after_random_faults_holds() -> None:
+def test_cluster_after_random_faults_satisfies_liveness_invariants() -> None:
     results = {seed: run(FAMILIES["liveness"](seed)) for seed in range(8)}
     assert {seed: result.violations[0] for seed, result in results.items() if result.failed} == {}
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.support.ledger_builder import START_MS, LedgerBuilder, real_key
 
-from acp_harness.simulation.approvers import needing
+from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication._util.codec import encode
 from replication.crypto.keys import Signer
 from replication.schema.epochs import UpdateRules
@@ -74,7 +74,7 @@ def sample_approver_ledger() -> LedgerBuilder:
 
     Proposal 4 is decided by anna and bob under voting rules that have since been replaced.
     """
-    builder = LedgerBuilder(rules=ClusterRules(approval=needing(2)), key=real_key)
+    builder = LedgerBuilder(rules=ClusterRules(approval=rules_requiring_approvers(2)), key=real_key)
     anna, bob, carl = (enrolled(builder, name, "https://one.example") for name in ("anna", "bob", "carl"))
     laptop = Phone(anna.cluster, "anna", label="laptop")
     proposal = builder.proposal("terminate", requested_by="dora")
@@ -84,7 +84,7 @@ def sample_approver_ledger() -> LedgerBuilder:
         builder.relay(anna.approval(proposal.digest, "reject")), builder.relay(carl.approval(proposal.digest))
     )
     builder.block(builder.relay(laptop.removes(anna, builder.store.state.approvers["anna"].sequence)))
-    builder.change(UpdateRules(ClusterRules(approval=needing(3))))
+    builder.change(UpdateRules(ClusterRules(approval=rules_requiring_approvers(3))))
     builder.decide("governance", "carl", evidence=RemoveApprover("carl"))
     builder.block(*(builder.relay(device.approval(proposal.digest, reason="seen")) for device in (bob, laptop)))
     return builder

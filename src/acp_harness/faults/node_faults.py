@@ -215,7 +215,7 @@ class Byzantine(InProcessFault):
         return not self.attacker.intercept_incoming(sender, message)
 
     def serve(self, page: Pairs) -> Pairs:
-        return self.attacker.served(page)
+        return self.attacker.intercept_page(page)
 
 
 class ClockSkew(InProcessFault):

@@ -1,4 +1,4 @@
-"""Approvers in a simulation: they approve, reject, and change their devices through any voter, and so do thieves."""
+"""Simulated approvers that vote and manage their devices through any voter, and attackers that use the wrong keys."""
 
 from __future__ import annotations
 
@@ -29,23 +29,26 @@ from replication.schema.records import (
 )
 
 NAMES: Final = ("anna", "bob", "carl")
-PLACES: Final = {"laptop": "", "phone": "https://one.example", "tablet": "https://two.example"}
+DEVICE_ORIGINS: Final = {"laptop": "", "phone": "https://one.example", "tablet": "https://two.example"}
 
 
-def needing(count: int) -> ApprovalRules:
-    """Rules under which most actions need so many approvers."""
+def rules_requiring_approvers(count: int) -> ApprovalRules:
+    """Return approval rules that require `count` approvers for terminate, release and restrict."""
     actions = dict.fromkeys(("terminate", "release", "restrict"), ActionRules(requires={"oncall": count}))
     return ApprovalRules(groups={"oncall": frozenset(f"@{name}" for name in NAMES)}, actions=actions)
 
 
-class Team:
-    """Plans `Scenario.statements`. The verifier judges at the end what they have put on record."""
+class SimulatedApprovers:
+    """The approvers of a simulation, who act `Scenario.statements` times.
+
+    The verifier checks the resulting audit entries at the end of the run.
+    """
 
     def __init__(self, world: Environment) -> None:
         self._world = world
         self._cluster = world.genesis.cluster
         self._rng = random.Random(f"approvers/{world.scenario.seed}")
-        self._said: list[DeviceStatement] = []
+        self._statements: list[DeviceStatement] = []
         self._next_change_us = dict.fromkeys(NAMES, 0)
 
     def plan(self) -> None:
@@ -63,8 +66,10 @@ class Team:
         if name not in state.approvers or rng.random() < 0.03:
             self._propose(host, state, name)
             return
-        statement = rng.choice(self._said) if self._said and rng.random() < 0.2 else self._statement(state, name)
-        self._said.append(statement)
+        statement = (
+            rng.choice(self._statements) if self._statements and rng.random() < 0.2 else self._statement(state, name)
+        )
+        self._statements.append(statement)
         host.put(
             lambda core, now: core.submit_record(
                 self._answered, lambda epoch: Relay(self._cluster, epoch, statement), now
@@ -76,7 +81,7 @@ class Team:
         if name in state.approvers:
             changes += [
                 RemoveApprover(name),
-                UpdateRules(replace(state.epoch.rules, approval=needing(self._rng.randint(1, 3)))),
+                UpdateRules(replace(state.epoch.rules, approval=rules_requiring_approvers(self._rng.randint(1, 3)))),
             ]
         if self._world.engine.now_us >= self._next_change_us[name]:
             self._next_change_us[name] = self._world.engine.now_us + 1_500_000
@@ -97,12 +102,12 @@ class Team:
         own = rng.choice(approver.devices)
         if rng.random() < 0.8:
             return DeviceSigned.by(FastKey(f"{name} {own.label}"), record)
-        stolen = DeviceSigned.by(FastKey(f"{rng.choice(NAMES)} {rng.choice(list(PLACES))}"), record)
+        stolen = DeviceSigned.by(FastKey(f"{rng.choice(NAMES)} {rng.choice(list(DEVICE_ORIGINS))}"), record)
         return rng.choice((stolen, structs.replace(stolen, key=own.key)))
 
     def _claim(self, name: str) -> DeviceSigned[Device]:
-        label = self._rng.choice(list(PLACES))
-        return DeviceSigned.by(FastKey(f"{name} {label}"), Device(self._cluster, name, label, PLACES[label]))
+        label = self._rng.choice(list(DEVICE_ORIGINS))
+        return DeviceSigned.by(FastKey(f"{name} {label}"), Device(self._cluster, name, label, DEVICE_ORIGINS[label]))
 
     def _answered(self, host: Host, answer: Outcome | Exception) -> None:
         if isinstance(answer, Outcome) and answer.accepted and not answer.reason:

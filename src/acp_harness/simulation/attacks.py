@@ -1,8 +1,9 @@
-"""Faulty voters: the real node, with attacks between it and the network.
+"""Byzantine voters, built from a real node with attacks between the node and the network.
 
-Each attack is one way to misbehave; a voter has several, chained: what one lets out, the next sees. They attack
-simulated nodes and, in the process of a real node, real clusters (`faults.harness`). *To add one, write a class here:
-its name there is that of the class.*
+Each attack is one kind of misbehavior. A voter can chain several attacks, so that each one processes the output of the
+previous one. The same attacks run in simulations and inside real node processes (`faults.byzantine`).
+
+To add an attack, subclass `Attack` in this module. Scenarios refer to it by its class name in kebab case.
 """
 
 from __future__ import annotations
@@ -59,23 +60,25 @@ from replication.schema.records import (
 )
 
 ACT_US: Final = (15_000, 250_000)
+"""The minimum and maximum interval between calls of `Attack.act`, in microseconds."""
 WINDOW_US: Final = 20_000
-LINE_PER_WINDOW: Final = 40
-"""What an attacker may send of its own in a window (three to each voter in large clusters): an answer to each answer
-would otherwise fill the simulation with nothing else.
+MESSAGES_PER_WINDOW: Final = 40
+"""The number of extra messages that an attacker may send per `WINDOW_US`, or three per voter if that is more.
+
+Without a limit, replies to replies would crowd all other events out of the simulation.
 """
 
 ATTACKS: Final[dict[str, type[Attack]]] = {}
-"""Every attack by its name."""
+"""The attack classes by name."""
 
 
 def kebab(name: str) -> str:
-    """`TwoWords` as "two-words": how scenarios name a class."""
+    """Convert a class name such as `TwoWords` to kebab case ("two-words")."""
     return re.sub(r"(?<!^)(?=[A-Z])", "-", name).lower()
 
 
 class Attack:
-    """One way to misbehave."""
+    """The base class for one kind of Byzantine behavior."""
 
     name: ClassVar[str]
 
@@ -86,34 +89,35 @@ class Attack:
     def __init__(self, host: Any) -> None:
         self.host = host
         self.world = host.world
-        self.cabal = host.world.cabal
+        self.coalition = host.world.coalition
         self.peers: list[str] = [name for name in host.world.names if name != host.voter]
         self.rng = random.Random(f"{self.name}/{host.seed}/{host.endpoint}")
 
     # Hooks.
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
-        """What goes out instead of a message of the node."""
+        """Return the messages to send in place of a message from the attacker's node."""
         return (message,)
 
     def ignores(self, message: Message) -> bool:
-        """Whether to keep a message from the node."""
+        """Return whether to hide an incoming message from the attacker's node."""
         return False
 
     def incoming(self, sender: str, message: Message) -> None:
-        """See a message."""
+        """React to an incoming message."""
 
     def act(self) -> None:
-        """Do something unasked, every now and then. The node is up."""
+        """Perform the attack's periodic action. Called only while the node is running."""
 
     def serve(self, page: Pairs) -> Pairs:
+        """Return the blocks to serve in place of a page that a peer requested."""
         return page
 
-    # Tools.
+    # Helpers.
 
     @property
     def core(self) -> Core:
-        """The node that this is in; it is up."""
+        """The core of the attacker's node, which must be running."""
         core: Core = self.host.core
         return core
 
@@ -129,14 +133,15 @@ class Attack:
     def cluster(self) -> str:
         return self.core.genesis.cluster
 
-    def fire(self, what: str = "") -> None:
-        self.host.fire(f"attack: {self.name}{what and ': ' + what}")
+    def fire(self, detail: str = "") -> None:
+        """Record that the attack took effect."""
+        self.host.fire(f"attack: {self.name}{detail and ': ' + detail}")
 
     def others(self) -> list[str]:
         return [name for name in self.epoch.ids if name != self.host.voter]
 
-    def some(self) -> list[str]:
-        """A random part of the others, at least one."""
+    def random_peers(self) -> list[str]:
+        """Return a random non-empty subset of the other voters."""
         others = self.others()
         return self.rng.sample(others, self.rng.randint(1, len(others)))
 
@@ -146,20 +151,21 @@ class Attack:
                 self.world.send(self.host, name, message)
 
     def later(self, delay_us: int, to: str, message: Message) -> Sequence[Message]:
-        """Send something after a while, and nothing now."""
+        """Schedule a message to be sent after a delay, and return an empty sequence for `outgoing`."""
         self.host.engine.after(delay_us, self.send, [to], message)
         return ()
 
     def sign(self, record: S) -> Signed[S]:
         return Signed.by(self.host.voter, self.host.key, record)
 
-    def about(self, kind: type[Propose | Prepare | Commit], block: Block, view: int) -> Any:
+    def record_for(self, kind: type[Propose | Prepare | Commit], block: Block, view: int) -> Any:
+        """Return an unsigned PROPOSE, PREPARE or COMMIT record for a block."""
         if kind is Commit:
             return Commit(block.header, view)
         return kind(self.cluster, block.header.epoch, view, block.height, block.hash)  # type: ignore[call-arg, arg-type]
 
     def new_block(self, commands: Iterable[bytes], time_ms: int | None = None) -> Block | None:
-        """A valid block on top of what this voter has committed, signed by nobody yet; None if these make none."""
+        """Return an unsigned block on top of this voter's committed head, or None if the commands are invalid."""
         at_ms = max(self.host.local_ms(), self.replica.head.time_ms + 1) if time_ms is None else time_ms
         try:
             return self.replica._new_block(tuple(self.core.application.admit(raw) for raw in commands), at_ms)
@@ -167,52 +173,53 @@ class Attack:
             return None
 
     def proposed(self, block: Block, view: int, parent: QuorumCertificate[Commit] | None) -> Proposed:
-        """This voter's proposal of a block, which its accomplices know from now on."""
-        self.cabal.keep(block)
-        return Proposed(self.sign(self.about(Propose, block, view)), block, parent)
+        """Return this voter's signed proposal of a block, and share the block with the coalition."""
+        self.coalition.keep(block)
+        return Proposed(self.sign(self.record_for(Propose, block, view)), block, parent)
 
 
-class Liar:
-    """A faulty voter as its attacks know it: in a simulation (`FaultyHost`), and in the process of a real node."""
+class ByzantineBehavior:
+    """A mixin that applies a chain of attacks to a voter, in a simulation or in a real node process."""
 
     core: Core | None
     engine: Any
     world: Any
     attacks: list[Attack]
-    _window = _sent = 0
+    _window = 0
+    _sent = 0
 
     def has_room(self) -> bool:
-        """Whether an attack may send one more message now; if so, it counts as sent."""
+        """Count one extra message against the rate limit, and return whether the attack may send it."""
         window = self.engine.now_us // WINDOW_US
         if window != self._window:
             self._window = window
             self._sent = 0
         self._sent += 1
-        return self._sent <= max(LINE_PER_WINDOW, 3 * len(self.world.names))
+        return self._sent <= max(MESSAGES_PER_WINDOW, 3 * len(self.world.names))
 
-    def lose_shame(self, core: Core) -> None:
-        """A faulty voter does not fall silent when its lies are found out."""
+    def disable_self_checks(self, core: Core) -> None:
+        """Disable the checks that make a node stop signing when it detects its own conflicting statements."""
         core.replica._safety.disable_signing = lambda _reason: None  # type: ignore[method-assign, assignment]
         core.replica._check_incarnation = lambda *_: None  # type: ignore[method-assign]
 
-    def hears(self, sender: str, message: Message) -> bool:
-        """See a message, and share it with the other faulty voters; whether the node is to have it."""
-        self.world.cabal.observe(message)
+    def intercept_incoming(self, sender: str, message: Message) -> bool:
+        """Show a message to the coalition and the attacks, and return whether the node should receive it."""
+        self.world.coalition.observe(message)
         for attack in self.attacks:
             if attack.ignores(message):
                 return False
             attack.incoming(sender, message)
         return True
 
-    def instead(self, to: str, message: Message) -> list[Message]:
-        """What goes out in place of a message, after all attacks have seen it."""
-        going = [message]
+    def intercept_outgoing(self, to: str, message: Message) -> list[Message]:
+        """Pass an outgoing message through all attacks, and return the messages to send."""
+        pending = [message]
         for attack in self.attacks:
-            going = [changed for sent in going for changed in attack.outgoing(to, sent)]
-        return going
+            pending = [changed for sent in pending for changed in attack.outgoing(to, sent)]
+        return pending
 
-    def served(self, page: Pairs) -> Pairs:
-        """What the attacks make of blocks that a peer has asked for."""
+    def intercept_page(self, page: Pairs) -> Pairs:
+        """Pass a page of requested blocks through all attacks, and return the page to serve."""
         for attack in self.attacks:
             page = attack.serve(page)
         return page
@@ -223,8 +230,8 @@ class Liar:
                 attack.act()
 
 
-class FaultyHost(Liar, Host):  # type: ignore[misc]  # both say what they need
-    """A voter that does not keep to the protocol, or whose disk does not keep what it was given."""
+class FaultyHost(ByzantineBehavior, Host):
+    """A simulated voter that violates the protocol or whose disk loses data."""
 
     is_faulty = True
 
@@ -234,42 +241,42 @@ class FaultyHost(Liar, Host):  # type: ignore[misc]  # both say what they need
         self.attacks = [ATTACKS[name](self) for name in attacks]
         self._is_acting = False
 
-    def fire(self, what: str) -> None:
-        self.engine.fired[what] += 1
+    def fire(self, detail: str) -> None:
+        self.engine.fired[detail] += 1
 
     def boot(self) -> None:
         super().boot()
         if self.core is not None and not {"amnesia", "rollback"} & {attack.name for attack in self.attacks}:
-            self.lose_shame(self.core)
+            self.disable_self_checks(self.core)
         if not self._is_acting:
             self._is_acting = True
-            self.engine.after(self.rng.randint(*ACT_US), self._act_on)
+            self.engine.after(self.rng.randint(*ACT_US), self._act_periodically)
 
     def receive(self, sender: str, message: Message) -> None:
         if self.core is None:
-            self.world.cabal.observe(message)
-        elif self.hears(sender, message):
+            self.world.coalition.observe(message)
+        elif self.intercept_incoming(sender, message):
             super().receive(sender, message)
 
     def serve(self, from_height: int) -> tuple[Pairs, int]:
         page, height = super().serve(from_height)
-        return self.served(page), height
+        return self.intercept_page(page), height
 
     def send(self, to: str, message: Message) -> None:
-        for sent in self.instead(to, message):
+        for sent in self.intercept_outgoing(to, message):
             self.world.send(self, to, sent)
 
-    def _act_on(self) -> None:
+    def _act_periodically(self) -> None:
         if self.engine.now_us >= self.paused_until_us:
             self.act()
-        self.engine.after(self.rng.randint(*ACT_US), self._act_on)
+        self.engine.after(self.rng.randint(*ACT_US), self._act_periodically)
 
 
-# ------------------------------------------------------------------------------ too little, too late, on the wrong disk
+# Omission, timing and disk faults.
 
 
 class Silent(Attack):
-    """Says nothing at all."""
+    """An attack that drops all outgoing messages."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         self.fire()
@@ -277,7 +284,7 @@ class Silent(Attack):
 
 
 class Omit(Attack):
-    """Says nothing to some, most of the time."""
+    """An attack that drops most messages to a fixed subset of the voters."""
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
@@ -291,7 +298,7 @@ class Omit(Attack):
 
 
 class Delay(Attack):
-    """Says things up to two time-outs later."""
+    """An attack that delays some outgoing messages by up to two idle timeouts."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if self.rng.random() < 0.3:
@@ -301,7 +308,7 @@ class Delay(Attack):
 
 
 class Stall(Attack):
-    """A coordinator that beats its heart and leaves out a step of its work."""
+    """An attack in which the coordinator keeps sending heartbeats but omits one step of the protocol."""
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
@@ -315,7 +322,7 @@ class Stall(Attack):
 
 
 class Censor(Attack):
-    """Keeps the commands of some voters from its own node."""
+    """An attack that hides the commands of some voters from the attacker's node."""
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
@@ -330,7 +337,7 @@ class Censor(Attack):
 
 
 class Twins(Attack):
-    """Two processes with one key. Each other voter talks with one of them, or both, and that changes."""
+    """An attack that runs two processes with one key and keeps changing which voters each process can reach."""
 
     def act(self) -> None:
         if self.rng.random() < 0.3:
@@ -343,7 +350,7 @@ class Twins(Attack):
 
 
 class Amnesia(Attack):
-    """The disk is wiped; the process starts anew with a fresh incarnation."""
+    """An attack that wipes the voter's disk and restarts the node with a new incarnation."""
 
     _wiped = 0
 
@@ -355,7 +362,7 @@ class Amnesia(Attack):
 
 
 class Rollback(Attack):
-    """Yesterday's file is restored."""
+    """An attack that restores an outdated backup of the voter's database."""
 
     _done = 0
 
@@ -370,14 +377,17 @@ class Rollback(Attack):
 
 
 class RejoinStorm(Attack):
-    """Asks again and again to be let in with a new disk, which begins new epochs. It may order nothing else."""
+    """An attack that repeatedly requests to rejoin with a new disk, which starts a new epoch each time.
+
+    Half of the attackers also ignore all other commands.
+    """
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
-        self._is_tyrant = self.rng.random() < 0.5
+        self._ignores_commands = self.rng.random() < 0.5
 
     def ignores(self, message: Message) -> bool:
-        return self._is_tyrant and isinstance(message, CommandOffer)
+        return self._ignores_commands and isinstance(message, CommandOffer)
 
     def act(self) -> None:
         if self.host.voter in self.epoch:
@@ -387,61 +397,61 @@ class RejoinStorm(Attack):
 
 
 class Selective(Attack):
-    """Selective truth: nothing that the voter says is false, but it chooses whom to tell, and when.
+    """An attack that sends only valid messages, but chooses their recipients and timing.
 
-    For each height it draws anew who hears which kind of message. What would prove it faulty it does not say: so nobody
-    can blame it.
+    The recipients of each message type are chosen again at each height. The attack withholds any statement that would
+    prove equivocation, so the voter cannot be identified as faulty.
     """
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
-        self._said: list[Signed] = []
+        self._statements: list[Signed] = []
         self._height = -1
-        self._audience: dict[object, tuple[set[str], int]] = {}
-        self._is_reticent = self.rng.random() < 0.85
+        self._recipients: dict[object, tuple[set[str], int]] = {}
+        self._hides_locks = self.rng.random() < 0.85
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if self.replica.height != self._height:
             self._height = self.replica.height
-            self._audience.clear()
-        if isinstance(message, TimeoutMessage) and self._is_reticent:
-            message = self._humble(message)
+            self._recipients.clear()
+        if isinstance(message, TimeoutMessage) and self._hides_locks:
+            message = self._without_lock(message)
         own = own_statement(message, self.host.voter)
         if own is not None:
             if self._contradicts(own):
-                self.fire("kept back")
+                self.fire("withheld")
                 return ()
-            self._said = [*self._said[-200:], own]
-        audience, delay_us = self._plan((type(getattr(message, "record", message)), type(message)))
-        if to not in audience:
+            self._statements = [*self._statements[-200:], own]
+        recipients, delay_us = self._plan((type(getattr(message, "record", message)), type(message)))
+        if to not in recipients:
             self.fire()
             return ()
         return self.later(delay_us, to, message) if delay_us else (message,)
 
     def _contradicts(self, statement: Signed) -> bool:
-        return any(statements_conflict(known, statement) for known in self._said)
+        return any(statements_conflict(known, statement) for known in self._statements)
 
     def _plan(self, kind: object) -> tuple[set[str], int]:
-        """Who hears this kind of message at this height, and how much later."""
-        if kind not in self._audience:
+        """Return the recipients and the delay in microseconds for a message type at the current height."""
+        if kind not in self._recipients:
             rng = self.rng
             everyone = set(self.peers)
             group = set(rng.sample(self.peers, rng.randint(1, len(self.peers))))
             idle_us = 1000 * self.world.settings.idle_timeout_ms
             delay_us = 0 if rng.random() < 0.85 else rng.choice((idle_us // 4, idle_us // 2, idle_us))
             choices = (everyone, set[str](), group, everyone - group)
-            self._audience[kind] = (rng.choices(choices, (4, 1, 3, 3))[0], delay_us)
-        return self._audience[kind]
+            self._recipients[kind] = (rng.choices(choices, (4, 1, 3, 3))[0], delay_us)
+        return self._recipients[kind]
 
-    def _humble(self, report: TimeoutMessage) -> TimeoutMessage:
-        """A timeout that leaves out a lock which nobody can prove that this voter has."""
+    def _without_lock(self, report: TimeoutMessage) -> TimeoutMessage:
+        """Return the timeout without its lock, unless omitting the lock would be provable equivocation."""
         record: Any = replace(report.timeout.record, lock=None)
-        humble = self.sign(record)
-        return report if self._contradicts(humble) else TimeoutMessage(humble, report.committed, None, report.seen)
+        unlocked = self.sign(record)
+        return report if self._contradicts(unlocked) else TimeoutMessage(unlocked, report.committed, None, report.seen)
 
 
 class Boast(Attack):
-    """Claims blocks and epochs that there are not, which costs whoever believes it time."""
+    """An attack that advertises nonexistent blocks and epochs, so that peers waste time fetching them."""
 
     def act(self) -> None:
         self.fire()
@@ -449,14 +459,14 @@ class Boast(Attack):
         height = self.replica.height + self.rng.choice((1, 50, 10**6))
         own = self.sign(Commit(replace(self.replica.head, epoch=epoch, height=height), 0))
         proof = QuorumCertificate(own.record, {own.signer: own.signature})
-        self.send(self.some(), Heartbeat(epoch, self.replica.view, height, height, "00" * 32, proof))
+        self.send(self.random_peers(), Heartbeat(epoch, self.replica.view, height, height, "00" * 32, proof))
 
 
-# ------------------------------------------------------------------------------------------------------- coordinators
+# Attacks by coordinators.
 
 
 class Equivocate(Attack):
-    """Another block for half of the voters, just as valid."""
+    """An attack that proposes a different valid block to half of the voters."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, Proposed) or (self.world.names.index(to) + self.host.seed) % 2 == 0:
@@ -470,7 +480,7 @@ class Equivocate(Attack):
 
 
 class Certificates(Attack):
-    """Puts certificates together from all that is known, and gives them to whom it likes."""
+    """An attack that assembles quorum certificates from all known signatures and sends them to selected voters."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if isinstance(message, QuorumCertificate) and self.rng.random() < 0.5:
@@ -479,22 +489,22 @@ class Certificates(Attack):
         return (message,)
 
     def incoming(self, sender: str, message: Message) -> None:
-        if isinstance(message, BlockRequest) and message.block in self.cabal.blocks and self.rng.random() < 0.7:
-            self.send([sender], self.cabal.blocks[message.block])
+        if isinstance(message, BlockRequest) and message.block in self.coalition.blocks and self.rng.random() < 0.7:
+            self.send([sender], self.coalition.blocks[message.block])
         if isinstance(message, Signed | QuorumCertificate) and self.rng.random() < 0.3:
             self.act()
 
     def act(self) -> None:
         for height in (self.replica.height, self.replica.height + 1):
-            for record in self.cabal.at_issue(self.epoch.number, height)[-6:]:
-                certificate = self.cabal.assemble(record, self.epoch)
+            for record in self.coalition.records_at(self.epoch.number, height)[-6:]:
+                certificate = self.coalition.assemble(record, self.epoch)
                 if certificate is not None:
                     self.fire()
-                    self.send(self.some(), certificate)
+                    self.send(self.random_peers(), certificate)
 
 
 class ChooseFloor(Attack):
-    """Opens its view by whichever timeout certificate reports the least, and proposes anew on top of it."""
+    """An attack that opens a view with the lowest available timeout certificate and proposes a new block on it."""
 
     def incoming(self, sender: str, message: Message) -> None:
         if isinstance(message, TimeoutMessage) and self.rng.random() < 0.5:
@@ -506,62 +516,65 @@ class ChooseFloor(Attack):
                 self._open(view)
 
     def _open(self, view: int) -> None:
-        closing = self.cabal.lowest_closing(view - 1, self.epoch)
-        if closing is None:
+        timeout_certificate = self.coalition.lowest_timeout_certificate(view - 1, self.epoch)
+        if timeout_certificate is None:
             return
         self.fire()
-        opening = self.sign(NewView(self.cluster, self.epoch.number, view, closing.digest))
-        targets = self.some()
-        self.send(targets, NewViewMessage(opening, closing))
+        opening = self.sign(NewView(self.cluster, self.epoch.number, view, timeout_certificate.digest))
+        targets = self.random_peers()
+        self.send(targets, NewViewMessage(opening, timeout_certificate))
         if self.rng.random() < 0.3:
-            self.send(self.some(), closing)
-        carried_on = self.cabal.blocks.get(closing.floor.block or "")
-        block = carried_on if self.rng.random() < 0.3 else self.new_block([encode(opening)])
+            self.send(self.random_peers(), timeout_certificate)
+        locked_block = self.coalition.blocks.get(timeout_certificate.floor.block or "")
+        block = locked_block if self.rng.random() < 0.3 else self.new_block([encode(opening)])
         if block is not None:
             self.send(targets, self.proposed(block, view, self.replica.certificate))
 
 
 class BadBlock(Attack):
-    """Blocks that lie: another audit head, size, root, parent, height, epoch or set of commands. Everyone gets the same
-    lie, or it would never be believed.
+    """An attack that proposes blocks with a wrong header field or a wrong set of commands.
+
+    All voters receive the same invalid block, because it could not reach a quorum otherwise.
     """
 
     def __init__(self, host: Any) -> None:
         super().__init__(host)
-        self._made: dict[str, Block] = {}
+        self._replacements: dict[str, Block] = {}
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, Proposed):
             return (message,)
         original = message.block
-        if original.hash not in self._made:
-            self._made[original.hash] = (self.changed(original) or original) if self.rng.random() < 0.6 else original
-        block = self._made[original.hash]
+        if original.hash not in self._replacements:
+            self._replacements[original.hash] = (
+                (self.changed(original) or original) if self.rng.random() < 0.6 else original
+            )
+        block = self._replacements[original.hash]
         if block is original:
             return (message,)
         self.fire()
         return (self.proposed(block, view_of(message), message.parent),)
 
     def changed(self, block: Block) -> Block | None:
-        """What is proposed instead of a block, if anything."""
+        """Return the block to propose instead, or None to keep the original block."""
         header = block.header
         rng = self.rng
         any_hash = rng.randbytes(32).hex()
-        lies: list[tuple[str, Any]] = [
+        forgeries: list[tuple[str, Any]] = [
             ("head", any_hash), ("size", header.size + rng.choice((-1, 1))), ("entries", any_hash),
             ("commands", any_hash), ("parent", any_hash), ("height", header.height + 1), ("epoch", header.epoch + 1),
             ("cluster", any_hash), ("voters", any_hash),
         ]  # fmt: skip
-        choice = rng.randrange(len(lies) + 2)
-        if choice < len(lies):
-            return replace(block, header=replace(header, **dict([lies[choice]])))
-        if choice == len(lies):
+        choice = rng.randrange(len(forgeries) + 2)
+        if choice < len(forgeries):
+            return replace(block, header=replace(header, **dict([forgeries[choice]])))
+        if choice == len(forgeries):
             return Block(header, Raw(Block.text_of(block.commands[:-1])))
         return self.new_block(block.commands * 2, header.time_ms)
 
 
 class BadTime(BadBlock):
-    """Blocks from the future or the past."""
+    """An attack that proposes blocks with a timestamp too far in the future or the past."""
 
     def changed(self, block: Block) -> Block | None:
         if self.replica.height + 1 != block.height:
@@ -573,21 +586,21 @@ class BadTime(BadBlock):
         return self.new_block(block.commands, max(0, wrong))
 
 
-# -------------------------------------------------------------------------------------------------------------- voters
+# Attacks by any voter.
 
 
 class VoteAll(Attack):
-    """Signs PREPARE and COMMIT for every block that it hears of, in every view, to everyone."""
+    """An attack that broadcasts PREPARE and COMMIT for almost every proposed block, in any view."""
 
     def incoming(self, sender: str, message: Message) -> None:
         if isinstance(message, Proposed) and self.rng.random() < 0.9:
             self.fire()
             for kind in (Prepare, Commit):
-                self.send(self.others(), self.sign(self.about(kind, message.block, view_of(message))))
+                self.send(self.others(), self.sign(self.record_for(kind, message.block, view_of(message))))
 
 
 class HideLock(Attack):
-    """Its timeouts report no lock, or an older height; different things to different voters."""
+    """An attack whose timeouts omit the voter's lock or report an older height, differently for each recipient."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, TimeoutMessage) or self.rng.random() < 0.2:
@@ -596,17 +609,17 @@ class HideLock(Attack):
         record: Any = message.timeout.record
         height = record.height
         committed = message.committed
-        older = [proof for proof in self.cabal.certified(Commit) if proof.record.height < height]
+        older = [proof for proof in self.coalition.certified(Commit) if proof.record.height < height]
         if older and self.rng.random() < 0.3:
             committed = self.rng.choice(older)
             height = committed.record.height
-        made = TimeoutMessage(self.sign(replace(record, height=height, lock=None)), committed, None, message.seen)
-        self.cabal.learn_report(made)
-        return (made,)
+        report = TimeoutMessage(self.sign(replace(record, height=height, lock=None)), committed, None, message.seen)
+        self.coalition.learn_report(report)
+        return (report,)
 
 
 class BadTimeout(Attack):
-    """Its timeouts report more than is true, or prove something else."""
+    """An attack whose timeouts overstate the voter's height or lock, or include mismatched proofs."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, TimeoutMessage) or self.rng.random() < 0.3:
@@ -618,19 +631,19 @@ class BadTimeout(Attack):
         changed: Any = message.timeout.record
         if rng.random() < 0.4:
             changed = replace(changed, height=changed.height + rng.choice((1, 2, 1_000)))
-        prepared = self.cabal.certified(Prepare)
+        prepared = self.coalition.certified(Prepare)
         if prepared and rng.random() < 0.4:
             lock = rng.choice(prepared)
             changed = replace(changed, lock=Lock(rng.randint(0, changed.view + 2), lock.record.block))
         if rng.random() < 0.3:
-            made = Prepare(self.cluster, changed.epoch, changed.view, changed.height + 1, rng.randbytes(32).hex())
-            changed = replace(changed, lock=Lock(changed.view, made.block))
-            lock = QuorumCertificate(made, {self.host.voter: self.sign(made).signature})
+            prepare = Prepare(self.cluster, changed.epoch, changed.view, changed.height + 1, rng.randbytes(32).hex())
+            changed = replace(changed, lock=Lock(changed.view, prepare.block))
+            lock = QuorumCertificate(prepare, {self.host.voter: self.sign(prepare).signature})
         return (TimeoutMessage(self.sign(changed), None if rng.random() < 0.2 else committed, lock, message.seen),)
 
 
 class Storm(Attack):
-    """Complains about every coordinator, and gives up this view and later ones."""
+    """An attack that suspects every coordinator and sends timeouts for the current view and later views."""
 
     def act(self) -> None:
         replica = self.replica
@@ -640,37 +653,37 @@ class Storm(Attack):
             committed = None
         self.fire()
         for view in (replica.view, replica.view + self.rng.choice((1, 2, 7))):
-            self.send(self.some(), self.sign(Suspect(self.cluster, epoch, view)))
+            self.send(self.random_peers(), self.sign(Suspect(self.cluster, epoch, view)))
             report = TimeoutMessage(self.sign(Timeout(self.cluster, epoch, view, replica.height, None)), committed)
-            self.cabal.learn_report(report)
-            self.send(self.some(), report)
+            self.coalition.learn_report(report)
+            self.send(self.random_peers(), report)
 
 
 class Replay(Attack):
-    """Sends again what it has heard, to anyone."""
+    """An attack that resends previously observed messages to random voters."""
 
     def act(self) -> None:
-        heard = self.cabal.messages
-        for _ in range(min(4, len(heard))):
-            self.send(self.some(), heard[self.rng.randrange(len(heard))])
+        observed = self.coalition.messages
+        for _ in range(min(4, len(observed))):
+            self.send(self.random_peers(), observed[self.rng.randrange(len(observed))])
             self.fire()
 
 
 class Impersonate(Attack):
-    """Statements in the name of others: with its own signature, or with none that is good."""
+    """An attack that sends statements in other voters' names with invalid signatures."""
 
     def act(self) -> None:
         self.fire()
         victim = self.rng.choice(self.others())
-        for record in self.cabal.at_issue(self.epoch.number, self.replica.height + 1)[:4]:
+        for record in self.coalition.records_at(self.epoch.number, self.replica.height + 1)[:4]:
             own = self.sign(record).signature
-            self.send(self.some(), Signed(record, victim, self.rng.choice((own, bytes(64)))))
+            self.send(self.random_peers(), Signed(record, victim, self.rng.choice((own, bytes(64)))))
         suspect = Suspect(self.cluster, self.epoch.number, self.replica.view)
-        self.send(self.some(), Signed(suspect, victim, self.rng.randbytes(64)))
+        self.send(self.random_peers(), Signed(suspect, victim, self.rng.randbytes(64)))
 
 
 class Witness(Attack):
-    """Shows voters statements that they have not made."""
+    """An attack that sends voters `LastSigned` messages with statements that they never signed."""
 
     def act(self) -> None:
         self.fire()
@@ -679,13 +692,14 @@ class Witness(Attack):
         place = (self.cluster, self.epoch.number, self.replica.view + rng.randint(0, 9))
         prepare = Prepare(*place, self.replica.height + 1, rng.randbytes(32).hex())
         own = self.sign(prepare).signature
-        lies = [(prepare, rng.randbytes(64)), (prepare, own)]
-        lies.append((Timeout(*place, self.replica.height, None), rng.randbytes(64)))  # type: ignore[arg-type]  # a record too
-        self.send([victim], messages.LastSigned(tuple(Signed(record, victim, by) for record, by in lies)))
+        forgeries = [(prepare, rng.randbytes(64)), (prepare, own)]
+        # any record is allowed
+        forgeries.append((Timeout(*place, self.replica.height, None), rng.randbytes(64)))  # type: ignore[arg-type]
+        self.send([victim], messages.LastSigned(tuple(Signed(record, victim, by) for record, by in forgeries)))
 
 
 class Flood(Attack):
-    """Statements for views and heights that are far away, and proposals without end."""
+    """An attack that sends statements for distant views and heights, and submits many proposals."""
 
     def act(self) -> None:
         rng = self.rng
@@ -696,7 +710,7 @@ class Flood(Attack):
         for _ in range(12):
             view = replica.view + rng.randint(0, 500)
             height = replica.height + rng.randint(1, 50)
-            targets = self.some()
+            targets = self.random_peers()
             far = Prepare(self.cluster, self.epoch.number, view, height, rng.randbytes(32).hex())
             self.send(targets, self.sign(far))
         for _ in range(20):
@@ -704,7 +718,7 @@ class Flood(Attack):
 
 
 class FalseEvidence(Attack):
-    """Accuses correct voters of what they did not do."""
+    """An attack that submits invalid equivocation proofs against correct voters."""
 
     def act(self) -> None:
         others = self.others()
@@ -712,8 +726,8 @@ class FalseEvidence(Attack):
             return
         self.fire()
         victim = self.rng.choice(others)
-        found = self.cabal.signatures.items()
-        known = [Signed(record, victim, signatures[victim]) for record, signatures in found if victim in signatures]
+        observed = self.coalition.signatures.items()
+        known = [Signed(record, victim, signatures[victim]) for record, signatures in observed if victim in signatures]
         if len(known) > 1:
             self.send(others, CommandOffer(Raw(encode(Equivocation(victim, *self.rng.sample(known, 2))))))
         if known:
@@ -723,21 +737,21 @@ class FalseEvidence(Attack):
 
 
 class DoubleVote(Attack):
-    """Two votes on one proposal: the other way round to everybody as well, under the same real key."""
+    """An attack that follows each ballot with a validly signed ballot containing the opposite votes."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         command = command_of(message, SignedBallot)
         if command is None or command.author != self.host.voter:
             return (message,)
         self.fire()
-        turned = {"approve": "reject", "reject": "approve", "abstain": "approve"}
-        votes = tuple(replace(vote, value=turned[vote.value]) for vote in command.body.votes)  # type: ignore[union-attr]
+        opposite = {"approve": "reject", "reject": "approve", "abstain": "approve"}
+        votes = tuple(replace(vote, value=opposite[vote.value]) for vote in command.body.votes)  # type: ignore[union-attr]
         other = SignedBallot.by(self.host.voter, self.host.key, self.cluster, command.epoch, votes)
         return (message, CommandOffer(Raw(encode(other))))
 
 
 class ForgeVotes(Attack):
-    """Votes in the name of others, on every proposal that is shown to it."""
+    """An attack that votes in other voters' names on every proposal that it receives."""
 
     def incoming(self, sender: str, message: Message) -> None:
         offers = message.batches if isinstance(message, messages.Agenda) else (message,)
@@ -749,11 +763,11 @@ class ForgeVotes(Attack):
             self.send(self.others(), CommandOffer(Raw(encode(forged)), self.rng.random() < 0.5))
 
 
-# ------------------------------------------------------------------------------------------------------------- forgers
+# Malformed and forged messages.
 
 
 class Mutate(Attack):
-    """Changes one field of what it says, and signs it again."""
+    """An attack that changes one field of an outgoing message and signs the result."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if self.rng.random() < 0.7:
@@ -766,7 +780,7 @@ class Mutate(Attack):
         rng = self.rng
         match message:
             case Signed():
-                return replace(message, signature=rng.randbytes(64)) if rng.random() < 0.3 else self._again(message)
+                return replace(message, signature=rng.randbytes(64)) if rng.random() < 0.3 else self._altered(message)
             case QuorumCertificate():
                 signatures = dict(message.signatures)
                 victim = rng.choice(list(signatures))
@@ -776,9 +790,9 @@ class Mutate(Attack):
                     signatures[victim] = rng.randbytes(64)
                 return replace(message, signatures=signatures)
             case Proposed() | NewViewMessage():
-                return replace(message, statement=self._again(message.statement))
+                return replace(message, statement=self._altered(message.statement))
             case TimeoutMessage():
-                return replace(message, timeout=self._again(message.timeout))
+                return replace(message, timeout=self._altered(message.timeout))
             case TimeoutCertificate():
                 *most, _ = message.timeouts
                 timeouts = tuple(most) if rng.random() < 0.5 else (*most, message.timeouts[0])
@@ -790,8 +804,8 @@ class Mutate(Attack):
                 return CommandOffer(Raw(bytes(message.command).replace(b"1", b"2")))
         return message
 
-    def _again(self, statement: Signed[Any]) -> Signed[Any]:
-        """The same with another place or block, well signed."""
+    def _altered(self, statement: Signed[Any]) -> Signed[Any]:
+        """Return a validly signed copy of a statement with a different epoch, view, height or block."""
         record = statement.record
         rng = self.rng
         if isinstance(record, Commit):
@@ -805,69 +819,72 @@ class Mutate(Attack):
 
 
 class ShortCertificates(Attack):
-    """Certificates with too few, foreign or mixed signatures, alone and inside other messages."""
+    """An attack that sends quorum certificates with missing, unknown or mismatched signatures.
+
+    The certificates are sent alone and inside other messages.
+    """
 
     def act(self) -> None:
-        for record in self.cabal.at_issue(self.epoch.number, self.replica.height + 1)[-3:]:
-            block = self.cabal.blocks.get(record.block)
+        for record in self.coalition.records_at(self.epoch.number, self.replica.height + 1)[-3:]:
+            block = self.coalition.blocks.get(record.block)
             if block is not None:
                 view: int = record.view if self.rng.random() < 0.7 else self.replica.view
                 for kind in (Prepare, Commit):
-                    self._spread(self._forged(self.about(kind, block, view)), block)
+                    self._spread(self._forged(self.record_for(kind, block, view)), block)
         self._spread_closing()
 
     def _forged(self, record: Any) -> QuorumCertificate:
-        """All that can be had for this record, filled up with whatever is at hand."""
+        """Return an invalid quorum certificate built from the available signatures for a record."""
         rng = self.rng
-        way = self.rng.choice(("short", "mixed", "foreign"))
-        found = self.cabal.signed_by(record)
-        if way == "foreign":
-            found |= {f"x{index}": bytes(64) for index in range(self.epoch.quorum)}
-        elif way == "mixed":
-            for other, signatures in self.cabal.signatures.items():
+        variant = self.rng.choice(("short", "mixed", "foreign"))
+        available = self.coalition.signed_by(record)
+        if variant == "foreign":
+            available |= {f"x{index}": bytes(64) for index in range(self.epoch.quorum)}
+        elif variant == "mixed":
+            for other, signatures in self.coalition.signatures.items():
                 if other.block == record.block:
-                    found = {**signatures, **found}
-        names = [name for name in found if way == "foreign" or name in self.epoch]
-        self.fire(way)
-        kept = names[: self.epoch.quorum - 1] if way == "short" else names
-        return QuorumCertificate(record, {name: found[name] for name in rng.sample(kept, len(kept))})
+                    available = {**signatures, **available}
+        names = [name for name in available if variant == "foreign" or name in self.epoch]
+        self.fire(variant)
+        kept = names[: self.epoch.quorum - 1] if variant == "short" else names
+        return QuorumCertificate(record, {name: available[name] for name in rng.sample(kept, len(kept))})
 
     def _spread(self, certificate: QuorumCertificate, block: Block) -> None:
-        self.send(self.some(), certificate)
+        self.send(self.random_peers(), certificate)
         if has_type(certificate, Commit):
             beat = Heartbeat(self.epoch.number, self.replica.view, block.height, 1, "00" * 32, certificate)
-            self.send(self.some(), beat)
-            for name in self.some():
+            self.send(self.random_peers(), beat)
+            for name in self.random_peers():
                 for host in self.world.by_voter[name]:
-                    for fetch in () if host.is_faulty else host.fetches:  # as if it had been asked for blocks
+                    for fetch in () if host.is_faulty else host.fetches:  # answer fetches that were sent to other peers
                         host.fetched(fetch, [(block, certificate)], block.height)
 
     def _spread_closing(self) -> None:
         replica = self.replica
         needed = self.epoch.quorum
-        reports = self.cabal.reports.get((self.epoch.number, replica.view), {})
+        reports = self.coalition.reports.get((self.epoch.number, replica.view), {})
         known = [items[0].timeout for _, items in sorted(reports.items())]
         if not known:
             return
-        way = self.rng.choice(("few", "repeated", "forged"))
-        if way == "few":
+        variant = self.rng.choice(("few", "repeated", "forged"))
+        if variant == "few":
             known = known[: needed - 1] or known
-        elif way == "repeated":
+        elif variant == "repeated":
             known = (known * needed)[:needed]
         else:
             lowest = min(known, key=messages.timeout_rank)
             known = [Signed(lowest.record, name, bytes(64)) for name in self.epoch.ids[:needed]]
-        self.fire(f"timeouts {way}")
-        closing = TimeoutCertificate(tuple(known), replica.certificate)
-        self.send(self.some(), closing)
+        self.fire(f"timeouts {variant}")
+        timeout_certificate = TimeoutCertificate(tuple(known), replica.certificate)
+        self.send(self.random_peers(), timeout_certificate)
         view = replica.view + 1
         if self.epoch.ids[view % self.epoch.n] == self.host.voter:
-            opening = self.sign(NewView(self.cluster, self.epoch.number, view, closing.digest))
-            self.send(self.some(), NewViewMessage(opening, closing))
+            opening = self.sign(NewView(self.cluster, self.epoch.number, view, timeout_certificate.digest))
+            self.send(self.random_peers(), NewViewMessage(opening, timeout_certificate))
 
 
 class WrongEpoch(Attack):
-    """Says the same for another epoch."""
+    """An attack that repeats the voter's PREPARE and timeout messages for an adjacent epoch."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         epoch = self.epoch.number + self.rng.choice((-1, 1))
@@ -884,27 +901,29 @@ class WrongEpoch(Attack):
 
 
 class OtherCluster(Attack):
-    """Shows here what voters signed in another cluster, where they serve under the same keys."""
+    """An attack that replays statements from another cluster in which the voters use the same keys."""
 
     def act(self) -> None:
-        there = "cd" * 32
+        other_cluster = "cd" * 32
         keys = self.world.keys
-        known = [record for record in self.cabal.signatures if isinstance(record, Prepare)]
-        for here in self.rng.sample(known, min(4, len(known))):
-            other = replace(here, cluster=there, block=self.rng.randbytes(32).hex())
+        known = [record for record in self.coalition.signatures if isinstance(record, Prepare)]
+        for local_record in self.rng.sample(known, min(4, len(known))):
+            other = replace(local_record, cluster=other_cluster, block=self.rng.randbytes(32).hex())
             signed = {name: keys[name].sign(message_of(other)) for name in self.epoch.ids if name in keys}
             shown = replace(other, cluster=self.cluster)
-            self.send(self.some(), QuorumCertificate(shown, signed))
+            self.send(self.random_peers(), QuorumCertificate(shown, signed))
             for name, signature in signed.items():
-                made_here = self.cabal.signatures.get(here, {}).get(name)
-                if made_here is not None:
-                    both = Equivocation(name, Signed(here, name, made_here), Signed(shown, name, signature))
-                    self.send(self.some(), CommandOffer(Raw(encode(both))))
+                local_signature = self.coalition.signatures.get(local_record, {}).get(name)
+                if local_signature is not None:
+                    both = Equivocation(
+                        name, Signed(local_record, name, local_signature), Signed(shown, name, signature)
+                    )
+                    self.send(self.random_peers(), CommandOffer(Raw(encode(both))))
             self.fire()
 
 
 class BadFetch(Attack):
-    """Gives corrupt, stale, foreign or unordered blocks to those who fetch."""
+    """An attack that answers block fetches with corrupt, forged, reordered or empty pages."""
 
     def serve(self, page: Pairs) -> Pairs:
         if not page:
@@ -915,7 +934,7 @@ class BadFetch(Attack):
         header = block.header
         text = block.text
         forged = replace(header, time_ms=header.time_ms + 1)
-        lies: tuple[Pairs, ...] = (
+        forgeries: tuple[Pairs, ...] = (
             page[::-1],
             [(Block(header, Raw(Block.text_of((*block.commands, b'"more"')))), certificate), *page[1:]],
             [(Block(replace(header, head=rng.randbytes(32).hex()), text), certificate)],
@@ -923,11 +942,11 @@ class BadFetch(Attack):
             [(Block(forged, text), replace(certificate, record=Commit(forged, 0)))],
             [],
         )
-        return rng.choice(lies)
+        return rng.choice(forgeries)
 
 
 class BadAttachments(Attack):
-    """Strips, swaps or repeats the evidence in what it sends and serves, and passes on others' commands like that."""
+    """An attack that removes, alters or duplicates the evidence in messages that the voter sends, serves or relays."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         match message:
@@ -948,15 +967,18 @@ class BadAttachments(Attack):
 
     def _tampered(self, whole: Any) -> Any:
         lines = whole.attachments
-        if not lines or self.rng.random() < 0.4:  # some get the truth, so that blocks are locked that others refuse
+        # Some voters get intact evidence, so that they lock a block that other voters reject.
+        if not lines or self.rng.random() < 0.4:
             return whole
         self.fire()
-        swapped = tuple(replace(one, evidence=Raw(bytes(one.evidence).replace(b"0", b"1"))) for one in lines)
+        swapped = tuple(
+            replace(disclosure, evidence=Raw(bytes(disclosure.evidence).replace(b"0", b"1"))) for disclosure in lines
+        )
         return replace(whole, attachments=self.rng.choice(((), lines[1:], lines * 2, swapped, swapped)))
 
 
 def command_of(message: Message, kind: type[SignedBallot | SignedBatch] | None = None) -> Command | None:
-    """The command that a message offers, if there is one that says something of this `kind`."""
+    """Return the command in a `CommandOffer`, or None if the message has no valid command of the given `kind`."""
     try:
         command = read_command(bytes(message.command)) if isinstance(message, CommandOffer) else None
     except ReplicationError:

@@ -1,15 +1,16 @@
-"""What must hold in every simulation, checked while it runs, by code that shares nothing with what it judges.
+"""The safety invariants of a simulation, checked independently of the code under test.
 
-* agreement: no two correct voters commit different blocks at one height (A1);
-* durability: what was told is still there after a restart, and what was acknowledged to a client stays (A4);
-* one signature: no correct voter lets out two statements of which it may make only one, nor one that is not durable
-  yet (A5);
-* freshness: no correct voter signs FRESH for a block once it has signed a COMMIT above it;
-* evidence: no correct voter proposes, prepares or locks a block without having all of its evidence on disk;
-* record: the whole record verifies by the independent judge, signatures, rules, voters and all, and nobody is accused
-  in it but the guilty (A2, A3, A6, A8).
+* agreement: Correct voters never commit different blocks at the same height (A1).
+* validity: A committed block's timestamp is within the allowed clock skew.
+* durability: Reported commits survive a restart, and entries acknowledged to a client never change (A4).
+* signing: A correct voter never sends conflicting statements, or a statement that is not yet durable (A5).
+* view change: A correct voter enters a view only with timeouts from a commit quorum.
+* freshness: A correct voter never signs FRESH for a block after it has signed a COMMIT at a greater height.
+* evidence: A correct voter never proposes, prepares or locks a block without all of its evidence on disk.
+* audit log, false accusation: The independent verifier accepts the whole audit log, and only Byzantine voters are
+  recorded as faulty (A2, A3, A6, A8).
 
-Progress (A7) is judged by the world, after it has healed a quorum.
+`World` checks progress (A7) after it has healed a quorum.
 """
 
 from __future__ import annotations
@@ -58,9 +59,10 @@ BINDING = Propose | Prepare | Commit | Timeout
 
 
 @dataclass
-class Spoken:
-    """What one correct voter has said so far: what it signed at each position, and how far its timeouts went. The
-    order does not matter: statements are said again, and come late.
+class StatementHistory:
+    """The statements and timeouts that one correct voter has sent.
+
+    The checks do not depend on order, because statements can be repeated or arrive late.
     """
 
     positions: dict[tuple[int, str, int, int], str] = field(default_factory=dict)
@@ -69,58 +71,61 @@ class Spoken:
     fresh: set[HeadAttestation] = field(default_factory=set)
 
     def contradictions(self, record: Signable) -> Iterator[str]:
-        """Take in a statement, and say what it contradicts."""
+        """Add a statement to the history, and yield a description of each conflict with an earlier statement."""
         if isinstance(record, Timeout):
             yield from self._timed_out(record)
         elif isinstance(record, Propose | Prepare | Commit):
             place = (record.epoch, type(record).__name__, record.view, record.height)
             if self.positions.setdefault(place, record.block) != record.block:
-                yield f"signs two blocks: {_record(record)}"
+                yield f"signed two blocks at one position: {_record(record)}"
             if isinstance(record, Commit):
                 for timeout in self.timeouts.values():
                     if _hides(timeout, record.epoch, record.view, record.height):
-                        yield f"hides a lock: {_record(record)}"
+                        yield f"omitted a lock from a timeout: {_record(record)}"
 
     def _timed_out(self, record: Timeout) -> Iterator[str]:
         if self.timeouts.setdefault((record.epoch, record.view), record) != record:
-            yield f"gives up view {record.view} in two ways"
+            yield f"signed two different timeouts for view {record.view}"
         for (epoch, view), other in self.timeouts.items():
             earlier, later = sorted((record, other), key=lambda timeout: timeout.view)
             if epoch == record.epoch and view != record.view and _reported(later) < _reported(earlier):
-                yield f"reports less when it gives up view {later.view} than for view {earlier.view}"
+                yield f"reported less progress in its timeout for view {later.view} than for view {earlier.view}"
         for epoch, kind, view, height in self.positions:
             if kind == "Commit" and _hides(record, epoch, view, height):
-                yield f"gives up view {record.view} and hides its lock at {height}"
+                yield f"omitted its lock at height {height} from its timeout for view {record.view}"
 
 
 class Checkers:
-    """Watches all correct voters of a world."""
+    """The safety checker that observes all correct voters of a simulation."""
 
     def __init__(self, world: Environment) -> None:
         self._world = world
         self.chain: list[Header] = []
-        """The committed blocks, as the first correct voter told of each."""
+        """The committed block headers, each as first reported by a correct voter."""
         self.epoch: Epoch = world.genesis.epoch
         self._longest: Host | None = None
-        self._spoken: defaultdict[str, Spoken] = defaultdict(Spoken)
-        self._promised: dict[str, SafetyState] = {}
+        self._spoken: defaultdict[str, StatementHistory] = defaultdict(StatementHistory)
+        self._safety_states: dict[str, SafetyState] = {}
         self._acknowledged: dict[str, int] = {}
         self._latest_ms = 0
 
     def _violate(self, rule: str, detail: str) -> None:
         self._world.engine.violate(rule, detail)
 
-    # ----------------------------------------------------------------------------------------------------- what is told
+    # Commits and acknowledgments.
 
     def booted(self, host: Host) -> None:
-        """A4: nothing that was told is lost."""
-        if not host.is_faulty and host.store.state.height < host.told_height:
-            self._violate("durability", f"{host.endpoint} told of {host.told_height}, has {host.store.state.height}")
-        state = self._promised[host.endpoint] = decode(host.store.hard_state("signed"), SafetyState)
+        """Check that a restarted voter still has every block that it reported as committed (A4)."""
+        if not host.is_faulty and host.store.state.height < host.reported_height:
+            self._violate(
+                "durability",
+                f"{host.endpoint} reported height {host.reported_height} but restarted at {host.store.state.height}",
+            )
+        state = self._safety_states[host.endpoint] = decode(host.store.hard_state("signed"), SafetyState)
         self._spoken[host.endpoint].durable = _statements(state)
 
     def committed(self, host: Host, committed: Committed[Execution]) -> None:
-        """A1: a correct voter has written a block as final."""
+        """Check that a correct voter's committed block agrees with the chain and has a valid timestamp (A1)."""
         if host.is_faulty:
             return
         header = committed.block.header
@@ -129,67 +134,75 @@ class Checkers:
             before_ms = self.chain[-1].time_ms if self.chain else 0
             ahead_ms = header.time_ms - max(before_ms + 1, self._latest_ms + self.epoch.rules.max_clock_skew_ms)
             if ahead_ms > 0:
-                self._violate("validity", f"block {header.height} of {host.endpoint} is {ahead_ms} ms from the future")
+                self._violate(
+                    "validity", f"block {header.height} of {host.endpoint} is {ahead_ms} ms too far in the future"
+                )
             self.chain.append(header)
             self.epoch = committed.execution.state.epoch
             self._longest = host
         elif not 1 <= header.height <= len(self.chain):
-            self._violate("agreement", f"{host.endpoint} committed height {header.height}, nobody {header.height - 1}")
+            self._violate(
+                "agreement", f"{host.endpoint} committed height {header.height} before any voter committed its parent"
+            )
         elif self.chain[header.height - 1] != header:
-            self._violate("agreement", f"{host.endpoint} committed another block {header.height} than others")
+            self._violate("agreement", f"{host.endpoint} committed a conflicting block at height {header.height}")
 
     def acknowledged(self, host: Host, outcome: Outcome) -> None:
         if not host.is_faulty:
             self._acknowledged[outcome.proposal_id] = outcome.entry
 
-    # ----------------------------------------------------------------------------------------------------- what is said
+    # Signed statements.
 
     def wrote(self, host: Host, write: Write) -> None:
         for name, value in write.hard_state.items():
             if value and name.startswith("body ") and not host.is_faulty and not _is_disclosed(decode(value, Block)):
-                self._violate("evidence", f"{host.endpoint} vouches for a block without having its evidence")
+                self._violate("evidence", f"{host.endpoint} accepted a block without having its evidence")
         signed = write.hard_state.get("signed")
         if signed is not None:
-            before = self._promised[host.endpoint]
+            before = self._safety_states[host.endpoint]
             after = decode(signed, SafetyState)
-            self._promised[host.endpoint] = after
+            self._safety_states[host.endpoint] = after
             self._spoken[host.endpoint].durable |= _statements(after)
-            for flaw in () if host.is_faulty else _broken_promises(before, after, host.store.state.height):
-                self._violate("one signature", f"{host.endpoint} {flaw}")
+            for flaw in () if host.is_faulty else _safety_state_regressions(before, after, host.store.state.height):
+                self._violate("signing", f"{host.endpoint} {flaw}")
             if not host.is_faulty and after.justification != before.justification:
-                self._check_closing(host, after.justification)
+                self._check_timeout_certificate(host, after.justification)
 
-    def _check_closing(self, host: Host, closing: TimeoutCertificate | None) -> None:
-        """Nobody enters a view but by the word of a commit quorum."""
-        if closing is not None and closing.epoch == self.epoch.number:
-            signers = {timeout.signer for timeout in closing.timeouts if timeout.signer in self.epoch}
+    def _check_timeout_certificate(self, host: Host, certificate: TimeoutCertificate | None) -> None:
+        """Check that the timeout certificate by which a voter entered a view has a commit quorum of signers."""
+        if certificate is not None and certificate.epoch == self.epoch.number:
+            signers = {timeout.signer for timeout in certificate.timeouts if timeout.signer in self.epoch}
             if len(signers) < self.epoch.quorum:
-                self._violate("belief", f"{host.endpoint} entered a view by timeouts of {sorted(signers)} alone")
+                self._violate(
+                    "view change", f"{host.endpoint} entered a view with timeouts from only {sorted(signers)}"
+                )
 
     def _check_fresh(self, host: Host, fresh: HeadAttestation) -> None:
-        spoken = self._spoken[host.endpoint]
-        if fresh not in spoken.fresh:  # heartbeats repeat what was true when it was signed
-            spoken.fresh.add(fresh)
-            if any(kind == "Commit" and height > fresh.height for _, kind, _, height in spoken.positions):
-                self._violate("freshness", f"{host.endpoint} signs {_record(fresh)} after a COMMIT above it")
+        history = self._spoken[host.endpoint]
+        if fresh not in history.fresh:  # heartbeats may repeat an attestation that was valid when signed
+            history.fresh.add(fresh)
+            if any(kind == "Commit" and height > fresh.height for _, kind, _, height in history.positions):
+                self._violate(
+                    "freshness", f"{host.endpoint} signed {_record(fresh)} after a COMMIT at a greater height"
+                )
 
-    def said(self, host: Host, message: Message, *, is_durable: bool) -> None:
-        """A5: a correct voter lets out a message."""
+    def sent(self, host: Host, message: Message, *, is_durable: bool) -> None:
+        """Check that a correct voter's outgoing statement is durable and conflicts with no earlier statement (A5)."""
         if isinstance(message, Heartbeat) and message.fresh is not None and not (host.is_faulty or host.was_restored):
             self._check_fresh(host, message.fresh.record)
         signed = None if host.is_faulty else own_statement(message, host.voter)
         if signed is None:
             return
-        spoken = self._spoken[host.endpoint]
-        if not is_durable and encode(signed.record) not in spoken.durable and not host.was_restored:
-            self._violate("one signature", f"{host.endpoint} sends what is not on disk: {describe(signed)}")
-        for contradiction in spoken.contradictions(signed.record):
-            self._violate("one signature", f"{host.endpoint} {contradiction}")
+        history = self._spoken[host.endpoint]
+        if not is_durable and encode(signed.record) not in history.durable and not host.was_restored:
+            self._violate("signing", f"{host.endpoint} sent a statement that is not on disk: {describe(signed)}")
+        for contradiction in history.contradictions(signed.record):
+            self._violate("signing", f"{host.endpoint} {contradiction}")
 
-    # ---------------------------------------------------------------------------------------------------------- the end
+    # Final checks.
 
     def finish(self) -> None:
-        """Have the independent judge read the longest record, and look for what was acknowledged."""
+        """Verify the longest audit log, and check that it contains every entry that was acknowledged to a client."""
         host = self._longest
         if host is None:
             return
@@ -198,24 +211,25 @@ class Checkers:
         try:
             report = verify_export(lines, self._world.genesis)
         except VerificationError as error:
-            self._violate("record", str(error))
+            self._violate("audit log", str(error))
             return
-        innocent = set(report.faulty) - self._world.guilty
+        innocent = set(report.faulty) - self._world.byzantine
         innocent -= {other.voter for other in self._world.correct if other.was_restored}
         if innocent:
-            self._violate("blame", f"{', '.join(sorted(innocent))} kept to the protocol, and stands accused")
+            self._violate("false accusation", f"correct voters were recorded as faulty: {', '.join(sorted(innocent))}")
         for proposal_id, entry in self._acknowledged.items():
             if entry < store.state.size and store.entry(entry).proposal_id != proposal_id:
-                self._violate(
-                    "durability", f"{proposal_id} was acknowledged at entry {entry}, where something else stands"
-                )
+                self._violate("durability", f"{proposal_id} was acknowledged as entry {entry}, but that entry differs")
 
 
-def _broken_promises(before: SafetyState, after: SafetyState, height: int) -> Iterator[str]:
-    """What a voter promises only grows, within an epoch and an incarnation. `height`: how far it has committed."""
+def _safety_state_regressions(before: SafetyState, after: SafetyState, height: int) -> Iterator[str]:
+    """Yield a description of each way in which a voter's safety state moved backward.
+
+    The state must be monotonic within an epoch and incarnation. `height` is the voter's committed height.
+    """
     if (after.epoch, after.incarnation) != (before.epoch, before.incarnation):
         if after.epoch < before.epoch:
-            yield f"goes back from epoch {before.epoch}"
+            yield f"moved backward from epoch {before.epoch}"
         return
     for kind in ("propose", "prepare", "commit"):
         old = getattr(before, kind)
@@ -223,40 +237,43 @@ def _broken_promises(before: SafetyState, after: SafetyState, height: int) -> It
         if new == old:
             continue
         if new is None or (old is not None and position_of(new.record) <= position_of(old.record)):
-            yield f"takes back its last {kind}"
+            yield f"rolled back its last {kind} statement"
         elif new.record.view <= before.timed_out_view:
-            yield f"signs in a view that it gave up: {describe(new)}"
+            yield f"signed in a view that it had timed out: {describe(new)}"
     if after.timed_out_view < before.timed_out_view:
-        yield f"forgets that it gave up view {before.timed_out_view}"
+        yield f"lost its timeout for view {before.timed_out_view}"
     lock = None if before.lock is None else before.lock.record
     if isinstance(lock, Prepare) and lock.height == height + 1:
         kept = None if after.lock is None else after.lock.record
         if not isinstance(kept, Prepare) or (kept.height, kept.view) < (lock.height, lock.view):
-            yield f"forgets its lock: {_record(lock)}"
+            yield f"lost its lock: {_record(lock)}"
 
 
 def _is_disclosed(block: Block) -> bool:
     signed = re.findall(r'"digest":"(\w+)","length":\d+,"type":"salted"', bytes(block.text).decode())
-    return signed == [sha256(one.line).hexdigest() for one in block.attachments]
+    return signed == [sha256(disclosure.line).hexdigest() for disclosure in block.attachments]
 
 
 def _statements(state: SafetyState) -> set[bytes]:
-    found: list[Signable] = [signed.record for signed in state.statements]
+    records: list[Signable] = [signed.record for signed in state.statements]
     if state.timeout is not None:
-        found.append(state.timeout.timeout.record)
-    return {encode(record) for record in found}
+        records.append(state.timeout.timeout.record)
+    return {encode(record) for record in records}
 
 
 def own_statement(message: Message, voter: str) -> Signed[Any] | None:
-    """The binding statement that a message makes in the sender's own name; certificates repeat what was said before."""
+    """Return the PROPOSE, PREPARE, COMMIT or timeout that `voter` signed in a message, or None.
+
+    Certificates are ignored because they only repeat earlier statements.
+    """
     match message:
-        case Signed() as found:
+        case Signed() as statement:
             pass
-        case Proposed(statement=found) | TimeoutMessage(timeout=found):
+        case Proposed(statement=statement) | TimeoutMessage(timeout=statement):
             pass
         case _:
             return None
-    return found if found.signer == voter and isinstance(found.record, BINDING) else None
+    return statement if statement.signer == voter and isinstance(statement.record, BINDING) else None
 
 
 def _reported(timeout: Timeout) -> tuple[int, int]:
@@ -264,12 +281,12 @@ def _reported(timeout: Timeout) -> tuple[int, int]:
 
 
 def _hides(timeout: Timeout, epoch: int, view: int, height: int) -> bool:
-    """Whether it leaves out the lock of whoever signed a COMMIT at this place."""
+    """Return whether a timeout omits the lock implied by its signer's COMMIT at the given position."""
     return timeout.epoch == epoch and timeout.view >= view and _reported(timeout) < (height - 1, view)
 
 
 def describe(message: Message) -> str:
-    """A message in a few words, for traces."""
+    """Return a one-line summary of a message for the trace."""
     match message:
         case Signed(record=record, signer=signer):
             return f"{_record(record)} by {signer}"

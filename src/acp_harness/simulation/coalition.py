@@ -1,4 +1,4 @@
-"""What the faulty voters of a cluster know together, and what they can make of it."""
+"""The knowledge that Byzantine voters share, and the certificates that they can assemble from it."""
 
 from __future__ import annotations
 
@@ -19,23 +19,26 @@ from replication.schema.epochs import Epoch
 from replication.schema.records import Block, Commit, Prepare, Propose, QuorumCertificate, Signable, Signed, Timeout
 
 KEPT: Final = 64
-"""Statements, views, blocks and messages remembered of each sort: the newest."""
+"""The number of recent statements, views, blocks and certificates that a coalition retains."""
 
 
-class Cabal:
-    """Shared knowledge. Grows from what faulty voters receive, or from everything when they listen to the network."""
+class Coalition:
+    """The shared knowledge of the Byzantine voters.
+
+    The coalition observes the messages that its members receive, or all messages if `Scenario.wiretap` is set.
+    """
 
     def __init__(self, world: Environment) -> None:
         self._world = world
         self.signatures: dict[Signable, dict[str, bytes]] = {}
-        """Who signed what, of PROPOSE, PREPARE and COMMIT."""
+        """The known PROPOSE, PREPARE and COMMIT signatures, by record and signer."""
         self.reports: dict[tuple[int, int], dict[str, list[TimeoutMessage]]] = {}
-        """Timeouts by epoch and view, and by signer: several of one who makes several."""
+        """The known timeouts, by epoch and view and then by signer. An equivocating signer can have several."""
         self.blocks: dict[str, Block] = {}
         self.certificates: dict[Signable, QuorumCertificate] = {}
         self.messages: deque[Message] = deque(maxlen=4 * KEPT)
 
-    # Learning.
+    # Observing messages.
 
     def observe(self, message: Message) -> None:
         self.messages.append(message)
@@ -56,18 +59,18 @@ class Cabal:
                 self._learn(message.latest)
 
     def keep(self, block: Block) -> None:
-        """Remember a block, or make one known."""
+        """Add a block to the coalition's known blocks."""
         self.blocks[block.hash] = block
         _trim(self.blocks)
 
-    def _learn(self, found: Signed | QuorumCertificate | None) -> None:
-        if found is None or not isinstance(found.record, Propose | Prepare | Commit):
+    def _learn(self, signed: Signed | QuorumCertificate | None) -> None:
+        if signed is None or not isinstance(signed.record, Propose | Prepare | Commit):
             return
-        known = self.signatures.setdefault(found.record, {})
-        for statement in found.statements if isinstance(found, QuorumCertificate) else [found]:
+        known = self.signatures.setdefault(signed.record, {})
+        for statement in signed.statements if isinstance(signed, QuorumCertificate) else [signed]:
             known.setdefault(statement.signer, statement.signature)
-        if isinstance(found, QuorumCertificate):
-            self.certificates.setdefault(found.record, found)
+        if isinstance(signed, QuorumCertificate):
+            self.certificates.setdefault(signed.record, signed)
             _trim(self.certificates)
         _trim(self.signatures)
 
@@ -79,58 +82,58 @@ class Cabal:
         self._learn(report.lock)
         _trim(self.reports)
 
-    # Making.
+    # Assembling certificates.
 
     def signed_by(self, record: Signable) -> dict[str, bytes]:
-        """All signatures of this record that can be had: those of correct voters that are known, and those of all
-        faulty ones, whatever their replicas think of it.
-        """
+        """Return the observed signatures for a record, plus a new signature from every Byzantine voter."""
         keys = self._world.keys
-        own = {name: Signed.by(name, keys[name], record).signature for name in sorted(self._world.guilty)}
+        own = {name: Signed.by(name, keys[name], record).signature for name in sorted(self._world.byzantine)}
         return self.signatures.get(record, {}) | own
 
     def assemble(self, record: Any, epoch: Epoch) -> QuorumCertificate | None:
-        """A certificate for this record, if what can be had makes one."""
-        found = self.signed_by(record)
-        present = [name for name in epoch.ids if name in found][: epoch.quorum]
+        """Return a quorum certificate for a record, or None if too few signatures are available."""
+        signatures = self.signed_by(record)
+        present = [name for name in epoch.ids if name in signatures][: epoch.quorum]
         return (
-            QuorumCertificate(record, {name: found[name] for name in present}) if len(present) == epoch.quorum else None
+            QuorumCertificate(record, {name: signatures[name] for name in present})
+            if len(present) == epoch.quorum
+            else None
         )
 
     def certified(self, kind: type[Prepare | Commit]) -> list[QuorumCertificate]:
         return [proof for record, proof in self.certificates.items() if isinstance(record, kind)]
 
-    def at_issue(self, epoch: int, height: int) -> list[Signable]:
-        """What is being voted on at a height: prepares and commits."""
+    def records_at(self, epoch: int, height: int) -> list[Signable]:
+        """Return the known PREPARE and COMMIT records for an epoch and height."""
         return [
             record
             for record in self.signatures
             if isinstance(record, Prepare | Commit) and (record.epoch, record.height) == (epoch, height)
         ]
 
-    def lowest_closing(self, view: int, epoch: Epoch) -> TimeoutCertificate | None:
-        """The timeout certificate for a view that reports the least, out of all that can be put together."""
+    def lowest_timeout_certificate(self, view: int, epoch: Epoch) -> TimeoutCertificate | None:
+        """Return the lowest-ranked timeout certificate that the coalition can assemble for a view, or None."""
 
-        def promised(report: TimeoutMessage) -> tuple[int, int]:
+        def rank(report: TimeoutMessage) -> tuple[int, int]:
             return timeout_rank(report.timeout)
 
         known = self.reports.get((epoch.number, view), {})
         if not known:
             return None
-        lowest = min((report for reports in known.values() for report in reports), key=promised)
+        lowest = min((report for reports in known.values() for report in reports), key=rank)
         height: int = lowest.timeout.record.height
         choices: list[TimeoutMessage] = []
         for name in epoch.ids:
             reports = list(known.get(name, ()))
-            if name in self._world.guilty:
+            if name in self._world.byzantine:
                 empty = Timeout(self._world.genesis.cluster, epoch.number, view, height, None)
                 reports.append(TimeoutMessage(Signed.by(name, self._world.keys[name], empty), lowest.committed))
             if reports:
-                choices.append(min(reports, key=promised))
+                choices.append(min(reports, key=rank))
         if len(choices) < epoch.quorum:
             return None
-        chosen = sorted(choices, key=promised)[: epoch.quorum]
-        highest = max(chosen, key=promised)
+        chosen = sorted(choices, key=rank)[: epoch.quorum]
+        highest = max(chosen, key=rank)
         return TimeoutCertificate(tuple(report.timeout for report in chosen), highest.committed, highest.lock)
 
 

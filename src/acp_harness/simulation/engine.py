@@ -1,4 +1,7 @@
-"""The heart of a simulation: one clock, one heap of events, one trace. No threads, no real time, no I/O."""
+"""The discrete-event engine of the simulator: a virtual clock, an event queue and a trace.
+
+The engine uses no threads, real time or I/O.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Violation:
-    """A property that does not hold. `rule` is its stable short name."""
+    """A violated invariant, identified by its short name in `rule`."""
 
     rule: str
     detail: str
@@ -24,10 +27,13 @@ class Violation:
 
 @dataclass
 class Engine:
-    """Virtual time in microseconds, and what happens when.
+    """A virtual clock in microseconds and the queue of scheduled events.
 
-    `fired` counts every fault that really took place; `violations` stop the run. All that happens goes into `trace`, a
-    running hash, and into `lines` when somebody wants to read it.
+    Attributes:
+        readable: Whether to keep the text of the trace in `lines`.
+        trace: A running hash of all trace lines.
+        fired: The number of times that each fault took effect.
+        violations: The violated invariants. Any violation stops the run.
     """
 
     readable: bool = False
@@ -41,7 +47,7 @@ class Engine:
     _sequence: int = 0
 
     def after(self, delay_us: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Call something `delay_us` from now. Events of one instant keep the order in which they were planned."""
+        """Schedule a call `delay_us` microseconds from now. Simultaneous events run in the order of scheduling."""
         self._sequence += 1
         heapq.heappush(self._heap, (self.now_us + max(0, delay_us), self._sequence, call, arguments))
 
@@ -55,9 +61,10 @@ class Engine:
         self.violations.append(Violation(rule, detail, self.now_us))
 
     def run(self, until_us: int, *, max_events: int, stop: Callable[[], bool] | None = None) -> bool:
-        """Run until a time, an event budget, a violation, or until `stop` says so (asked after each event).
+        """Process events until `until_us`, the event limit, a violation, or an event after which `stop` returns true.
 
-        Returns False when the event budget ran out.
+        Returns:
+            False if the event limit was reached, and True otherwise.
         """
         heap = self._heap
         while heap and heap[0][0] <= until_us:

@@ -1,16 +1,18 @@
-"""The adversary that draws nothing: every kind of message and record, in every place where bytes come in, with each of
-its parts changed in every way that its type allows, by everybody who can say it.
+"""An exhaustive, deterministic adversary that sends every variation of every message type through every input path.
 
-What is tried is read off the types (`forge`), so that a new kind is covered on the day on which it is written. One
-faulty voter of four must not stop the others, nor take more than half of their decisions, whatever it says. Honest
-voters must not refuse each other's blocks, nor end, and all has to be well when it falls silent, and after a restart.
-No message may cost more signature checks than `MESSAGES` says, nor much work if its signature is bad.
+`message_generator` derives the cases from the type definitions, so new message types are covered automatically. With
+one Byzantine voter of four, each run checks these properties:
 
-A *row* is who says what kind of thing how, and has many cases. They are tried in one run, a few times each; if it
-fails, the cases are halved until the guilty one stands alone. What has taken its receivers longest is then said as fast
-as the line takes it. *To add a place where bytes come in, write an `Attacker` here.*
+* The cluster makes at least half as many decisions as it does with a silent voter.
+* Honest voters do not crash or reject each other's blocks.
+* The cluster is healthy after the attack and after a restart.
+* No message costs more signature checks than `MESSAGES` allows, and a message with an invalid signature is cheap.
 
-Reads and access control never reach a node's core: `tests/e2e/test_hostile.py` enumerates them on real nodes.
+A *row* is a group of cases with the same sender role, attack method and message type. Its cases run together, a few
+times each. If the run fails, bisection finds the failing cases. The most expensive cases are then sent as a flood at
+the full link rate. To cover a new input path, subclass `Attacker` and add the class to `ATTACKERS`.
+
+Reads and access control never reach a node's core. `tests/e2e/test_hostile.py` enumerates them on real nodes.
 """
 
 from __future__ import annotations
@@ -24,24 +26,24 @@ from unittest.mock import patch
 
 from msgspec import Raw, defstruct
 
-from acp_harness.simulation.arena import (
+from acp_harness.simulation.host import Host, Pairs
+from acp_harness.simulation.message_generator import MessageGenerator, kind_of, kinds
+from acp_harness.simulation.permits import POLICY_RESULTS
+from acp_harness.simulation.runner import spread
+from acp_harness.simulation.signatures import FastKey, fast_signatures
+from acp_harness.simulation.timed_cluster import (
     EXECUTOR,
     FORMER,
     NEWCOMER,
     SIGNATURE_US,
     STRANGER,
-    Fight,
-    FightResult,
-    Plan,
-    Shot,
+    AttackMessage,
+    AttackPlan,
+    AttackResult,
+    AttackRun,
     TimedNode,
-    Work,
+    WorkMeter,
 )
-from acp_harness.simulation.forge import Forger, kind_of, kinds
-from acp_harness.simulation.host import Host, Pairs
-from acp_harness.simulation.permits import CHOICES
-from acp_harness.simulation.runner import spread
-from acp_harness.simulation.signatures import FastKey, fast_signatures
 from replication._util.codec import decode, encode
 from replication.consensus.rules import max_byzantine_faults
 from replication.crypto.keys import verifications
@@ -77,81 +79,99 @@ from replication.schema.records import (
     Vote,
 )
 
-TRY: Final = Plan(3_000, is_restless=True)
-FLOOD: Final = Plan(800, burst_ms=500, is_flood=True)
+TRIAL: Final = AttackPlan(3_000, pauses_coordinator=True)
+FLOOD: Final = AttackPlan(800, burst_ms=500, is_flood=True)
 
-LINE_BYTES: Final = 4 * 1024 * 1024
-"""What an attacker can send to each voter in a second."""
+LINK_BYTES_PER_SECOND: Final = 4 * 1024 * 1024
+"""The number of bytes per second that an attacker can send to each voter."""
 
-LINE_MESSAGES: Final = 5_000
-"""The same in messages: as many as `node.peer_service` takes."""
+LINK_MESSAGES_PER_SECOND: Final = 5_000
+"""The number of messages per second that an attacker can send to each voter, as limited by the peer service."""
 
 SHORTEST_PAUSE_US: Final = 2_000
-"""Between two messages of an attacker: more would cost the simulation more than they show."""
+"""The minimum interval between attack messages. A higher rate would slow the simulation without finding more."""
 
 OUTSIDER_BYTES: Final = 32 * 1024
-"""Who is no voter tries all kinds in one row: with larger messages, half of them would not get through its line."""
+"""The maximum message size for attackers that are not voters.
 
-AT_ONCE: Final = 3
-"""Cases that are tried as soon as somebody else has said the like."""
+These attackers send all message types in one row, so half of the cases would not fit the link at a larger size.
+"""
+
+IMMEDIATE_CASES: Final = 3
+"""The number of cases that an attacker sends immediately after it receives a message of the same type."""
 
 STRIDE: Final = 211
-"""They are taken from all over the row: a prime, so that each has its turn."""
+"""The step between the cases that are sent immediately. A prime step visits cases throughout the row."""
 
 ACCUSATION_CHECKS: Final = 2
-"""Signatures that a voter checks beyond the table, once, when a message completes evidence against its sender."""
+"""The extra signature checks that a voter may make once, when a message completes an equivocation proof."""
 
-MOST_UNDER_WAY: Final = 30
-"""Messages that wait for their receivers: more have to wait on the line."""
+MAX_IN_FLIGHT: Final = 30
+"""The maximum number of unprocessed attack messages. The attacker pauses at this limit."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """Who says what kind of thing how, and which part of it is changed in which way."""
+    """One test case of the enumeration.
 
-    who: str
-    how: str
+    Attributes:
+        role: The role of the sender, which is a key of `Attacker.seats`.
+        method: The attack method, which is a key of `ATTACKERS`.
+        kind: The name of the message or command type.
+        change: The name of the variation, or an empty string for the unmodified message.
+    """
+
+    role: str
+    method: str
     kind: str
     change: str = ""
 
     @property
     def row(self) -> str:
-        return f"{self.who} {self.how} {self.kind}"
+        return f"{self.role} {self.method} {self.kind}"
 
     @property
     def name(self) -> str:
         return f"{self.row}, {self.change}" if self.change else self.row
 
 
-def room_of(kind: Any) -> int:
-    """How many bytes a thing of this kind may have."""
+def max_bytes_of(kind: Any) -> int:
+    """Return the maximum encoded size of a message or command type."""
     limits = MESSAGES.get(get_origin(kind) or kind)
     return MAX_COMMAND_BYTES if limits is None else limits.max_bytes
 
 
-# -------------------------------------------------------------------------------------------------------- the attackers
+# Attackers.
 
 
 class Attacker(Host):
-    """Has the key and the line of a seat, and tries one case after the other. Its class is named for what it does;
-    `kinds` are those that belong there, `seats` who can do it, and `times` says how often each is tried.
+    """The base class for a host that uses one identity's key and links to send test cases in sequence.
+
+    The lowercase name of a subclass is the verb in its case names, as in "voter sends heartbeat".
+
+    Attributes:
+        kinds: The types that this attack method applies to, by name.
+        seats: The roles that can use this attack method, each with its index in the cluster's names.
+        times: The number of times that each case is tried.
     """
 
     is_faulty = True
     times: ClassVar = 1
-    has_line: ClassVar = False
-    """Whether it could say things as fast as a line takes them."""
+    can_flood: ClassVar = False
+    """Whether this attack method can send messages at the full link rate."""
     kinds: ClassVar[dict[str, Any]]
     seats: ClassVar[dict[str, int]] = {"voter": 1}
     is_one_row: ClassVar = False
-    """Whether all kinds are tried in one run."""
+    """Whether all message types are tried in a single run."""
     world: Any
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.forger: Forger = self.world.plan.past.known.as_(self.voter, self.key)
+        self.generator: MessageGenerator = self.world.plan.snapshot.generator.for_signer(self.voter, self.key)
         self.cases: Sequence[Case] = ()
-        self._times = self._said = self.under_way = 0
+        self._times = 0
+        self._sent_count = 0
+        self.in_flight = 0
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         self.cases = cases
@@ -160,154 +180,163 @@ class Attacker(Host):
     def end(self) -> None:
         self.cases = ()
 
-    def next_case(self, as_it_is: Any = None) -> tuple[Case, Any] | None:
-        """What comes next, and what is said in this case, as things are now; None if there is nothing more."""
-        if self._said >= self._times * len(self.cases):
+    def next_case(self, original: Any = None) -> tuple[Case, Any] | None:
+        """Return the next case and its message for the current cluster state, or None if no cases remain."""
+        if self._sent_count >= self._times * len(self.cases):
             return None
-        case = self.cases[self._said % len(self.cases)]
-        self._said += 1
-        return case, self.made(case, as_it_is)
+        case = self.cases[self._sent_count % len(self.cases)]
+        self._sent_count += 1
+        return case, self.build_message(case, original)
 
-    def made(self, case: Case, as_it_is: Any = None) -> Any:
-        """What is said in a case now."""
-        room = room_of(self.kinds[case.kind])
-        return self._filled_to(room if self.voter in self.world.voters else min(room, OUTSIDER_BYTES), case, as_it_is)
+    def build_message(self, case: Case, original: Any = None) -> Any:
+        """Build the message for a case, starting from `original` if given and otherwise from the cluster state."""
+        max_bytes = max_bytes_of(self.kinds[case.kind])
+        return self._filled_to(
+            max_bytes if self.voter in self.world.voters else min(max_bytes, OUTSIDER_BYTES), case, original
+        )
 
-    def _filled_to(self, room: int, case: Case, as_it_is: Any) -> Any:
+    def _filled_to(self, max_bytes: int, case: Case, original: Any) -> Any:
         kind = self.kinds[case.kind]
-        said = self.forger.make(kind) if as_it_is is None else as_it_is
-        self.forger.room = max(0, room - len(encode(said)) - 64)
-        change = self.forger.changes(kind, said).get(case.change)
-        return said if change is None else change()
+        payload = self.generator.make(kind) if original is None else original
+        self.generator.max_bytes = max(0, max_bytes - len(encode(payload)) - 64)
+        change = self.generator.changes(kind, payload).get(case.change)
+        return payload if change is None else change()
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
-        """The changes that are tried of a kind, by name; last of all it is said as it is."""
-        return [*forger.changes(kind, forger.make(kind)), ""]
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
+        """Return the names of the variations to try for a type, ending with the unmodified message."""
+        return [*generator.changes(kind, generator.make(kind)), ""]
 
-    def judge(self) -> Iterator[str]:
-        """What else is wrong in the end."""
+    def final_problems(self) -> Iterator[str]:
+        """Yield descriptions of failures specific to this attack method at the end of the run."""
         yield from ()
 
     @property
-    def is_again(self) -> bool:
-        """Whether this is not the first time."""
-        return self._said > len(self.cases)
+    def is_repeating(self) -> bool:
+        """Whether every case has already been tried once."""
+        return self._sent_count > len(self.cases)
 
 
 class Absent(Attacker):
-    """Says nothing, and hears nothing."""
+    """An attacker that runs no node, sends nothing and ignores all messages."""
 
     def boot(self) -> None:
-        """There is no node to start."""
+        """Do nothing, because this attacker runs no node."""
 
     def receive(self, sender: str, message: Any) -> None:
-        """Nor anybody who hears."""
+        """Ignore the incoming message."""
 
 
 class Sends(Absent):
-    """Says it to all voters. There is no node behind it."""
+    """An attacker that runs no node and sends each test message to all honest voters."""
 
     times = 2
-    has_line = True
+    can_flood = True
     offers: ClassVar = False
-    """Whether it wraps commands in offers."""
+    """Whether commands are wrapped in a `CommandOffer`."""
     kinds = kinds(Message)
     seats: ClassVar = {"voter": 1, "former voter": FORMER, "newcomer": NEWCOMER, "stranger": STRANGER}
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._line_free_us = self._pause_us = self._echoed = 0
+        self._link_free_us = 0
+        self._pause_us = 0
+        self._echoed = 0
 
     def receive(self, sender: str, message: Any) -> None:
-        """What it hears, it can say before the others hear it."""
-        heard = read_message(message)
-        self.forger.hear(heard)
-        if self.cases and isinstance(heard, Proposed):
-            self.say_next()
-        if self.cases and self.cases[0].kind == kind_of(heard):
-            for _ in range(AT_ONCE):
+        """Observe a message and send variations of it, which can reach other voters before the original does."""
+        received = read_message(message)
+        self.generator.observe(received)
+        if self.cases and isinstance(received, Proposed):
+            self.send_next_case()
+        if self.cases and self.cases[0].kind == kind_of(received):
+            for _ in range(IMMEDIATE_CASES):
                 self._echoed += 1
                 case = self.cases[self._echoed * STRIDE % len(self.cases)]
                 if self._has_room:
-                    self.say(case, self.made(case))
+                    self.send_case(case, self.build_message(case))
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         super().begin(cases, times)
         attack_us = 1_000 * self.world.plan.attack_ms
         self._pause_us = max(SHORTEST_PAUSE_US, attack_us // max(1, times * len(cases)))
-        self._go_on()
+        self._send_periodically()
 
-    def _go_on(self) -> None:
+    def _send_periodically(self) -> None:
         if self.cases:
-            self.say_next()
-            self.engine.after(self._pause_us, self._go_on)
+            self.send_next_case()
+            self.engine.after(self._pause_us, self._send_periodically)
 
-    def made(self, case: Case, as_it_is: Any = None) -> Any:
-        """What is so large that nobody reads it is, every second time, only as large as is read without a signature."""
-        said = super().made(case, as_it_is)
-        if (self._said - 1) // len(self.cases) % 2 == 0:
-            return said
+    def build_message(self, case: Case, original: Any = None) -> Any:
+        """Build the message for a case.
+
+        On alternate passes, a message that receivers would discard unread is shrunk to the limit for unsigned messages.
+        """
+        payload = super().build_message(case, original)
+        if (self._sent_count - 1) // len(self.cases) % 2 == 0:
+            return payload
         with suppress(PeerError):
-            message = self.forger.offer(said) if case.kind in Offers.kinds and self.offers else said
+            message = self.generator.offer(payload) if case.kind in Offers.kinds and self.offers else payload
             if is_worth_parsing(encode(message), self.world.checkers.epoch, None):
-                return said
-        return self._filled_to(min(UNSIGNED_BYTES - 1024, room_of(self.kinds[case.kind])), case, as_it_is)
+                return payload
+        return self._filled_to(min(UNSIGNED_BYTES - 1024, max_bytes_of(self.kinds[case.kind])), case, original)
 
-    def say_next(self) -> None:
-        """Say the next thing, if the line has room for it."""
+    def send_next_case(self) -> None:
+        """Send the next case if the link has capacity."""
         if self._has_room:
-            found = self.next_case()
-            if found is not None:
-                self.say(*found)
+            upcoming = self.next_case()
+            if upcoming is not None:
+                self.send_case(*upcoming)
 
     @property
     def _has_room(self) -> bool:
-        return self.under_way < MOST_UNDER_WAY and self.engine.now_us >= self._line_free_us
+        return self.in_flight < MAX_IN_FLIGHT and self.engine.now_us >= self._link_free_us
 
-    def say(self, case: Case, said: Any) -> None:
-        shot = Shot.of(case.name, said, self)
-        self.world.result.said_bytes += len(shot)
-        self._line_free_us = self.engine.now_us + len(shot) * 1_000_000 // LINE_BYTES
+    def send_case(self, case: Case, payload: Any) -> None:
+        attack_message = AttackMessage.of(case.name, payload, self)
+        self.world.result.sent_bytes += len(attack_message)
+        self._link_free_us = self.engine.now_us + len(attack_message) * 1_000_000 // LINK_BYTES_PER_SECOND
         for host in self.receivers():
-            self.under_way += 1
-            self.world.send(self, host.voter, shot)
+            self.in_flight += 1
+            self.world.send(self, host.voter, attack_message)
 
     def receivers(self) -> list[Any]:
-        """The hosts to which it speaks."""
+        """Return the hosts that receive the attack messages."""
         return list(self.world.honest)
 
 
 class Offers(Sends):
-    """Has it ordered. The second time it says that the coordinator keeps it back."""
+    """An attacker that offers each test command for ordering, and marks it as overdue after the first pass."""
 
     offers = True
     kinds = kinds(Body)
 
-    def say(self, case: Case, said: Any) -> None:
-        super().say(case, self.forger.offer(said, overdue=self.is_again))
+    def send_case(self, case: Case, payload: Any) -> None:
+        super().send_case(case, self.generator.offer(payload, overdue=self.is_repeating))
 
 
 class Hides(Offers):
-    """Offers as many items as it can to all but the coordinator, so that they wait in the pools of the others."""
+    """An attacker that fills the followers' mempools with commands that it hides from the coordinator."""
 
     seats: ClassVar = {"voter": 1}
     is_one_row = True
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
-        return [name for name in super().changes(forger, kind) if not name or "each another" in name]
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
+        return [name for name in super().changes(generator, kind) if not name or "each another" in name]
 
     def receivers(self) -> list[Any]:
         return [host for host in self.world.honest if not host.core.replica.is_coordinator]
 
 
 class Forges(Sends):
-    """Has the line of the first coordinator and not its key. It says each thing twice: about now, and about what is
-    long decided. All must be refused cheaply (`unsigned_limit`).
+    """An attacker that has the first coordinator's connections but not its signing key.
+
+    Each case is sent twice, for the current height and for an old height. The receiver must reject every message within
+    `unsigned_limit`.
     """
 
-    has_line = False
+    can_flood = False
     offers = True
     kinds = Sends.kinds | Offers.kinds
     seats: ClassVar = {"impostor": 0}
@@ -315,65 +344,67 @@ class Forges(Sends):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.forger, self._late = (self.forger.as_(self.voter, FastKey("impostor")) for _ in range(2))
+        self.generator, self._late = (self.generator.for_signer(self.voter, FastKey("impostor")) for _ in range(2))
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
-        """Those that make it larger, or spoil a signature."""
-        said = forger.make(kind)
-        changed = forger.changes(kind, said).items()
-        return [name for name, make in changed if "wrong" in name or len(encode(make())) > len(encode(said)) + 100]
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
+        """Return the variations that enlarge a message or invalidate a signature."""
+        payload = generator.make(kind)
+        changed = generator.changes(kind, payload).items()
+        return [name for name, make in changed if "wrong" in name or len(encode(make())) > len(encode(payload)) + 100]
 
     def receive(self, sender: str, message: Any) -> None:
-        if self.is_again:
-            self.forger = self._late
+        if self.is_repeating:
+            self.generator = self._late
         else:
-            self.forger.hear(read_message(message))
+            self.generator.observe(read_message(message))
 
-    def say(self, case: Case, said: Any) -> None:
-        """Past the receiver's inbox, where it would soon have to rest: only the price is wanted here."""
-        message = self.forger.offer(said) if case.kind in Offers.kinds else said
-        self.world.hosts[VICTIM].put(partial(self.price, Shot.of(case.name, message, self)))
+    def send_case(self, case: Case, payload: Any) -> None:
+        """Deliver a message directly to the victim's core, so that the inbox's rate limit does not hide its cost."""
+        message = self.generator.offer(payload) if case.kind in Offers.kinds else payload
+        self.world.hosts[VICTIM].put(partial(self.price, AttackMessage.of(case.name, message, self)))
 
-    def price(self, shot: Shot, core: Core, now_ms: int) -> None:
-        """Have a voter hear a message, in no time of the simulation."""
-        work = Work()
-        # As if it still coordinated: only then is all of it read.
+    def price(self, attack_message: AttackMessage, core: Core, now_ms: int) -> None:
+        """Measure the cost of one message to a voter, without advancing simulated time."""
+        work = WorkMeter()
+        # A voter reads a large message in full only if the sender is the coordinator.
         with patch.object(core.replica, "accepts_blocks_from", lambda _: True), work.counted(), suppress(PeerError):
-            core.receive_bytes(self.voter, shot, now_ms)
-        # Without the bytes, whose price is too coarse for this: tests/benchmarks/bench_attacks.py measures all of it.
+            core.receive_bytes(self.voter, attack_message, now_ms)
+        # The per-byte cost is too coarse to include here. tests/benchmarks/bench_attacks.py measures the full cost.
         checks = work.us / SIGNATURE_US
         result = self.world.result
-        result.tried.add(shot.case)
-        if checks > unsigned_limit(len(shot)):
-            result.too_costly[shot.case] = f"{len(shot)} unsigned bytes cost as much as {checks:.0f} signatures"
+        result.tried.add(attack_message.case)
+        if checks > unsigned_limit(len(attack_message)):
+            result.too_costly[attack_message.case] = (
+                f"an unsigned message of {len(attack_message)} bytes cost as much as {checks:.0f} signature checks"
+            )
 
 
 def unsigned_limit(size_bytes: int) -> int:
-    """What a message may cost before its signature is found good, in signature checks."""
+    """Return the maximum cost of a message before its signature is verified, in signature checks."""
     return 10 if size_bytes <= 4096 else 100
 
 
 class Insider(Attacker, TimedNode):
-    """Has the node of the first coordinator, too."""
+    """An attacker that also runs a real node, by default as the first coordinator."""
 
     seats: ClassVar = {"coordinator": 0}
 
     def boot(self) -> None:
         super().boot()
-        replica: Any = self.core.replica  # type: ignore[union-attr]  # it is up
-        replica._safety.disable_signing = lambda _reason: None  # it has no shame
-        replica._check_content = lambda *_: None  # nor judgment
+        replica: Any = self.core.replica  # type: ignore[union-attr]  # the node is running
+        replica._safety.disable_signing = lambda _reason: None  # keep signing after equivocating
+        replica._check_content = lambda *_: None  # accept its own invalid blocks
 
 
 class Orders(Insider):
-    """Puts commands into its blocks that nobody would choose."""
+    """A Byzantine coordinator that puts each test command directly into its blocks."""
 
     kinds = kinds(Body)
 
     def boot(self) -> None:
         super().boot()
-        replica: Any = self.core.replica  # type: ignore[union-attr]  # it is up
+        replica: Any = self.core.replica  # type: ignore[union-attr]  # the node is running
 
         def propose(commands: tuple[Command, ...], time_ms: int) -> None:
             replica._propose_block(self._block(replica, commands, time_ms))
@@ -381,43 +412,47 @@ class Orders(Insider):
         replica._propose_new_block = propose
 
     def _block(self, replica: Any, commands: tuple[Command, ...], time_ms: int) -> Any:
-        """With the next case, if that takes effect: anything else costs it the view at once, which `Pads` tries."""
-        execution = replica._application.execute(time_ms, (*self._more(), *commands))
+        """Build a block that includes the next test command if that command has an effect.
+
+        A command without effect would end the coordinator's view immediately. `Pads` covers that case.
+        """
+        execution = replica._application.execute(time_ms, (*self._next_commands(), *commands))
         return replica._new_block(tuple(execution.effective), time_ms)
 
-    def _more(self) -> list[Command]:
-        found = self.next_case()
-        if found is None:
+    def _next_commands(self) -> list[Command]:
+        upcoming = self.next_case()
+        if upcoming is None:
             return []
-        case, said = found
+        case, payload = upcoming
         self.world.result.tried.add(case.name)
         try:
-            application = self.core.application  # type: ignore[union-attr]  # it is up
-            commands = [application.admit(encode(said))]
-            application.attach(commands, self.forger.attachments(said))
+            application = self.core.application  # type: ignore[union-attr]  # the node is running
+            commands = [application.admit(encode(payload))]
+            application.attach(commands, self.generator.attachments(payload))
             return commands
         except ReplicationError:
-            return []  # everybody refuses it
+            return []  # every voter would reject this command
 
 
 class Pads(Orders):
-    """Fills its blocks with copies of one command."""
+    """A Byzantine coordinator that fills its blocks with copies of one command."""
 
     times = 5
     is_one_row = True
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
         return [""]
 
     def _block(self, replica: Any, commands: tuple[Command, ...], time_ms: int) -> Any:
-        copies = [command for command in self._more() for _ in range(MAX_BLOCK_BYTES * 3 // 4 // command.size)]
+        copies = [command for command in self._next_commands() for _ in range(MAX_BLOCK_BYTES * 3 // 4 // command.size)]
         return replica._new_block((*copies, *commands), time_ms)
 
 
 class Shows(Insider):
-    """Works as it should, but for what it says to one voter and to the coordinator. In the second seat it follows at
-    first, and then opens a view.
+    """An attacker that follows the protocol but modifies its messages to one victim and to the coordinator.
+
+    In the "voter" role, the attacker starts as a follower and later opens a view.
     """
 
     kinds = kinds(Message)
@@ -427,53 +462,53 @@ class Shows(Insider):
         tried = self.world.result.tried
         kind = kind_of(message)
         left = [case for case in self.cases if case.kind == kind and case.name not in tried]
-        if not left or to not in (VICTIM, self.core.replica.coordinator):  # type: ignore[union-attr]  # it is up
+        if not left or to not in (VICTIM, self.core.replica.coordinator):  # type: ignore[union-attr]  # the node is running
             super().send(to, message)
             return
-        # A view is changed once in a run, so there is one occasion for all that is said then.
+        # A run has only one view change, so all cases for view-change messages are sent at once.
         for case in left if isinstance(message, TimeoutMessage | TimeoutCertificate | NewViewMessage) else left[:1]:
             tried.add(case.name)
-            super().send(to, Shot.of(case.name, self.made(case, message), self))  # type: ignore[arg-type]  # as bytes
+            super().send(to, AttackMessage.of(case.name, self.build_message(case, message), self))  # type: ignore[arg-type]  # as bytes
 
 
 class Serves(Insider):
-    """Gives changed blocks to a voter that was away, again and again."""
+    """An attacker that repeatedly restarts a voter and serves it modified blocks while it catches up."""
 
     kinds = kinds(Block | QuorumCertificate[Commit])
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         super().begin(cases, times)
         self.world.unserved.add(VICTIM)
-        self._send_away()
+        self._restart_victim()
 
     def end(self) -> None:
         super().end()
         self.world.unserved.clear()
 
-    def _send_away(self) -> None:
+    def _restart_victim(self) -> None:
         if self.cases:
             victim = self.world.hosts[VICTIM]
             victim.stop()
             self.engine.after(120_000, victim.restart)
-            self.engine.after(250_000, self._send_away)
+            self.engine.after(250_000, self._restart_victim)
 
     def serve(self, from_height: int) -> tuple[Pairs, int]:
         page, height = super().serve(from_height)
         place = [kind_of(part) for part in page[0]].index(self.cases[0].kind) if page and self.cases else 0
-        found = self.next_case(page[0][place]) if page else None
-        if found is None:
+        upcoming = self.next_case(page[0][place]) if page else None
+        if upcoming is None:
             return page, height
-        self.world.result.tried.add(found[0].name)
+        self.world.result.tried.add(upcoming[0].name)
         pair: list[Any] = list(page[0])
         try:
-            pair[place] = decode(encode(found[1]), type(pair[place]))
+            pair[place] = decode(encode(upcoming[1]), type(pair[place]))
         except PeerError:
-            return [], 0  # as the reader of a page has it
+            return [], 0  # a real node treats an undecodable page as empty
         return [(pair[0], pair[1]), *page[1:]], height
 
 
 class Loses(Absent):
-    """Each voter loses the first message of a kind to each other voter, and their stream stays open."""
+    """A network fault that drops the first message of each type on every link, without closing the stream."""
 
     kinds = kinds(Message)
     seats: ClassVar = {"everybody": 1}
@@ -484,15 +519,15 @@ class Loses(Absent):
         self._lost: set[Any] = set()
 
     def end(self) -> None:
-        """It goes on, also after the restart."""
+        """Keep dropping messages after the attack phase and after the restart."""
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
-        """Nothing is said, so nothing is changed."""
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
+        """Return only the unmodified case, because this fault sends no messages."""
         return [""]
 
     def loses(self, host: Host, to: str, message: Any) -> bool:
-        """Whether this is the first of its kind on the way from this process."""
+        """Return whether to drop a message because it is the first of its type from this process to the recipient."""
         kind = kind_of(message)
         place = (host.voter, host.incarnation, to, kind_of(message))
         names = [case.name for case in self.cases if case.kind == kind]
@@ -504,10 +539,13 @@ class Loses(Absent):
 
 
 class Contradicts(Sends):
-    """Says two things of which nobody says both, to all, and asks for a new epoch at once: it has to stand accused."""
+    """An attacker that equivocates to all voters and immediately requests a new epoch.
 
-    has_line = False
-    times = 6  # some of them can be said only while a block is at issue, and some only while none is
+    Every honest voter must still record the attacker as faulty.
+    """
+
+    can_flood = False
+    times = 6  # some cases require a block in progress, and others require none
     kinds: ClassVar = {"signedballot": SignedBallot} | {
         name: kind
         for name, kind in kinds(Message).items()
@@ -516,117 +554,124 @@ class Contradicts(Sends):
     seats: ClassVar = {"voter": 1}
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
-        """Those that contradict what they are changes of."""
-        one = forger.make(kind)
-        others = ((name, _word(make())) for name, make in forger.changes(kind, one).items())
-        return [name for name, other in others if _word(one) and other and statements_conflict(_word(one), other)]
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
+        """Return the variations that conflict with the original statement."""
+        original = generator.make(kind)
+        others = ((name, _statement_of(make())) for name, make in generator.changes(kind, original).items())
+        return [
+            name
+            for name, other in others
+            if _statement_of(original) and other and statements_conflict(_statement_of(original), other)
+        ]
 
     def receive(self, sender: str, message: Any) -> None:
-        """Votes count, and so contradict each other, only until their proposal is decided: it votes on the agenda."""
+        """Vote on each agenda, because conflicting votes count only while their proposal is undecided."""
         super().receive(sender, message)
         if isinstance(agenda := read_message(message), Agenda):
             batch = decode(bytes(agenda.batches[0].command), SignedBatch)
             votes = (Vote(batch.proposals[0].digest, "approve", "as seen"),)
-            self.forger.hear(SignedBallot.by(sender, self.key, batch.record.cluster, batch.record.epoch, votes))
-            self.say_next()
+            self.generator.observe(SignedBallot.by(sender, self.key, batch.record.cluster, batch.record.epoch, votes))
+            self.send_next_case()
 
-    def say(self, case: Case, said: Any) -> None:
-        rejoin = self.forger.make(Signed[Rejoin])
-        for one in (self.forger.make(self.kinds[case.kind]), said, rejoin):
-            is_command = isinstance(one, SignedBallot) or one is rejoin
-            super().say(case, CommandOffer(Raw(encode(one))) if is_command else one)
+    def send_case(self, case: Case, payload: Any) -> None:
+        rejoin = self.generator.make(Signed[Rejoin])
+        for statement in (self.generator.make(self.kinds[case.kind]), payload, rejoin):
+            is_command = isinstance(statement, SignedBallot) or statement is rejoin
+            super().send_case(case, CommandOffer(Raw(encode(statement))) if is_command else statement)
 
-    def judge(self) -> Iterator[str]:
+    def final_problems(self) -> Iterator[str]:
         cores = [host.core for host in self.world.honest if host.core is not None]
         if self.world.result.tried and not all(self.voter in core.application.state.faulty for core in cores):
-            yield f"{self.voter} has contradicted itself before everybody, and is not on record for it"
+            yield f"{self.voter} equivocated to all voters but was not recorded as faulty"
 
 
 class Escapes(Contradicts):
-    """Asks for a new epoch, and contradicts itself only once: while the block that ends the old one is under way."""
+    """An attacker that requests a new epoch and equivocates once, while the epoch's last block is in progress."""
 
     kinds: ClassVar = {"signed prepare": Contradicts.kinds["signed prepare"]}
 
     @classmethod
-    def changes(cls, forger: Forger, kind: Any) -> list[str]:
+    def changes(cls, generator: MessageGenerator, kind: Any) -> list[str]:
         return ["block another"]
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         Attacker.begin(self, cases, 1)
         for host in self.receivers():
-            self.world.send(self, host.voter, self.forger.offer(self.forger.make(Signed[Rejoin])))
+            self.world.send(self, host.voter, self.generator.offer(self.generator.make(Signed[Rejoin])))
 
-    def say_next(self) -> None:
-        """Only `receive` knows when."""
+    def send_next_case(self) -> None:
+        """Do nothing, because `receive` chooses when to equivocate."""
 
     def receive(self, sender: str, message: Any) -> None:
         super().receive(sender, message)
         if isinstance(read_message(message), Proposed) and b'"type":"rejoin"' in message:
-            super().say_next()
+            super().send_next_case()
 
 
-def _word(message: Any) -> Any:
-    """What of a message could contradict something."""
+def _statement_of(message: Any) -> Any:
+    """Return the signed statement in a message that could conflict with another statement, or None."""
     if isinstance(message, SignedBallot):
         return message.inclusion_proof(0) if message.votes else None
     return sender_statement(message)
 
 
-def _given(hint: Any) -> Any:
-    """What a caller gives: of a function that makes something, what it makes."""
+def _argument_type(hint: Any) -> Any:
+    """Return the type to generate for a parameter, which for a callable is its return type."""
     return get_args(hint)[-1] if get_origin(hint) is Callable else hint
 
 
-def _same(one: Any, _epoch: int) -> Any:
-    return one
+def _constant(value: Any, _epoch: int) -> Any:
+    return value
 
 
-def _asked() -> dict[str, Any]:
-    """The methods of a node's core that answer a ticket, each with what else it takes as one value."""
-    found = {}
+def _client_request_types() -> dict[str, Any]:
+    """Return a struct of the arguments of each public `Core` method that takes a ticket, by method name."""
+    request_types = {}
     for name, method in vars(Core).items():
         if "ticket" in getattr(method, "__annotations__", {}) and not name.startswith("_"):
             hints = get_type_hints(method).items()
-            taken = [(part, _given(hint)) for part, hint in hints if part not in ("ticket", "now_ms", "return")]
-            found[name] = defstruct(name, taken, frozen=True, tag=name)
-    return found
+            taken = [(part, _argument_type(hint)) for part, hint in hints if part not in ("ticket", "now_ms", "return")]
+            request_types[name] = defstruct(name, taken, frozen=True, tag=name)
+    return request_types
 
 
 class Asks(Absent):
-    """A client asks a node for it."""
+    """A malicious client that submits each test request to a node."""
 
     seats: ClassVar = {"operator": 1, "executor": EXECUTOR}
     is_one_row = True
 
-    kinds = _asked()
+    kinds = _client_request_types()
 
     def begin(self, cases: Sequence[Case], times: int) -> None:
         super().begin(cases, times)
         self._ask()
 
     def receive(self, sender: str, message: Any) -> None:
-        """It can read the record, so it knows what is at issue."""
-        self.forger.hear(read_message(message))
+        """Observe peer messages, which stands in for a client reading the audit log."""
+        self.generator.observe(read_message(message))
 
     def _ask(self) -> None:
-        found = self.next_case()
-        if found is not None:
-            case, said = found
+        upcoming = self.next_case()
+        if upcoming is not None:
+            case, payload = upcoming
             self.world.result.tried.add(case.name)
-            self.world.hosts[VICTIM].put(partial(self._put, case.kind, said))
+            self.world.hosts[VICTIM].put(partial(self._put, case.kind, payload))
             self.engine.after(20_000, self._ask)
 
-    def _put(self, name: str, said: Any, core: Core, now_ms: int) -> None:
+    def _put(self, name: str, payload: Any, core: Core, now_ms: int) -> None:
         method = getattr(core, name)
-        given = {part: getattr(said, part) for part in said.__struct_fields__}
+        given = {part: getattr(payload, part) for part in payload.__struct_fields__}
         hints = method.__annotations__
-        given |= {part: partial(_same, one) for part, one in given.items() if "Callable" in hints[part]}
+        given |= {part: partial(_constant, value) for part, value in given.items() if "Callable" in hints[part]}
         method(lambda *_: None, **given, **({"now_ms": now_ms} if "now_ms" in hints else {}))
 
 
 class Answers(Absent):
-    """Answers an enforcer, twice and before the others: once for each thing that they can say. They alone decide."""
+    """A Byzantine voter that sends each test verdict to an enforcer twice, before the honest voters respond.
+
+    Each case is tried for allow, review and deny. The honest voters' verdicts alone must determine the outcome.
+    """
 
     kinds = kinds(SignedVerdicts)
 
@@ -635,55 +680,58 @@ class Answers(Absent):
         self._ask()
 
     def _ask(self) -> None:
-        if (found := self.next_case()) is not None:
-            self._case = found[0]
+        if (upcoming := self.next_case()) is not None:
+            self._case = upcoming[0]
             self.world.result.tried.add(self._case.name)
-            for tool in CHOICES:
+            for tool in POLICY_RESULTS:
                 self.world.enforcer.ask(self.world.enforcer.request(tool))
             self.engine.after(10_000, self._ask)
 
     def answer_falsely(self, request: PermitRequest, reply: Callable[[bytes], None]) -> None:
-        """At the price of one signature check at most."""
+        """Send the test verdict twice, and check that its first delivery costs at most one signature check."""
         case = self.world.faulty[0]._case
         checked = verifications.count
-        raw = encode(self.made(case, self.yes_to(request)))
+        raw = encode(self.build_message(case, self.allow_verdict(request)))
         reply(raw)
         if verifications.count > checked + 1:
-            self.world.result.too_costly[case.name] = f"{verifications.count - checked} signatures are checked"
+            self.world.result.too_costly[case.name] = (
+                f"{verifications.count - checked} signatures were checked, expected at most 1"
+            )
         reply(raw)
 
-    def judge(self) -> Iterator[str]:
-        usual = {("read", "allow"), ("pay", "review"), ("delete", "deny")}
+    def final_problems(self) -> Iterator[str]:
+        expected = {("read", "allow"), ("pay", "review"), ("delete", "deny")}
         outcomes = set(self.world.enforcer.outcomes)
-        if outcomes != usual:
-            yield f"calls come to {sorted(outcomes)}, and without it to {sorted(usual)}"
+        if outcomes != expected:
+            yield f"permit outcomes were {sorted(outcomes)}, expected {sorted(expected)}"
 
 
 class Requests(Asks):
-    """An enforcer asks a voter for a permit. What that signs, every enforcer can read."""
+    """A malicious enforcer that sends each test permit request to a voter, whose verdict must remain decodable."""
 
     seats: ClassVar = {"enforcer": STRANGER}
     kinds = kinds(PermitRequest)
 
-    def made(self, case: Case, as_it_is: Any = None) -> Any:
-        return super().made(case, self.world.enforcer.request("read"))
+    def build_message(self, case: Case, original: Any = None) -> Any:
+        return super().build_message(case, self.world.enforcer.request("read"))
 
-    def _put(self, name: str, said: Any, core: Core, now_ms: int) -> None:
+    def _put(self, name: str, payload: Any, core: Core, now_ms: int) -> None:
         enforcer = self.world.enforcer
         victim = self.world.hosts[VICTIM]
-        answers = encode(enforcer.judged(victim, encode(said), core, now_ms))
+        answers = encode(enforcer.evaluate(victim, encode(payload), core, now_ms))
         try:
             decode(answers, SignedVerdicts)
-        except PeerError as error:  # it would end the stream, and could not be read in the voter's log
-            self.engine.violate("permit", f"{VICTIM} signs an answer that nobody can read: {error}")
+        # This would close the stream and leave an unreadable entry in the voter's verdict log.
+        except PeerError as error:
+            self.engine.violate("permit", f"{VICTIM} signed a verdict that cannot be decoded: {error}")
 
 
 VICTIM: Final = "m3"
-"""To whom a voter lies that tells others the truth."""
+"""The voter that is targeted by attacks on a single voter."""
 
-WAYS: Final[dict[str, type[Attacker]]] = {
-    way.__name__.lower(): way
-    for way in (
+ATTACKERS: Final[dict[str, type[Attacker]]] = {
+    attacker_class.__name__.lower(): attacker_class
+    for attacker_class in (
         Sends,
         Offers,
         Hides,
@@ -702,39 +750,44 @@ WAYS: Final[dict[str, type[Attacker]]] = {
 }
 
 
-# ------------------------------------------------------------------------------------------------------------- the rows
+# Running rows.
 
 
-def _seats(plan: Plan, first: int) -> range:
-    """As many seats in a row as may be faulty."""
+def _seats(plan: AttackPlan, first: int) -> range:
+    """Return the indexes of f consecutive voters, starting at `first`."""
     return range(first, first + max_byzantine_faults(plan.voters))
 
 
-class Battle(Fight):
-    """As many attackers as may be faulty try these cases."""
+class CaseRun(AttackRun):
+    """An attack run in which f attackers send the given cases."""
 
-    def __init__(self, plan: Plan, who: str, how: str, cases: Sequence[Case]) -> None:
-        way = WAYS[how]
-        super().__init__(plan, dict.fromkeys(_seats(plan, way.seats[who]), way))
+    def __init__(self, plan: AttackPlan, role: str, method: str, cases: Sequence[Case]) -> None:
+        attacker_class = ATTACKERS[method]
+        super().__init__(plan, dict.fromkeys(_seats(plan, attacker_class.seats[role]), attacker_class))
         self.faulty: list[Any] = [self.hosts[name] for name in self.attackers]
         self.cases = cases
-        self.times = 10**9 if plan.is_flood else way.times
+        self.times = 10**9 if plan.is_flood else attacker_class.times
 
     def send(self, host: Host, to: str, message: Any) -> None:
         if not isinstance(self.faulty[0], Loses) or not self.faulty[0].loses(host, to, message):
             super().send(host, to, message)
 
-    def hit(self, shot: Shot, spent_us: float, signatures: int) -> None:
-        super().hit(shot, spent_us, signatures)
-        shot.attacker.under_way -= 1
-        limits = MESSAGES[type(shot.message)]
-        most = limits.quorums * self.checkers.epoch.quorum + limits.singles + ACCUSATION_CHECKS
-        if signatures > most + shot.count(b'"signer"') * isinstance(shot.message, Proposed | Block):  # its commands
-            self.result.too_costly[shot.case] = f"{signatures} signatures are checked, and the table allows {most}"
+    def on_attack_processed(self, attack_message: AttackMessage, spent_us: float, signatures: int) -> None:
+        super().on_attack_processed(attack_message, spent_us, signatures)
+        attack_message.attacker.in_flight -= 1
+        limits = MESSAGES[type(attack_message.message)]
+        max_checks = limits.quorums * self.checkers.epoch.quorum + limits.singles + ACCUSATION_CHECKS
+        # plus one check per command in a block
+        if signatures > max_checks + attack_message.count(b'"signer"') * isinstance(
+            attack_message.message, Proposed | Block
+        ):
+            self.result.too_costly[attack_message.case] = (
+                f"{signatures} signatures were checked, but MESSAGES allows {max_checks}"
+            )
 
-    def fight(self) -> FightResult:
+    def run_cases(self) -> AttackResult:
         result = self.run_all(self._begin, self._end)
-        result.violations += tuple(problem for attacker in self.faulty for problem in attacker.judge())
+        result.violations += tuple(problem for attacker in self.faulty for problem in attacker.final_problems())
         return result
 
     def _begin(self) -> None:
@@ -748,110 +801,131 @@ class Battle(Fight):
 
 @cache
 def rows() -> dict[str, list[Case]]:
-    """All cases, by their rows. What a node refuses because of who says it is one row."""
-    found: dict[str, list[Case]] = {}
-    forger = TRY.past.known
-    for how, way in WAYS.items():
-        for name, kind in way.kinds.items():
-            changes = way.changes(forger, kind)
-            for place, who in enumerate(way.seats):
-                row = f"{who} {how} {'anything' if place or way.is_one_row else name}"
-                found.setdefault(row, []).extend(Case(who, how, name, change) for change in changes)
-    return {row: cases for row, cases in found.items() if cases}
+    """Return all cases grouped by row name.
+
+    Roles after an attacker's first are usually rejected for their identity, so each of them has a single row.
+    """
+    by_row: dict[str, list[Case]] = {}
+    generator = TRIAL.snapshot.generator
+    for method, attacker_class in ATTACKERS.items():
+        for name, kind in attacker_class.kinds.items():
+            changes = attacker_class.changes(generator, kind)
+            for place, role in enumerate(attacker_class.seats):
+                row = f"{role} {method} {'anything' if place or attacker_class.is_one_row else name}"
+                by_row.setdefault(row, []).extend(Case(role, method, name, change) for change in changes)
+    return {row: cases for row, cases in by_row.items() if cases}
 
 
 @cache
-def usual(plan: Plan, seat: int) -> FightResult:
-    """The same while this voter is silent."""
-    return Fight(plan, dict.fromkeys(_seats(plan, seat), Absent)).run_all(lambda: None, lambda: None)
+def baseline(plan: AttackPlan, seat: int) -> AttackResult:
+    """Return the result of the same plan when the attackers, starting at index `seat`, stay silent."""
+    return AttackRun(plan, dict.fromkeys(_seats(plan, seat), Absent)).run_all(lambda: None, lambda: None)
 
 
 @dataclass
 class RowResult:
-    """What came of a row: how many of its cases were tried; the decisions that were made meanwhile, afterwards and
-    after a restart, and those with a silent voter; by how many bytes the record has grown; what has taken a receiver
-    longest of all that fits through a line, in microseconds and bytes; and what was wrong, with the fewest cases that
-    show it.
+    """The result of running one row of the enumeration.
+
+    Attributes:
+        row: The name of the row.
+        cases: The number of cases in the row.
+        tried: The number of cases that were exercised.
+        decided: The number of decisions during the attack, after the attack, and after a restart.
+        baseline: The same counts with a silent attacker.
+        grown_bytes: The growth of an honest voter's database.
+        costliest: The case that can consume the most receiver time at the full link rate.
+        costliest_us: The processing time of that case, in microseconds.
+        costliest_bytes: The message size of that case.
+        failing_cases: The smallest set of cases found to reproduce the failure, or an empty string.
+        problem: A description of the failure, or an empty string.
     """
 
     row: str
     cases: int
     tried: int
     decided: tuple[int, ...]
-    usual: tuple[int, ...]
+    baseline: tuple[int, ...]
     grown_bytes: int
-    dearest: str
-    dearest_us: float
-    dearest_bytes: int
-    guilty: str = ""
+    costliest: str
+    costliest_us: float
+    costliest_bytes: int
+    failing_cases: str = ""
     problem: str = ""
     flooded_percent: int | None = None
-    """Decisions under the worst flood, of those with a silent voter; None if the row has no flood."""
+    """The decisions under the worst flood as a percentage of the baseline, or None if the row has no flood."""
 
 
 SPARE_BYTES: Final = 2560 * 1024
-"""What a voter may keep in memory however little was said to it."""
+"""The extra memory that a voter may use under attack, regardless of how many bytes it received."""
 
-MOST_KEPT: Final = 16
-"""Bytes in memory for each that was said: what was read takes some times as much."""
+MAX_MEMORY_PER_BYTE: Final = 16
+"""The bytes of memory that a voter may use per received byte, since decoded messages are larger than encoded ones."""
 
-WHEN: Final = ("under attack", "when it was over", "after a restart")
+PHASES: Final = ("during the attack", "after the attack", "after a restart")
 
 
-def examine(name: str, flood: Plan = FLOOD) -> RowResult:
-    """Try the cases of a row, or a single one; then, where a line can be filled with them, say them without end: what
-    has taken its receivers longest, and all in turn.
+def run_row(name: str, flood: AttackPlan = FLOOD) -> RowResult:
+    """Run the row or single case with the given name, and return its result.
+
+    If the attack method can saturate a link, the run is followed by floods of the most expensive cases and of all
+    cases.
+
+    Raises:
+        CallerError: No row or case has this name.
     """
     with fast_signatures():
         cases = rows().get(name) or [case for row in rows().values() for case in row if case.name == name]
         if not cases:
-            raise CallerError(f"there is no row or case {name!r:.200}")
-        way = WAYS[cases[0].how]
-        plan = TRY
-        result, found = tried(TRY, cases)
-        longest, dearest = (
-            max(cases, key=lambda case: weight(*result.dearest.get(case.name, (0.0, 1)))) for weight in (_time, _load)
+            raise CallerError(
+                f"No group or case is named {name!r:.200}. Run acp-harness enumerate without CASE to run all groups."
+            )
+        attacker_class = ATTACKERS[cases[0].method]
+        plan = TRIAL
+        result, problems = run_until_covered(TRIAL, cases)
+        longest, costliest = (
+            max(cases, key=lambda case: weight(*result.costliest.get(case.name, (0.0, 1)))) for weight in (_time, _load)
         )
-        is_heard = way.has_line and cases[0].who == next(iter(way.seats))  # others are refused for who they are
-        floods = [[one for case in cases for one in (dearest, case)]] if is_heard else []
-        # Many items cost most after they were taken in, so the dearest such case is said alone as well.
-        filled = [case for case in cases if is_heard and "each another" in case.change]
-        fullest = max(filled, key=lambda case: result.dearest.get(case.name, (0.0, 1)), default=longest)
+        # Messages from the other roles are rejected for their sender's identity.
+        can_flood = attacker_class.can_flood and cases[0].role == next(iter(attacker_class.seats))
+        floods = [[flooded_case for case in cases for flooded_case in (costliest, case)]] if can_flood else []
+        # A long list costs the most after it is accepted, so the most expensive such case gets its own flood.
+        filled = [case for case in cases if can_flood and "each another" in case.change]
+        fullest = max(filled, key=lambda case: result.costliest.get(case.name, (0.0, 1)), default=longest)
         for case in dict.fromkeys((fullest, longest)):
-            if result.dearest.get(case.name, (0.0, 1))[0] >= LONG_US and len(cases) > 1:
+            if result.costliest.get(case.name, (0.0, 1))[0] >= LONG_US and len(cases) > 1:
                 floods.insert(0, [case])
         percents = []
-        seat = way.seats[cases[0].who]
-        for again in floods if not found else ():
+        seat = attacker_class.seats[cases[0].role]
+        for flood_cases in floods if not problems else ():
             plan = flood
-            (flooded, found) = judged(flood, again)
-            cases = again
-            percents.append(100 * flooded.decided[0] // usual(flood, seat).decided[0])
-            if found:
+            (flooded, problems) = run_once(flood, flood_cases)
+            cases = flood_cases
+            percents.append(100 * flooded.decided[0] // baseline(flood, seat).decided[0])
+            if problems:
                 break
-        guilty = list(result.too_costly)
-        if found and not guilty:
-            guilty = list(dict.fromkeys(case.name for case in narrowed(plan, cases)))
+        failing_cases = list(result.too_costly)
+        if problems and not failing_cases:
+            failing_cases = list(dict.fromkeys(case.name for case in minimize_cases(plan, cases)))
         return RowResult(
             name,
             len(rows().get(name, [name])),
             len(result.tried),
             result.decided,
-            usual(TRY, seat).decided,
+            baseline(TRIAL, seat).decided,
             result.grown_bytes,
-            dearest.name,
-            *result.dearest.get(dearest.name, (0.0, 0)),
-            ", and ".join(guilty[:8]),
-            "; ".join(found),
+            costliest.name,
+            *result.costliest.get(costliest.name, (0.0, 0)),
+            ", and ".join(failing_cases[:8]),
+            "; ".join(problems),
             min(percents, default=None),
         )
 
 
-MOST_RUNS: Final = 3
-"""What has not come to pass by then is not tried: the verdict says how much was."""
+MAX_RUNS: Final = 3
+"""The maximum number of runs per row. `RowResult.tried` shows how many cases these runs exercised."""
 
 LONG_US: Final = 2_000
-"""What takes longer is said without end, alone."""
+"""The processing time above which a case gets its own flood, in microseconds."""
 
 
 def _time(spent_us: float, _size: int) -> float:
@@ -859,60 +933,64 @@ def _time(spent_us: float, _size: int) -> float:
 
 
 def _load(spent_us: float, size: int) -> float:
-    """How much of a receiver's time a thing could take, if nobody kept it to its share."""
-    return spent_us * min(LINE_MESSAGES, LINE_BYTES / size) / 1e6
+    """Return the fraction of a receiver's time that a message could consume without fair scheduling."""
+    return spent_us * min(LINK_MESSAGES_PER_SECOND, LINK_BYTES_PER_SECOND / size) / 1e6
 
 
 def enumerate_all(wanted: str = "", workers: int = 2) -> Iterator[RowResult]:
-    """Every row whose name begins so, or the one case of this name."""
+    """Run every row whose name starts with `wanted`, or the single case with that name."""
     with fast_signatures():
         names = [name for name in rows() if name.startswith(wanted)]
-    return spread(examine, names or [wanted], workers)
+    return spread(run_row, names or [wanted], workers)
 
 
-def tried(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
-    """Try these cases, in as many runs as it takes: after some, nobody listens any more. Returns the first run in which
-    something was wrong, or else the last one, with all that came to pass.
+def run_until_covered(plan: AttackPlan, cases: Sequence[Case]) -> tuple[AttackResult, list[str]]:
+    """Run cases in up to `MOST_RUNS` runs, because some cases make the voters ignore the attacker afterward.
+
+    Returns:
+        The result and problems of the first failing run, or else of the last run. The result includes the exercised
+        cases and their costs from all runs.
     """
     left = list(cases)
     done = set[str]()
-    dearest = dict[str, tuple[float, int]]()
-    for _ in range(MOST_RUNS):
-        result, found = judged(plan, left)
+    costliest = dict[str, tuple[float, int]]()
+    for _ in range(MAX_RUNS):
+        result, problems = run_once(plan, left)
         done |= result.tried
-        dearest |= result.dearest
+        costliest |= result.costliest
         left = [case for case in left if case.name not in done]
-        if found or not left or not result.tried:
+        if problems or not left or not result.tried:
             break
     result.tried = done
-    result.dearest = dearest
-    return result, found
+    result.costliest = costliest
+    return result, problems
 
 
-def judged(plan: Plan, cases: Sequence[Case]) -> tuple[FightResult, list[str]]:
-    """Try these cases in one run. Returns what came of it, and what is wrong."""
-    who = cases[0].who
-    how = cases[0].how
-    result = Battle(plan, who, how, cases).fight()
-    silent = usual(plan, WAYS[how].seats[who])
-    found = [*result.violations, *list(result.too_costly.values())[:4]]
+def run_once(plan: AttackPlan, cases: Sequence[Case]) -> tuple[AttackResult, list[str]]:
+    """Run cases in a single run, and return the result and a list of problems."""
+    role = cases[0].role
+    method = cases[0].method
+    result = CaseRun(plan, role, method, cases).run_cases()
+    silent = baseline(plan, ATTACKERS[method].seats[role])
+    problems = [*result.violations, *list(result.too_costly.values())[:4]]
     more_bytes = result.grown_bytes - silent.grown_bytes
-    if more_bytes > plan.record_mib * 2**20 // plan.voters * 5 // 4:  # its share, and what the file has beside it
-        found.append(f"the record of each voter is {more_bytes} bytes longer, and a voter may add a day's share")
-    if result.kept_bytes - silent.kept_bytes > MOST_KEPT * result.said_bytes + SPARE_BYTES:
-        found.append(f"a voter keeps {result.kept_bytes} bytes in memory for {result.said_bytes} that were said to it")
-    for when, now, before in zip(WHEN, result.decided, silent.decided, strict=True):
+    # one voter's daily quota, plus 25% for database overhead
+    if more_bytes > plan.record_mib * 2**20 // plan.voters * 5 // 4:
+        problems.append(f"the audit log grew by {more_bytes} extra bytes, which exceeds one voter's daily quota")
+    if result.kept_bytes - silent.kept_bytes > MAX_MEMORY_PER_BYTE * result.sent_bytes + SPARE_BYTES:
+        problems.append(f"a voter uses {result.kept_bytes} bytes of memory after receiving {result.sent_bytes} bytes")
+    for when, now, before in zip(PHASES, result.decided, silent.decided, strict=True):
         if 2 * now < before and not result.violations:
-            found.append(f"{now} decisions {when}, and {before} without it")
-    return result, found
+            problems.append(f"{now} decisions {when}, compared with {before} in the baseline")
+    return result, problems
 
 
-def narrowed(plan: Plan, cases: Sequence[Case]) -> Sequence[Case]:
-    """The fewest of these cases that still fail, found by halving."""
+def minimize_cases(plan: AttackPlan, cases: Sequence[Case]) -> Sequence[Case]:
+    """Bisect failing cases and return the smallest subset found that still fails."""
     while len(cases) > 1:
         half = len(cases) // 2
-        failing = next((part for part in (cases[:half], cases[half:]) if judged(plan, part)[1]), None)
+        failing = next((part for part in (cases[:half], cases[half:]) if run_once(plan, part)[1]), None)
         if failing is None:
-            return cases  # only together
+            return cases  # the failure needs cases from both halves
         cases = failing
     return cases

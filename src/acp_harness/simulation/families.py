@@ -1,6 +1,6 @@
-"""Families of scenarios: each seed again draws everything, but of one kind.
+"""Scenario families, which generate random scenarios that focus on one kind of fault.
 
-A fault that is drawn once in a hundred seeds is looked for in a family where it is drawn each time.
+A fault that occurs in one of a hundred general scenarios occurs in every scenario of its family.
 """
 
 from __future__ import annotations
@@ -26,27 +26,38 @@ from replication.consensus.rules import max_byzantine_faults
 Change = Callable[[random.Random, Scenario], Scenario]
 
 FAMILIES: Final[dict[str, Callable[[int], Scenario]]] = {}
-"""What draws the scenario of a seed, by the name of the family."""
+"""The function that generates a scenario from a seed, by family name."""
 
 
-def family(name: str, lowest: int = 4, highest: int = 7) -> Callable[[Change], Change]:
-    """What the function below makes of any scenario with so many voters is a family."""
+def family(name: str, lowest: int = 4, highest: int = 7, *, seed_label: str = "") -> Callable[[Change], Change]:
+    """Return a decorator that registers a scenario transformation as a family.
 
-    def drawn(change: Change, seed: int) -> Scenario:
-        rng = random.Random(f"family/{name}/{seed}")
+    Args:
+        name: The name of the family.
+        lowest: The minimum number of voters.
+        highest: The maximum number of voters.
+        seed_label: The text that seeds the random generator, by default `name`. A renamed family keeps its original
+            label, so that known seeds still produce the same scenarios.
+    """
+
+    def generate(change: Change, seed: int) -> Scenario:
+        rng = random.Random(f"family/{seed_label or name}/{seed}")
         return change(rng, draw_mixed(rng, seed, lowest, highest))
 
     def register(change: Change) -> Change:
-        FAMILIES[name] = partial(drawn, change)
+        FAMILIES[name] = partial(generate, change)
         return change
 
     return register
 
 
-def _with(
+def _with_faulty(
     rng: random.Random, scenario: Scenario, attacks: tuple[str, ...], *positions: int, others: str = ""
 ) -> Scenario:
-    """The same with these voters faulty to the end. The correct ones are healed; `others` is for the rest."""
+    """Return a scenario in which the voters at `positions` run `attacks` for the whole run.
+
+    `others` overrides `Healing.others`.
+    """
     faulty = tuple(Faulty(position, attacks) for position in positions)
     healing = draw_healing(rng, scenario.voters, faulty)
     healing = replace(healing, others=others or healing.others)
@@ -55,81 +66,83 @@ def _with(
 
 @family("views", 4, 4)
 def _views(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Many views, and faulty voters that want a fork."""
+    """Generate frequent view changes with Byzantine voters that try to fork the chain."""
     return towards_views(rng, scenario)
 
 
 @family("quorums", 5, 6)
 def _quorums(rng: random.Random, scenario: Scenario) -> Scenario:
-    """The same where 2f + 1 is not a safe quorum, with the network in two halves."""
+    """Generate frequent view changes in cluster sizes for which 2f + 1 is not a safe quorum."""
     return towards_views(rng, scenario)
 
 
 @family("beyond", 4, 4)
 def _beyond(rng: random.Random, scenario: Scenario) -> Scenario:
-    """More than f voters have twins and vote for everything: then the cluster must fork, or the checkers are blind."""
+    """Generate more than f Byzantine voters, as a positive control in which the checkers must detect forks."""
     changed = towards_views(rng, scenario)
     attacks = ("certificates", "choose-floor", "equivocate", "hide-lock", "twins", "vote-all")
-    return replace(_with(rng, changed, attacks, 0, rng.randrange(1, 4)), healing=None)
+    return replace(_with_faulty(rng, changed, attacks, 0, rng.randrange(1, 4)), healing=None)
 
 
 @family("forgers", 4, 5)
 def _forgers(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Faulty voters that forge, one of them the first coordinator."""
+    """Generate a Byzantine voter, often the first coordinator, that forges signatures and certificates."""
     chosen = ("short-certificates", "impersonate", "mutate", "bad-timeout", "replay", "witness")
     attacks = tuple(sorted({"short-certificates", *rng.sample(chosen, rng.randint(1, 4))}))
     changed = towards_views(rng, scenario)
-    return _with(rng, changed, attacks, rng.choice((0, 0, 1, 2)))
+    return _with_faulty(rng, changed, attacks, rng.choice((0, 0, 1, 2)))
 
 
 @family("neighbors", 4, 4)
 def _neighbors(rng: random.Random, scenario: Scenario) -> Scenario:
-    """A faulty voter that has what all of them signed in another cluster."""
-    return _with(rng, scenario, ("other-cluster",), rng.randrange(4))
+    """Generate a Byzantine voter that replays the voters' statements from another cluster."""
+    return _with_faulty(rng, scenario, ("other-cluster",), rng.randrange(4))
 
 
 @family("voters", 4, 5)
 def _voters(rng: random.Random, scenario: Scenario) -> Scenario:
-    """A faulty voter that votes twice, in others' names, and accuses them."""
+    """Generate a Byzantine voter that votes twice, forges other voters' ballots and accuses correct voters."""
     attacks = ("double-vote", "false-evidence", "forge-votes")
-    return _with(rng, scenario, attacks, rng.randrange(scenario.voters))
+    return _with_faulty(rng, scenario, attacks, rng.randrange(scenario.voters))
 
 
 @family("fetchers", 4, 4)
 def _fetchers(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Voters that are often away, and one that gives them false blocks."""
-    changed = _with(rng, towards_disks(rng, scenario, "crashes"), ("bad-fetch",), 0)
+    """Generate frequent crashes with a Byzantine voter that serves invalid blocks to recovering voters."""
+    changed = _with_faulty(rng, towards_disks(rng, scenario, "crashes"), ("bad-fetch",), 0)
     return replace(changed, crashes=CrashFaults(chance=0.1, max_down_ms=500))
 
 
 @family("attachments", 4, 4)
 def _attachments(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Many views or crashes, and a voter that tampers with evidence, also after the faults."""
+    """Generate view changes or crashes with a voter that tampers with evidence, even after healing."""
     changed = towards_views(rng, scenario) if rng.random() < 0.5 else towards_disks(rng, scenario, "crashes")
-    return _with(rng, changed, ("bad-attachments",), rng.choice((0, 0, 1, 2)), others="active")
+    return _with_faulty(rng, changed, ("bad-attachments",), rng.choice((0, 0, 1, 2)), others="active")
 
 
-@family("truths", 4, 4)
-def _truths(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Many views, and a voter that tells the truth to whom it likes, and goes on doing so after the faults."""
-    return _with(rng, towards_views(rng, scenario), ("selective",), rng.randrange(4), others="active")
+@family("selective", 4, 4, seed_label="truths")
+def _selective(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Generate frequent view changes with a voter that sends valid messages selectively, even after healing."""
+    return _with_faulty(rng, towards_views(rng, scenario), ("selective",), rng.randrange(4), others="active")
 
 
 def _coordinators(attacks: tuple[str, ...], others: str, rng: random.Random, scenario: Scenario) -> Scenario:
-    """The first coordinator does this, and perhaps others too."""
+    """Return a scenario in which the first coordinator and up to f - 1 other voters run `attacks`."""
     count = rng.randint(1, max_byzantine_faults(scenario.voters))
-    return _with(rng, scenario, attacks, 0, *sorted(rng.sample(range(1, scenario.voters), count - 1)), others=others)
+    return _with_faulty(
+        rng, scenario, attacks, 0, *sorted(rng.sample(range(1, scenario.voters), count - 1)), others=others
+    )
 
 
-# Blocks that lie; blocks from the future and the past; and commands that are left out, also after the faults.
-family("liars")(partial(_coordinators, ("bad-block", "certificates", "vote-all"), ""))
+# Coordinators that propose invalid blocks, use wrong timestamps, or censor commands even after healing.
+family("bad-blocks", seed_label="liars")(partial(_coordinators, ("bad-block", "certificates", "vote-all"), ""))
 family("clocks")(partial(_coordinators, ("bad-time", "certificates", "vote-all"), ""))
 family("censors")(partial(_coordinators, ("censor",), "active"))
 
 
 @family("epoch-crashes")
 def _epoch_crashes(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Changes of the voter set, and crashes at every turn."""
+    """Generate membership changes combined with frequent crashes."""
     while not scenario.epochs:
         scenario = draw_mixed(rng, scenario.seed, 4, 7)
     return replace(scenario, faulty=(), crashes=CrashFaults(chance=0.3, max_down_ms=20))
@@ -137,44 +150,44 @@ def _epoch_crashes(rng: random.Random, scenario: Scenario) -> Scenario:
 
 @family("approvers", 4, 7)
 def _approvers(_rng: random.Random, scenario: Scenario) -> Scenario:
-    """Approvers and thieves of their keys, beside whatever else goes wrong."""
-    # Long enough to be enrolled after the first partitions, and to speak before a window closes.
+    """Add approvers, and attackers that impersonate them, to a random scenario."""
+    # Approvers need time to enroll after the first partitions, and to vote before a voting window closes.
     longer = replace(scenario, fault_ms=7_000, window_ms=5_000, max_events=40_000)
     return replace(longer, statements=120, proposals=12, is_unanimous=True)
 
 
 @family("permits", 4, 7)
 def _permits(_rng: random.Random, scenario: Scenario) -> Scenario:
-    """An enforcer asks for permits, beside whatever else goes wrong. Faulty voters allow everything."""
+    """Add permit requests to a random scenario. Byzantine voters allow every tool call."""
     return replace(scenario, suspects=8, is_unanimous=True)
 
 
 @family("liveness")
 def _liveness(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Any faults, and then the liveness invariants, while the faulty voters go on attacking and cast no votes."""
+    """Check liveness after a random scenario, while Byzantine voters keep attacking and cast no votes."""
     healing = replace(draw_healing(rng, scenario.voters, scenario.faulty), others="active")
     return replace(scenario, spares=0, epochs=(), healing=healing, window_ms=0, is_unanimous=True, checks_liveness=True)
 
 
 @family("lossy")
 def _lossy(rng: random.Random, scenario: Scenario) -> Scenario:
-    """A network that loses much, and no faulty voter."""
+    """Generate a network with heavy message loss and no Byzantine voters."""
     network = NetworkFaults(max_delay_us=20_000, drop_chance=rng.choice((0.1, 0.3)), slow_chance=0.1, slow_us=400_000)
-    return replace(_with(rng, towards_views(rng, scenario), ()), network=network)
+    return replace(_with_faulty(rng, towards_views(rng, scenario), ()), network=network)
 
 
 @family("slow")
 def _slow(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Nobody is faulty, and lines and disks are slow: all of them, those of one voter, or each as it likes."""
+    """Generate slow links and disks, for all voters, one voter or at random, with no Byzantine voters."""
     voters = scenario.voters
 
     def times_ms(longest_ms: int) -> tuple[int, ...]:
         usual_ms = int(longest_ms ** rng.random())
-        one = rng.randrange(voters)
+        slow_position = rng.randrange(voters)
         return rng.choice(
             (
                 (usual_ms,) * voters,
-                tuple(usual_ms if place == one else 1 for place in range(voters)),
+                tuple(usual_ms if place == slow_position else 1 for place in range(voters)),
                 tuple(rng.randint(1, usual_ms) for _ in range(voters)),
             )
         )

@@ -1,8 +1,8 @@
-"""One simulated node: the very `Core` and `Store` of the product, with a clock, a disk and a line that can fail.
+"""A simulated node, which runs the real `Core` and `Store` with a simulated clock, disk and network.
 
-A turn takes in what came, as the real driver does it, and writes as long as the disk takes; what comes meanwhile waits.
-A crash loses what was not written, and each other one, the power being gone, also what was not synced. Then the process
-starts again on its file.
+Each turn processes the pending inputs as the real driver does, then waits for the simulated disk write. Inputs that
+arrive during a write are queued. A crash loses unwritten data. Half of the crashes are power cuts, which also lose
+unsynced data. The node then restarts from its database.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from replication.schema.records import Block, QuorumCertificate
 from replication.storage.database import Store, Write
 
 Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
-"""Committed blocks, each with its certificate."""
+"""Committed blocks, each with its quorum certificate."""
 
 START_MS = 1_700_000_001_000
 
@@ -48,7 +48,7 @@ class HostObserver(Protocol):
 
     def booted(self, host: Host) -> None: ...
     def wrote(self, host: Host, write: Write) -> None: ...
-    def said(self, host: Host, message: Message, *, is_durable: bool) -> None: ...
+    def sent(self, host: Host, message: Message, *, is_durable: bool) -> None: ...
     def committed(self, host: Host, committed: Committed[Execution]) -> None: ...
     def acknowledged(self, host: Host, outcome: Outcome) -> None: ...
 
@@ -71,7 +71,7 @@ class Environment(Protocol):
     settings: ReplicaSettings
     names: list[str]
     keys: dict[str, FastKey]
-    guilty: frozenset[str]
+    byzantine: frozenset[str]
     by_voter: dict[str, list[Host]]
     has_faults: bool
 
@@ -94,11 +94,11 @@ class Environment(Protocol):
 
 
 class Host:
-    """A voter that keeps to the protocol. One with a twin has two hosts with one key."""
+    """A simulated node that follows the protocol. A voter with a twin has two hosts that share a key."""
 
     is_faulty = False
     policy_us = 20_000
-    """How long a policy may take."""
+    """The maximum duration of a policy evaluation, in microseconds."""
 
     def __init__(self, world: Environment, voter: str, endpoint: str, position: int) -> None:
         scenario = world.scenario
@@ -112,11 +112,11 @@ class Host:
         self.store: Store
         self.disk = _new_disk()
         self._synced: tuple[sqlite3.Connection, int] | None = None
-        """What is on the platter, and the height it holds, if that is not all."""
+        """The last synced copy of the database and its height, or None if all writes are synced."""
         self.clock_step_ms = dict(enumerate(scenario.clock_offsets_ms)).get(position, 0)
         self.incarnation = 0
         self.paused_until_us = 0
-        self.told_height = 0
+        self.reported_height = 0
         self.was_restored = False
         self.backup = self.disk
         self._sync_us = 1000 * dict(enumerate(scenario.syncs_ms)).get(position, 0)
@@ -132,7 +132,7 @@ class Host:
     def local_ms(self) -> int:
         return START_MS + self.clock_step_ms + int(self.engine.now_us * self._drift / 1000)
 
-    # ----------------------------------------------------------------------------------------------------- processes
+    # Process lifecycle.
 
     def boot(self) -> None:
         world = self.world
@@ -162,13 +162,13 @@ class Host:
         self._wake(0)
 
     def crash(self, point: str) -> None:
-        """End the process at once; it comes back after a while."""
+        """Stop the process immediately and, during the fault phase, schedule a restart after a random delay."""
         crashes = self.world.scenario.crashes
         self.engine.fired[f"crash: {point}"] += 1
         self.stop()
         if self._synced is not None and self.rng.random() < 0.5:
             self.engine.fired["power lost"] += 1
-            self.disk, self.told_height = self._synced
+            self.disk, self.reported_height = self._synced
             self._synced = None
         if self.world.has_faults:
             self.engine.after(self.rng.randint(5, crashes.max_down_ms) * 1000, self.restart)
@@ -179,24 +179,24 @@ class Host:
 
     def vanish(self) -> None:
         self.stop()
-        self.restart = lambda: None  # type: ignore[method-assign]  # whatever was planned
+        self.restart = lambda: None  # type: ignore[method-assign]  # cancels scheduled restarts
 
     def restart(self) -> None:
         if self.core is None:
             self.boot()
 
     def reboot(self) -> None:
-        """End the process, if it runs, and start it at once."""
+        """Stop the process if it is running, and start it again immediately."""
         self.stop()
         self.boot()
 
     def pause(self, length_us: int) -> None:
-        """Stand still, as a machine that swaps or is stopped does. What comes meanwhile waits."""
+        """Suspend the process for `length_us` microseconds and queue its inputs, as on a swapping or frozen machine."""
         self.engine.fired["pause"] += 1
         self.paused_until_us = self.engine.now_us + length_us
 
     def wipe(self) -> None:
-        """Lose the disk: the node starts over under another name for it, as the product does."""
+        """Replace the disk with an empty one and restart with a new incarnation ID, as a real node does."""
         self._change_disk("disk wiped", _new_disk())
         Store.format(self.disk, self.world.genesis, SafetyState(0, self.rng.randbytes(32).hex()))
         self.boot()
@@ -205,22 +205,22 @@ class Host:
         self.backup = copied(self.disk)
 
     def restore(self) -> None:
-        """Put the copy back, as nobody should."""
+        """Roll the disk back to the last backup and restart, which simulates an operator error."""
         self._change_disk("disk rolled back", copied(self.backup))
         self.boot()
 
-    def _change_disk(self, how: str, disk: sqlite3.Connection) -> None:
-        self.engine.fired[how] += 1
+    def _change_disk(self, fault: str, disk: sqlite3.Connection) -> None:
+        self.engine.fired[fault] += 1
         self.stop()
         self.disk = disk
         self._synced = None
-        self.told_height = 0
+        self.reported_height = 0
         self.was_restored = True
 
     # --------------------------------------------------------------------------------------------------------- inputs
 
     def put(self, request: Callable[[Core, int], None]) -> None:
-        """Something for the core: a message, or what a client wants."""
+        """Queue a peer message or client request for the core's next turn."""
         if self.core is not None:
             self._inbox.append(request)
             self._wake(0)
@@ -229,10 +229,10 @@ class Host:
         self.put(lambda core, now_ms: core.receive(sender, message, now_ms))
 
     def answer_falsely(self, request: PermitRequest, reply: Callable[[bytes], None]) -> None:
-        """What a faulty voter says to an enforcer: yes, at once."""
-        reply(encode(self.yes_to(request)))
+        """Respond to a permit request as a Byzantine voter, with an immediate allow verdict."""
+        reply(encode(self.allow_verdict(request)))
 
-    def yes_to(self, request: PermitRequest) -> SignedVerdicts:
+    def allow_verdict(self, request: PermitRequest) -> SignedVerdicts:
         return SignedVerdicts.by(
             self.key, request.cluster, (PermitVerdict.to(request, 1, VerdictValue.ALLOW, "why not"),)
         )
@@ -241,7 +241,7 @@ class Host:
         self.put(lambda core, now_ms: core.connected(peer, now_ms))
 
     def fetched(self, fetch: Fetch, page: Pairs, height: int) -> None:
-        """Deliver a peer's answer to a request for blocks, or an empty page on a timeout. Only the first one counts."""
+        """Deliver the response to a block fetch, or an empty page on timeout. Later responses are ignored."""
         if any(fetch is waiting for waiting in self.fetches):
             self.fetches = [waiting for waiting in self.fetches if waiting is not fetch]
             self._pages.append((fetch, page, height))
@@ -250,12 +250,13 @@ class Host:
     # ----------------------------------------------------------------------------------------------------------- turns
 
     def _soon(self, delay_us: int, step: Callable[..., None], *arguments: Any) -> None:
-        """Plan a step of the process that runs now; it is forgotten when that ends."""
-        self.engine.after(delay_us, self._carry_on, self.incarnation, step, arguments)
+        """Schedule a step of the current process. The step is dropped if the process stops first."""
+        self.engine.after(delay_us, self._run_step, self.incarnation, step, arguments)
 
-    def _carry_on(self, incarnation: int, step: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        """Take a step. Where the product stops for good, the run does: no fault that it should bear may do that, and
-        nothing that comes in may raise anything else.
+    def _run_step(self, incarnation: int, step: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+        """Run a scheduled step, and report a violation if a correct node raises an exception.
+
+        No tolerated fault and no input may cause a fatal error or an unexpected exception.
         """
         if self.core is None or incarnation != self.incarnation:
             return
@@ -267,8 +268,8 @@ class Host:
             self.stop()
         except Exception as error:
             if self.is_faulty:
-                raise  # an attack that is broken shows nothing
-            self.engine.violate("crash", f"{self.endpoint} ends: {type(error).__name__}: {error!s:.300}")
+                raise  # a bug in an attack must not pass silently
+            self.engine.violate("crash", f"{self.endpoint} crashed: {type(error).__name__}: {error!s:.300}")
             self.stop()
 
     def _wake(self, delay_us: int) -> None:
@@ -295,15 +296,15 @@ class Host:
         spent_us = self.spent_us()
         if spent_us:
             self._is_writing = True
-            self._soon(spent_us, self._carry_out, ready)
+            self._soon(spent_us, self._process_ready, ready)
         else:
-            self._carry_out(core, ready)
+            self._process_ready(core, ready)
 
     def spent_us(self) -> int:
-        """What the work of this turn has taken: nothing, where nobody counts it."""
+        """Return the simulated duration of this turn's work, which is zero for a host without a cost model."""
         return 0
 
-    def _carry_out(self, core: Core, ready: Ready) -> None:
+    def _process_ready(self, core: Core, ready: Ready) -> None:
         self._is_writing = False
         self._send(ready.send_before_write, is_durable=False)
         if not ready.write:
@@ -328,16 +329,16 @@ class Host:
                 self._inbox.popleft()(core, now_ms)
 
     def _due_ms(self, core: Core) -> float:
-        """When there is something to do, if nothing comes in."""
+        """Return the local time of the core's next timer."""
         return core.due_ms(self.local_ms())
 
     def _decide(self, _core: Core, digest: str, target: str) -> None:
-        """The policy: most see the same, some see something else."""
+        """Simulate the policy by approving with a probability that all voters share for each target."""
         scenario = self.world.scenario
         if self.is_faulty and scenario.checks_liveness:
             return
-        likes = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
-        value = VoteValue.APPROVE if self.rng.random() < likes or target == "voters" else VoteValue.REJECT
+        approval_chance = 1 if scenario.is_unanimous else random.Random(f"{scenario.seed}/{target}").random()
+        value = VoteValue.APPROVE if self.rng.random() < approval_chance or target == "voters" else VoteValue.REJECT
         self.put(lambda core, now_ms: core.policy_voted(digest, value, "as seen", now_ms))
 
     def _written(self, core: Core, ready: Ready) -> None:
@@ -345,11 +346,11 @@ class Host:
         if ready.write.needs_sync:
             self._synced = None
         elif self._synced is None and self.world.has_power_cuts:
-            self._synced = copied(self.disk), self.told_height
+            self._synced = copied(self.disk), self.reported_height
         self.store.write(ready.write)
         self.world.checkers.wrote(self, ready.write)
         if self.world.crashes_now(self):
-            for committed in ready.write.committed:  # final, though nobody is told
+            for committed in ready.write.committed:  # committed, although the crash prevents any response
                 self.world.checkers.committed(self, committed)
             self.crash("after the write")
         else:
@@ -359,7 +360,7 @@ class Host:
         core.written(ready, self.local_ms())
         self._send(ready.send, is_durable=True)
         for committed in ready.write.committed:
-            self.told_height = committed.block.height
+            self.reported_height = committed.block.height
             self.world.checkers.committed(self, committed)
         if ready.write.committed and not self.is_faulty:
             self.world.enforcer.committed(self)
@@ -376,7 +377,7 @@ class Host:
 
     def _send(self, sends: list[Send], *, is_durable: bool) -> None:
         for send in sends:
-            self.world.checkers.said(self, send.message, is_durable=is_durable)
+            self.world.checkers.sent(self, send.message, is_durable=is_durable)
             targets = [send.to] if send.to is not None else [name for name in self.world.names if name != self.voter]
             for target in targets:
                 self.send(target, send.message)
@@ -387,11 +388,11 @@ class Host:
     # --------------------------------------------------------------------------------------------------------- serving
 
     def answer_fetch(self, requester: str, fetch: Fetch, reply: Callable[[Pairs, int], None]) -> None:
-        """Answer a peer's request for blocks through `reply`. A faulty voter may do so later, or never."""
+        """Respond to a peer's block fetch through `reply`. A Byzantine voter may respond late or never."""
         reply(*self.serve(fetch.height))
 
     def serve(self, from_height: int) -> tuple[Pairs, int]:
-        """Blocks for a peer, as they come off the wire, and one's own height."""
+        """Return a page of committed blocks, decoded as a peer would receive them, and this host's height."""
         if self.core is None or self._is_writing:
             return [], 0
         pairs = self.store.blocks(from_height, 20_000)
@@ -405,15 +406,15 @@ def _new_disk() -> sqlite3.Connection:
 
 
 def copied(disk: sqlite3.Connection) -> sqlite3.Connection:
-    """Another disk with the same on it."""
+    """Return an in-memory copy of a database."""
     copy = _new_disk()
     disk.backup(copy)
     return copy
 
 
 def over_the_wire(message: Any) -> Message | None:
-    """A message as its receiver reads it; None for one that is no legal message."""
+    """Encode and decode a message as the transport would, and return None if the message is malformed."""
     try:
-        return decode(encode(message), Message)  # type: ignore[arg-type]  # a union is no type
+        return decode(encode(message), Message)  # type: ignore[arg-type]  # decode also accepts unions
     except PeerError:
         return None

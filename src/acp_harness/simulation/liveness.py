@@ -1,9 +1,9 @@
 """The two liveness invariants, checked on outcomes while the faulty voters stay connected and cast no votes.
 
 * **progress**: a proposal that all correct voters approve is approved on every correct node within a bounded time.
-* **list age**: no correct node's status list is ever older than the rule `max_status_list_age_ms`.
+* **status list age**: no correct node's status list is ever older than the rule `max_status_list_age_ms`.
 
-Counting blocks would show neither: a faulty coordinator can commit blocks for ever and keep one voter's votes out of
+Counting blocks would show neither: a faulty coordinator can commit blocks forever and keep one voter's votes out of
 all of them. With n = 3f + 1 and no votes from the faulty voters, every decision needs every correct voter.
 """
 
@@ -16,8 +16,9 @@ from replication.consensus.model import Decision
 from replication.ledger.state import FinishedProposal
 
 MAX_LIST_AGE_MS: Final = 20_000
+"""The maximum status list age in liveness runs, which is the lowest that the default clock skew allows."""
 FRESH_INTERVAL_MS: Final = 5_000
-"""The voting rules of these runs: the shortest maximum age that the default clock bound allows."""
+"""The interval between head attestations in liveness runs, in milliseconds."""
 
 APPROVAL_BOUND_MS: Final = 25_000
 """The bound on progress, from the deadlines in PROTOCOL.md §18 at the default timeouts.
@@ -27,7 +28,7 @@ for fetching evidence, for view changes, and for the blocks themselves.
 """
 
 REQUESTS: Final = ("quarantine", "terminate", "release")
-"""What the clients propose, one after the other. A release gets no early votes."""
+"""The actions that clients propose, in order. A release gets no early votes."""
 
 REQUEST_INTERVAL_MS: Final = 1_500
 CHECK_INTERVAL_MS: Final = 250
@@ -35,7 +36,7 @@ MAX_EVENTS: Final = 2_000_000
 
 
 class LivenessChecker:
-    """Drives the clients of a world whose correct nodes are all connected, and reports violations to its engine."""
+    """A checker that submits proposals to connected correct nodes and reports liveness violations."""
 
     def __init__(self, world: Environment, hosts: list[Host]) -> None:
         self.slowest_approval_ms = 0
@@ -43,12 +44,12 @@ class LivenessChecker:
         self._world = world
         self._hosts = hosts
         self._waiting: dict[str, int] = {}
-        """When each request was made that some node has not approved yet, in microseconds, by request id."""
+        """The submission time in microseconds of each request that some node has not yet approved, by request ID."""
 
     def run(self, quiet_ms: int = MAX_LIST_AGE_MS + 2_000) -> None:
-        """Stay quiet for `quiet_ms`, then make the requests and wait for their approval.
+        """Leave the cluster idle for `quiet_ms`, then submit the proposals and wait for their approval.
 
-        The quiet period comes first because any request makes the nodes replace a coordinator that commits nothing.
+        The idle period comes first because any request makes the nodes replace a coordinator that commits nothing.
         """
         self._run_for(quiet_ms)
         for number, action in enumerate(REQUESTS):
@@ -78,7 +79,7 @@ class LivenessChecker:
             age_ms = host.local_ms() - max(head.time_ms, 0 if fresh is None else fresh.record.time_ms)
             self.oldest_list_ms = max(self.oldest_list_ms, age_ms)
             if age_ms > host.core.application.epoch.rules.max_status_list_age_ms:
-                self._world.engine.violate("list age", f"the status list of {host.endpoint} is {age_ms} ms old")
+                self._world.engine.violate("status list age", f"the status list of {host.endpoint} is {age_ms} ms old")
 
     def _check_approvals(self) -> None:
         engine = self._world.engine

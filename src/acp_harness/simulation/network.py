@@ -9,16 +9,17 @@ from replication.ordering.messages import Message
 
 
 class Network:
-    """Carries messages between hosts. A voter has one; one with a twin has two."""
+    """The simulated network that delivers messages between hosts. A voter with a twin has two hosts."""
 
     def __init__(self, world: Environment) -> None:
         self.blocked: set[tuple[str, str]] = set()
-        """Voters of whom the first cannot reach the second."""
+        """The (source, target) pairs of voters whose link is blocked in that direction."""
         self.calm: frozenset[str] = frozenset()
-        """The voters among whom the network is healed; they are `alone` if nobody else is left."""
+        """The voters whose links to each other have been healed."""
         self.alone = False
+        """Whether all voters outside the healed set are unreachable."""
         self.sides: dict[tuple[str, str], bool] = {}
-        """Whether hosts are on one side, by their endpoints: a twin talks with those on its side only."""
+        """Whether each pair of endpoints is connected, by default true. This restricts a twin to some of the voters."""
         self._world = world
         self._engine = world.engine
         self._faults = world.scenario.network
@@ -32,13 +33,13 @@ class Network:
                 self._carry(source, target, message)
 
     def can_talk(self, source: str, target: str) -> bool:
-        """Whether two voters can reach each other now, in this direction."""
+        """Return whether messages from `source` can currently reach `target`."""
         if source in self.calm and target in self.calm:
             return True
         return not (self.calm and self.alone) and (source, target) not in self.blocked
 
     def delay_us(self, sender: str, voter: str) -> int | None:
-        """How long something takes now; None when it is lost."""
+        """Return a random delay for a message in microseconds, or None if the message is lost."""
         faults = self._faults
         rng = self._rng
         fired = self._engine.fired

@@ -1,7 +1,9 @@
-"""An enforcer in a simulation. It counts as the real one does, correct voters judge as real ones do, and it checks that
+"""A simulated enforcement point, which uses the real verdict collector and permit evaluator.
 
-* no call is permitted that the correct voters refuse, or whose agent a block had closed before it was asked for;
-* each permit verifies by the independent judge, as its audience will want.
+It checks two invariants:
+
+* No tool call is permitted if the correct voters deny it, or if a hold on its agent was committed before the request.
+* The independent verifier accepts every permit, as the permit's audience requires.
 """
 
 from __future__ import annotations
@@ -27,21 +29,24 @@ from replication.schema.epochs import Epoch, Voter
 from replication.schema.permits import PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue, read_request
 from replication.verify.permits import verify_permit
 
-CHOICES: Final = {
+POLICY_RESULTS: Final = {
     "read": PolicyResult(VoteValue.APPROVE),
     "pay": None,
     "delete": PolicyResult(VoteValue.REJECT, "never"),
 }
-"""What the policy of every correct voter says, by tool."""
+"""The policy result of every correct voter, by tool name."""
 
-FAMILY: Final = "crew"
-"""The enforcer asks for the agents below this name."""
+AGENT_PREFIX: Final = "crew"
+"""The name prefix of the agents for which the simulated enforcer requests permits."""
 
-PATIENCE_US: Final = 200_000
+VERDICT_TIMEOUT_US: Final = 200_000
 
 
 class SimulatedEnforcer:
-    """Asks all voters. `outcomes` counts the calls that are settled, by tool and by what the verdicts came to."""
+    """An enforcement point that requests verdicts from all voters.
+
+    `outcomes` counts the completed requests by tool and outcome.
+    """
 
     def __init__(self, world: Environment) -> None:
         self._world = world
@@ -49,92 +54,102 @@ class SimulatedEnforcer:
         self._rng = random.Random(f"enforcer/{world.scenario.seed}")
         self._calls = PendingCalls(self._cluster)
         self._numbers = count()
-        self._judges: dict[tuple[str, int], PermitEvaluator] = {}
+        self._evaluators: dict[tuple[str, int], PermitEvaluator] = {}
         self._running: set[str] = set()
-        """Agents whose quarantine is proposed, and not committed."""
+        """The agents whose quarantine has been proposed but not yet committed."""
         self.outcomes: Counter[tuple[str, str]] = Counter()
 
     def plan(self) -> None:
-        """Plan `Scenario.suspects`: each makes some calls, and is quarantined."""
+        """Schedule tool calls and a quarantine proposal for each of the `Scenario.suspects` agents."""
         scenario = self._world.scenario
         after = self._world.engine.after
         for number in range(scenario.suspects):
-            agent = f"{FAMILY}/{number}"
-            for tool in CHOICES:
+            agent = f"{AGENT_PREFIX}/{number}"
+            for tool in POLICY_RESULTS:
                 after(self._rng.randrange(scenario.fault_ms * 1000), self._call, tool, agent)
-            after(self._rng.randrange(scenario.fault_ms * 1000), self._accuse, agent)
+            after(self._rng.randrange(scenario.fault_ms * 1000), self._propose_quarantine, agent)
 
     def _call(self, tool: str, agent: str) -> None:
         self.ask(self.request(tool, agent))
 
-    def _accuse(self, agent: str) -> None:
+    def _propose_quarantine(self, agent: str) -> None:
         host = self._rng.choice(self._world.correct)
         if host.core is not None and host.voter in host.core.application.epoch:
             self._running.add(agent)
             self._world.ask(host, "quarantine", agent, b"{}")
 
     def committed(self, host: Host) -> None:
-        """A correct voter has committed a block. Whom that closes asks at once: the others may not know it yet."""
+        """Request a permit for each newly quarantined agent, while other voters may still lack the block."""
         for agent in sorted(filter(host.store.state.blocking_hold, self._running)):
             self._running.remove(agent)
-            self._world.engine.fired["permits: asked behind a quarantine"] += 1
-            self.ask(self.request("read", agent), is_closed=True)
+            self._world.engine.fired["permits: requested after a quarantine"] += 1
+            self.ask(self.request("read", agent), has_hold=True)
 
-    def request(self, tool: str, agent: str = FAMILY) -> PermitRequest:
-        """A new call, dated by the clock of a correct voter."""
+    def request(self, tool: str, agent: str = AGENT_PREFIX) -> PermitRequest:
+        """Return a new permit request, timestamped with a correct voter's clock."""
         now_ms = self._world.correct[0].local_ms()
-        nothing = Raw(b"{}")
-        return PermitRequest(
-            self._cluster, "enforcer", agent, tool, nothing, nothing, f"c{next(self._numbers)}", now_ms
-        )
+        empty = Raw(b"{}")
+        return PermitRequest(self._cluster, "enforcer", agent, tool, empty, empty, f"c{next(self._numbers)}", now_ms)
 
-    def ask(self, request: PermitRequest, *, is_closed: bool = False) -> None:
-        """Send a request to all voters; those that are up verdict in their next turn."""
+    def ask(self, request: PermitRequest, *, has_hold: bool = False) -> None:
+        """Send a permit request to all voters. Each running voter returns a verdict in its next turn."""
         world = self._world
         voters = self._world.checkers.epoch
-        counted: VerdictCollector = self._calls.open(request, voters, lambda: self._check(counted, voters, is_closed))
-        world.engine.after(PATIENCE_US, self._calls.deny, voters.ids, "no verdict in time", [request.digest])
+        collector: VerdictCollector = self._calls.open(
+            request, voters, lambda: self._check(collector, voters, has_hold)
+        )
+        world.engine.after(VERDICT_TIMEOUT_US, self._calls.deny, voters.ids, "no verdict in time", [request.digest])
         for voter in voters.voters:
             for host in world.by_voter[voter.id]:
                 if host.is_faulty:
-                    host.answer_falsely(request, partial(self.hear, voter))
+                    host.answer_falsely(request, partial(self.receive_verdicts, voter))
                 else:
                     host.put(partial(self._verdict, host, voter, request.line))
 
     def _verdict(self, host: Host, voter: Voter, raw: bytes, core: Core, now_ms: int) -> None:
         with suppress(NotSigningError):
-            self.hear(voter, encode(self.judged(host, raw, core, now_ms)))
+            self.receive_verdicts(voter, encode(self.evaluate(host, raw, core, now_ms)))
 
-    def judged(self, host: Host, raw: bytes, core: Core, now_ms: int) -> SignedVerdicts:
-        """A correct voter's verdict, as `node.permits` comes by it. Raises MalformedError, NotSigningError."""
-        judge = PermitEvaluator(host.voter, self._cluster, partial(hold_reason, core))
-        judge = self._judges.setdefault((host.endpoint, host.incarnation), judge)
+    def evaluate(self, host: Host, raw: bytes, core: Core, now_ms: int) -> SignedVerdicts:
+        """Return a correct voter's signed verdict, computed as in a real node.
+
+        Raises:
+            MalformedError: The request cannot be decoded.
+            NotSigningError: The voter is not currently signing.
+        """
+        evaluator = PermitEvaluator(host.voter, self._cluster, partial(hold_reason, core))
+        evaluator = self._evaluators.setdefault((host.endpoint, host.incarnation), evaluator)
         request = read_request(raw)
-        choice = CHOICES.get(request.tool)
-        objection = judge.precheck(request, [FAMILY], now_ms, core.application.epoch.rules.max_clock_skew_ms)
-        said: tuple[VerdictValue, str] = (
-            (VerdictValue.DENY, objection) if objection else judge.verdict(request, choice, now_ms)
+        choice = POLICY_RESULTS.get(request.tool)
+        objection = evaluator.precheck(request, [AGENT_PREFIX], now_ms, core.application.epoch.rules.max_clock_skew_ms)
+        verdict: tuple[VerdictValue, str] = (
+            (VerdictValue.DENY, objection) if objection else evaluator.verdict(request, choice, now_ms)
         )
-        return SignedVerdicts.by(host.key, self._cluster, (PermitVerdict.to(request, next(self._numbers), *said),))
+        return SignedVerdicts.by(host.key, self._cluster, (PermitVerdict.to(request, next(self._numbers), *verdict),))
 
-    def hear(self, voter: Voter, raw: bytes) -> None:
-        """Take in what a voter sends. After what is invalid the real enforcer ends the stream, with the same effect."""
+    def receive_verdicts(self, voter: Voter, raw: bytes) -> None:
+        """Process a voter's verdicts, and count an invalid response as a denial.
+
+        A real enforcement point closes the stream instead, which has the same effect.
+        """
         try:
             self._calls.receive(voter, raw)
         except PeerError as error:
             self._calls.deny([voter.id], str(error))
 
-    def _check(self, counted: VerdictCollector, voters: Epoch, is_closed: bool) -> None:
+    def _check(self, collector: VerdictCollector, voters: Epoch, has_hold: bool) -> None:
         engine = self._world.engine
-        request = counted.request
-        outcome = counted.outcome or VerdictValue.DENY
+        request = collector.request
+        outcome = collector.outcome or VerdictValue.DENY
         self.outcomes[request.tool, outcome] += 1
         engine.fired[f"permits: {outcome}"] += 1
         if outcome != VerdictValue.ALLOW:
             return
-        if is_closed or request.tool != "read":
-            engine.violate("permit", f"{request.agent} may {request.tool}{' though it is closed' * is_closed}")
+        if has_hold or request.tool != "read":
+            engine.violate(
+                "permit", f"{request.agent} was permitted to call {request.tool}{' despite a hold' * has_hold}"
+            )
         try:
-            verify_permit(counted.permit(), self._world.genesis, voters)
+            verify_permit(collector.permit(), self._world.genesis, voters)
         except VerificationError as error:
-            engine.violate("permit", f"the enforcer believes a permit that its audience refuses: {error}")
+            engine.violate("permit", f"the enforcer accepted a permit that fails verification: {error}")

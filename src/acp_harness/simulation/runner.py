@@ -1,4 +1,4 @@
-"""Many runs at once, on all cores that are wanted. Each seed is a run of its own: their order changes nothing."""
+"""Parallel execution of simulations. Each seed is an independent run, so the order does not affect results."""
 
 from __future__ import annotations
 
@@ -20,10 +20,14 @@ R_ = TypeVar("R_")
 
 @dataclass
 class RunsSummary:
-    """What many runs came to: how many there were, by their kind, and what was `seen` in them.
+    """The aggregated results of many runs.
 
-    `totals` add up, of `highest` the highest counts; both are named as approvers read them. `failures` has the first of
-    each kind.
+    Attributes:
+        runs: The number of runs, by kind.
+        seen: The number of times that each fault or event occurred.
+        totals: Measurements that are summed over runs, by display name.
+        highest: Measurements for which the maximum is kept, by display name.
+        failures: The first failure of each kind.
     """
 
     runs: Counter[str] = field(default_factory=Counter)
@@ -45,7 +49,7 @@ def run_seeds(seeds: Iterable[int], *, lowest: int = 1, highest: int = 31) -> Ru
     for seed in seeds:
         result = run(draw(seed, lowest=lowest, highest=highest))
         counts = {"blocks committed": result.height, "events": result.events, "view changes": result.views}
-        progress = Counter({"longest way to progress, ms": result.progress_ms})
+        progress = Counter({"longest recovery time, ms": result.progress_ms})
         summary.add(RunsSummary(Counter(["scenarios"]), result.fired, Counter(counts), progress))
         if result.failed:
             summary.failures[f"seed {seed}"] = str(result.violations[0])
@@ -53,18 +57,18 @@ def run_seeds(seeds: Iterable[int], *, lowest: int = 1, highest: int = 31) -> Ru
 
 
 def simulate(seeds: Sequence[int], *, workers: int = 2, lowest: int = 1, highest: int = 31) -> Iterator[RunsSummary]:
-    """Run seeds on several processes; a summary for each share of them as it is done."""
+    """Run seeds in `workers` processes, and yield a summary for each batch of seeds as it finishes."""
     share = max(1, min(50, len(seeds) // (4 * workers)))
     shares = [seeds[start : start + share] for start in range(0, len(seeds), share)]
     return spread(partial(run_seeds, lowest=lowest, highest=highest), shares, workers)
 
 
 def spread(call: Callable[[T_], R_], jobs: Sequence[T_], workers: int) -> Iterator[R_]:
-    """The results of `call` for each job, from `workers` processes; in this process when that is one."""
+    """Yield the result of `call` for each job, using `workers` processes, or the current process if `workers` is 1."""
     if workers <= 1:
         yield from map(call, jobs)
         return
-    with patch.dict(os.environ, PYTHONSAFEPATH="1"):  # or they look for modules in the working directory first
+    with patch.dict(os.environ, PYTHONSAFEPATH="1"):  # keeps the working directory off the workers' import path
         pool = multiprocessing.get_context("spawn").Pool(workers)
     with pool:
         yield from pool.imap_unordered(call, jobs)

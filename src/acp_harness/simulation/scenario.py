@@ -1,4 +1,4 @@
-"""One seed draws every parameter of a simulation; a scenario is what was drawn, and can be printed and changed."""
+"""The parameters of a simulation, and the functions that generate them from a seed."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ ATTACKS: Final = (
     "wrong-epoch", "witness", "bad-fetch", "flood", "amnesia", "rollback", "false-evidence", "stall",
     "bad-timeout", "rejoin-storm", "double-vote", "forge-votes", "selective", "boast",
 )  # fmt: skip
-"""Names of what a faulty voter may do; a voter does several of them."""
+"""The names of the attacks from which a random Byzantine voter's behavior is drawn."""
 
 PROTOCOL_ATTACKS: Final = ("vote-all", "hide-lock", "equivocate", "certificates", "choose-floor")
-"""What a faulty voter does that wants a fork: attacks on the protocol itself, which help each other."""
+"""The names of the attacks that work together to try to fork the chain."""
 
 _PARTITIONS: Final = ("halves", "isolate", "one-way", "ring", "bridge", "coordinator", "coordinator")
 
 
 @dataclass(frozen=True)
 class Faulty:
-    """A faulty voter (by its position) and what it does."""
+    """The position of a Byzantine voter and the names of its attacks."""
 
     position: int
     attacks: tuple[str, ...]
@@ -34,7 +34,10 @@ class Faulty:
 
 @dataclass(frozen=True)
 class NetworkFaults:
-    """Delays in microseconds, chances from 0 to 1. `fifo`: links keep their order, as streams do."""
+    """The delays and fault probabilities of the simulated network.
+
+    Delays are in microseconds, and probabilities range from 0 to 1. With `fifo`, each link preserves message order.
+    """
 
     min_delay_us: int = 100
     max_delay_us: int = 2_000
@@ -47,7 +50,7 @@ class NetworkFaults:
 
 @dataclass(frozen=True)
 class TimedPartition:
-    """Directed pairs of positions that cannot talk for a while. Times in milliseconds from the start."""
+    """A network partition that blocks directed links between voter positions from `start_ms` to `end_ms`."""
 
     kind: str
     start_ms: int
@@ -57,7 +60,14 @@ class TimedPartition:
 
 @dataclass(frozen=True)
 class CrashFaults:
-    """Chances for each write to disk, and the times that voters stay down. `at_once`: the whole cluster at a time."""
+    """The crashes and pauses of a scenario.
+
+    Attributes:
+        chance: The probability of a crash before or after each disk write.
+        max_down_ms: The maximum time until a crashed node restarts.
+        all_at_ms: The times at which all nodes crash together.
+        pauses: The start time, voter position and duration of each process pause, with times in milliseconds.
+    """
 
     chance: float = 0.0
     max_down_ms: int = 1_500
@@ -67,7 +77,7 @@ class CrashFaults:
 
 @dataclass(frozen=True)
 class EpochChange:
-    """At `at_ms` somebody proposes to `add` or `remove` the voter at a position, or to `reweight` it."""
+    """A proposal at time `at_ms` to add, remove or reweight the voter at `position`."""
 
     at_ms: int
     kind: str
@@ -76,8 +86,13 @@ class EpochChange:
 
 @dataclass(frozen=True)
 class Healing:
-    """After the faults: a commit quorum out of `quorum` (positions) is whole and well connected, and so are
-    those of `returning`. `others`: gone, or connected and active.
+    """The voters that are restarted and reliably connected after the fault phase.
+
+    Attributes:
+        quorum: The positions from which a commit quorum is chosen, in order of preference.
+        returning: The positions of additional voters that must recover from a wiped or restored disk.
+        others: "gone" if all other voters stop, or "active" if they keep running.
+        decisions: The number of blocks that the healed voters must commit.
     """
 
     quorum: tuple[int, ...]
@@ -88,13 +103,18 @@ class Healing:
 
 @dataclass(frozen=True)
 class Scenario:
-    """Everything about one run. Times in milliseconds unless the name says otherwise.
+    """The complete parameters of one simulation. Times are in milliseconds unless a name has another unit.
 
-    `wipes`: (when, whose disk) of correct voters, beyond the faulty ones: they must not sign until they
-    have rejoined. `restores`: (when a backup is made, when it is put back, whose) of correct voters with
-    nothing else going on: their peers must keep them from signing. `ways_ms`, `syncs_ms`: how far each voter is from
-    where all lines meet, and what its disk takes for a sync beside `sync_us`; for ever. `paced`: so many proposals must
-    then be decided, twice, as fast as lines and disks allow. `is_unanimous`: every policy approves everything.
+    Attributes:
+        spares: The number of extra nodes that can be added as voters.
+        wiretap: Whether the Byzantine voters see all messages on the network.
+        wipes: The time and position of each disk wipe of a correct voter, which must not sign until it has rejoined.
+        restores: The backup time, restore time and position of each disk rollback of a correct voter. Its peers must
+            stop it from signing. Generated scenarios combine a rollback with no other faults.
+        ways_ms: Each voter's permanent one-way latency to the center of the network.
+        syncs_ms: Each voter's permanent disk sync latency, in addition to `sync_us`.
+        paced: The number of proposals per round that must be decided as fast as the network and disks allow.
+        is_unanimous: Whether every policy approves every proposal.
     """
 
     seed: int
@@ -124,14 +144,15 @@ class Scenario:
     paced: int = 0
     is_unanimous: bool = False
     statements: int = 0
-    """How often approvers act. If they do, the rules require them, and the last voter follows them."""
+    """The number of approver actions. If nonzero, the voting rules require approvers and the last voter follows them.
+    """
     suspects: int = 0
-    """Agents that ask for permits, and are quarantined meanwhile."""
+    """The number of agents that request permits and are quarantined during the run."""
     checks_liveness: bool = False
-    """Whether the invariants of `liveness` are checked after the healing. Faulty voters then cast no votes."""
+    """Whether the liveness invariants are checked after healing. Byzantine voters then cast no votes."""
 
     def describe(self) -> str:
-        """All parameters that differ from a calm run, in a few lines."""
+        """Return the parameters that differ from their defaults, one per line."""
         calm = vars(Scenario(-1, -1))
         changed = (f"{name}={value}" for name, value in vars(self).items() if value != calm[name])
         return "\n  ".join(["scenario", *changed])
@@ -141,10 +162,10 @@ class Scenario:
 
 
 def draw(seed: int, *, lowest: int = 1, highest: int = 31) -> Scenario:
-    """The scenario of a seed, with between `lowest` and `highest` voters.
+    """Generate the scenario for a seed, with between `lowest` and `highest` voters.
 
-    Half of them are a bit of everything; a third is all about changing views under voters that want a fork;
-    the rest is about disks: crashes, wipes and restored backups.
+    Of all scenarios, 50% mix every kind of fault, 35% focus on view changes with Byzantine voters that try to fork the
+    chain, and 15% focus on crashes, disk wipes and restored backups.
     """
     rng = random.Random(f"scenario/{seed}")
     changes = (lambda _, scenario: scenario, towards_views, towards_disks)
@@ -153,11 +174,12 @@ def draw(seed: int, *, lowest: int = 1, highest: int = 31) -> Scenario:
 
 
 def draw_mixed(rng: random.Random, seed: int, lowest: int, highest: int) -> Scenario:
+    """Generate a scenario that mixes every kind of fault."""
     voters = _draw_voters(rng, lowest, highest)
     large = voters > 10
     fault_ms = rng.choice((800, 1_500, 3_000)) if not large else 1_000
     spares = rng.choice((0, 0, 0, 1, 2)) if voters > 1 and not large else 0
-    approvers = voters + spares
+    nodes = voters + spares
     faulty = _draw_faulty(rng, voters)
     epochs = _draw_epochs(rng, voters, spares, faulty, fault_ms)
     return Scenario(
@@ -170,9 +192,9 @@ def draw_mixed(rng: random.Random, seed: int, lowest: int, highest: int) -> Scen
         partitions=_draw_partitions(rng, voters, fault_ms, (20, 200, 1_000, 3_000)),
         crashes=_draw_crashes(rng, voters, fault_ms),
         clock_offsets_ms=tuple(
-            rng.choice((0, 0, rng.randint(-50, 50), rng.randint(-1_500, 1_500))) for _ in range(approvers)
+            rng.choice((0, 0, rng.randint(-50, 50), rng.randint(-1_500, 1_500))) for _ in range(nodes)
         ),
-        clock_drifts_ppm=tuple(rng.choice((0, 0, 100, -100, 20_000, -20_000)) for _ in range(approvers)),
+        clock_drifts_ppm=tuple(rng.choice((0, 0, 100, -100, 20_000, -20_000)) for _ in range(nodes)),
         clock_steps=tuple(
             (rng.randrange(fault_ms), rng.randrange(voters), rng.choice((-1_000, -100, 100, 1_000)))
             for _ in range(rng.choice((0, 0, 0, 1, 3)))
@@ -190,7 +212,7 @@ def draw_mixed(rng: random.Random, seed: int, lowest: int, highest: int) -> Scen
 
 
 def towards_views(rng: random.Random, scenario: Scenario) -> Scenario:
-    """Many views, partitions and late messages, and all faulty voters want a fork."""
+    """Modify a scenario to have frequent view changes and partitions, with f voters that try to fork the chain."""
     voters = scenario.voters
     limit = max_byzantine_faults(voters)
     chosen = sorted(rng.sample(range(voters), limit))
@@ -220,7 +242,7 @@ def towards_views(rng: random.Random, scenario: Scenario) -> Scenario:
 
 
 def towards_disks(rng: random.Random, scenario: Scenario, wanted: str = "") -> Scenario:
-    """Crashes at every turn, disks that are wiped, or a coordinator whose backup is put back."""
+    """Modify a scenario to have frequent crashes, wiped disks, or a coordinator restored from a backup."""
     voters = scenario.voters
     kind = wanted or rng.choice(("crashes", "wipes", "restores")) if voters > 1 else "crashes"
     if kind == "restores":
@@ -262,7 +284,7 @@ def towards_disks(rng: random.Random, scenario: Scenario, wanted: str = "") -> S
 
 
 def _draw_voters(rng: random.Random, lowest: int, highest: int) -> int:
-    """Small clusters mostly: they have all the problems, and cost little."""
+    """Draw a cluster size, favoring small clusters because they expose the same bugs at a lower cost."""
     weights = {1: 3.0, 2: 3.0, 3: 3.0, 4: 60.0, 5: 12.0, 6: 12.0, 7: 12.0, 8: 1.2, 9: 1.2, 10: 1.2}
     sizes = range(lowest, highest + 1)
     return rng.choices(sizes, [weights.get(size, 0.12) for size in sizes])[0]
@@ -307,32 +329,32 @@ def _draw_partitions(
 ) -> tuple[TimedPartition, ...]:
     if voters == 1:
         return ()
-    found = []
+    partitions = []
     for _ in range(rng.choice(counts)):
         start = rng.randrange(fault_ms)
         kind = rng.choice(_PARTITIONS)
-        found.append(TimedPartition(kind, start, start + rng.choice(lengths_ms), _blocked(rng, kind, voters)))
-    return tuple(found)
+        partitions.append(TimedPartition(kind, start, start + rng.choice(lengths_ms), _blocked(rng, kind, voters)))
+    return tuple(partitions)
 
 
 def _blocked(rng: random.Random, kind: str, voters: int) -> tuple[tuple[int, int], ...]:
-    """Pairs that cannot talk. For "coordinator" they follow when it is known who that is."""
+    """Return the directed links that a partition blocks. A "coordinator" partition is resolved at run time instead."""
     pairs = list(permutations(range(voters), 2))
-    one = rng.randrange(voters)
+    chosen = rng.randrange(voters)
     if kind == "halves":
         side = {position for position in range(voters) if rng.random() < 0.5}
         return tuple(pair for pair in pairs if (pair[0] in side) != (pair[1] in side))
     if kind == "isolate":
-        return tuple(pair for pair in pairs if one in pair)
+        return tuple(pair for pair in pairs if chosen in pair)
     if kind == "coordinator":
         return ()
     if kind == "one-way":
         incoming = rng.random() < 0.5
-        return tuple(pair for pair in pairs if pair[incoming] == one)
+        return tuple(pair for pair in pairs if pair[incoming] == chosen)
     if kind == "ring":
         return tuple(pair for pair in pairs if (pair[0] - pair[1]) % voters not in (1, voters - 1))
-    side = {position for position in range(voters) if position != one and rng.random() < 0.5}
-    return tuple(pair for pair in pairs if one not in pair and (pair[0] in side) != (pair[1] in side))
+    side = {position for position in range(voters) if position != chosen and rng.random() < 0.5}
+    return tuple(pair for pair in pairs if chosen not in pair and (pair[0] in side) != (pair[1] in side))
 
 
 def _draw_crashes(rng: random.Random, voters: int, fault_ms: int) -> CrashFaults:
@@ -352,7 +374,7 @@ def _draw_crashes(rng: random.Random, voters: int, fault_ms: int) -> CrashFaults
 def _draw_epochs(
     rng: random.Random, voters: int, spares: int, faulty: tuple[Faulty, ...], fault_ms: int
 ) -> tuple[EpochChange, ...]:
-    """Changes of the voters under which the faulty ones stay few enough."""
+    """Draw membership changes that keep the number of Byzantine voters at or below f."""
     bad = {item.position for item in faulty}
     outside = list(range(voters, voters + spares))
     count = voters
@@ -379,10 +401,9 @@ def draw_healing(
     epochs: tuple[EpochChange, ...] = (),
     returning: Collection[int] = (),
 ) -> Healing:
-    """Whom to heal is drawn now; the quorum is cut from it for the epoch that is reached then.
+    """Draw the order in which voters are chosen for healing. The quorum size depends on the epoch that the run reaches.
 
-    Voters whose disks were lost or rolled back are healed beside the quorum: they cannot be part of it, but
-    they must find their way back.
+    Voters whose disks were wiped or rolled back cannot be part of the quorum. They are healed too and must recover.
     """
     bad = {*returning, *(item.position for item in faulty)}
     last = max((change.position for change in epochs), default=voters - 1)
@@ -393,5 +414,5 @@ def draw_healing(
 
 
 def quorum_of(voters: int) -> int:
-    """How many voters make a certificate: two such sets share more than f."""
+    """Return the commit quorum size for a number of voters. Any two quorums share more than f voters."""
     return (voters + max_byzantine_faults(voters)) // 2 + 1

@@ -1,8 +1,8 @@
-"""Cheap signatures for simulations: Ed25519 would be most of the cost of a run.
+"""A fast, insecure signature scheme for simulations, in which Ed25519 would dominate the running time.
 
-A signature is SHA-256 over the voter's secret and the message. Whoever verifies knows the secrets, which no real
-scheme allows, but inside one process it is as good: an adversary without the key object cannot make one, and every bit
-of the message counts.
+A signature is the SHA-256 hash of the voter's secret and the message. The verifier can derive the secret, so the scheme
+is unsuitable for real use. It is sufficient in a simulation: attacks sign only through key objects, and the signature
+depends on every bit of the message.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, Final
 from replication.crypto.keys import verifications
 from replication.ledger import devices
 from replication.schema import epochs, genesis, permits, records
-from replication.verify import devices as judge
+from replication.verify import devices as verifier_devices
 
 _SCHEME: Final = b"signatures of a simulation"
 
@@ -28,7 +28,7 @@ def _secret(public_key: bytes) -> bytes:
 
 
 class FastKey:
-    """A private key of the cheap scheme."""
+    """A signing key for the simulator's fast signature scheme."""
 
     def __init__(self, seed: str) -> None:
         self.public_key = sha256(f"public {seed}".encode()).digest()
@@ -48,14 +48,14 @@ _REPLACED: Final[tuple[tuple[ModuleType, str, Any], ...]] = (
     (epochs, "verify", fast_verify),
     (epochs, "validate_public_key", lambda _key: None),
     (devices, "validate_public_key", lambda _key: None),
-    (judge, "validate_public_key", lambda _key: None),
+    (verifier_devices, "validate_public_key", lambda _key: None),
     (genesis, "check_ca", lambda _pem: None),
 )
 
 
 @contextmanager
 def fast_signatures() -> Iterator[None]:
-    """Use the cheap scheme for the time of a simulation."""
+    """Replace Ed25519 verification with the fast signature scheme inside the context."""
     originals = [getattr(module, name) for module, name, _ in _REPLACED]
     for module, name, cheap in _REPLACED:
         setattr(module, name, cheap)

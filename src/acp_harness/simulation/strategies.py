@@ -1,22 +1,23 @@
-"""Faulty voters that keep up one strategy for a whole run, and the enumeration of those strategies.
+"""Byzantine voters that follow one strategy for a whole run, and the enumeration of those strategies.
 
-The attacks in `attacks` act at random, so a victim always escapes them sooner or later. A liveness fault needs the
-opposite: the same treatment, every time. A `Strategy` combines these tactics against one victim or all correct voters:
+The attacks in `attacks` are random, so a victim eventually escapes them. Exposing a liveness bug requires the same
+treatment every time. A `Strategy` combines these tactics against one victim or all correct voters:
 
-| tactic | effect on the messages between a faulty voter and a victim |
+| Tactic | Effect on the messages between a Byzantine voter and a victim |
 |---|---|
-| withhold KIND | messages of this kind are dropped |
-| delay KIND | messages of this kind arrive as late as the timeouts allow |
-| bundle KIND | all messages are held back, and are delivered together with the next one of this kind |
-| strip | attachments are removed from fetched pages, or from every kind of message that can have them |
-| claim | heartbeats and fetched pages report a greater height than the sender has |
-| scatter KIND | each correct voter is shown a different command of this kind as overdue |
+| withhold KIND | Messages of this type are dropped. |
+| delay KIND | Messages of this type arrive as late as the timeouts allow. |
+| bundle KIND | All messages are held and delivered together with the next message of this type. |
+| strip | Attachments are removed from fetched pages, or from every message that can have them. |
+| claim | Heartbeats and fetched pages report a greater height than the sender has. |
+| scatter KIND | Each correct voter receives a different command of this type, marked as overdue. |
 
-The kinds are read from the message types, so a new message is attacked without a change here. In every strategy the
-faulty voters cast no votes, sign no FRESH, order no early votes, report no command as overdue, and
-suspect every correct coordinator.
-`liveness.LivenessChecker` judges each run. If the faulty voters start as followers, a third invariant applies:
-**stability**, which means that they cannot get the correct coordinator replaced.
+The message types are read from the type definitions, so new types are covered automatically. In every strategy, the
+Byzantine voters cast no votes, sign no FRESH, order no early votes, report no command as overdue, and suspect every
+correct coordinator.
+
+`liveness.LivenessChecker` checks each run. If the Byzantine voters start as followers, the **stability** invariant also
+applies: they must not be able to replace the correct coordinator.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from acp_harness.simulation.attacks import command_of
-from acp_harness.simulation.forge import kind_of, kinds
 from acp_harness.simulation.host import Host, Pairs
 from acp_harness.simulation.liveness import LivenessChecker
+from acp_harness.simulation.message_generator import kind_of, kinds
 from acp_harness.simulation.runner import spread
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import fast_signatures
@@ -62,33 +63,33 @@ from replication.schema.records import (
 )
 
 PAGE: Final = "page"
-"""The answer to a request for committed blocks. It is a call of its own, and not a `Message`."""
+"""The name used for the response to a block fetch, which is a separate RPC and not a `Message`."""
 
 BATCH = type_tag(SignedBatch)
 BALLOT = type_tag(SignedBallot)
 ROOT = type_tag(VerdictRoot)
 
 KINDS: Final = (*(kind for kind in kinds(Message) if kind != type_tag(CommandOffer)), BATCH, BALLOT, PAGE)
-"""Every kind of message. An offer counts as the kind of its command."""
+"""The names of all message types. A `CommandOffer` counts as the type of its command."""
 
 CLAIMED_HEIGHT: Final = 10**9
 ACT_INTERVAL_US: Final = 200_000
 OUTAGE_US: Final = 3_000_000
 UNDECIDED: Final = "undecided"
-"""The prefix of the targets on which no policy votes, so that their proposals stay open."""
+"""The target name prefix for proposals that no policy votes on, so that they stay open."""
 
 
 class Seat(StrEnum):
-    """Where the faulty voters start."""
+    """The role in which the Byzantine voters start."""
 
     COORDINATOR = "coordinator"
     SUCCESSOR = "successor"
-    """Next in line, when a short outage interrupts a block of the correct coordinator."""
+    """The next coordinator, which takes over when a short outage interrupts a block of the correct coordinator."""
     FOLLOWER = "follower"
 
 
 class Tactic(StrEnum):
-    """What happens to one kind of message. See the module."""
+    """The treatment that a strategy applies to one message type. The module docstring describes each tactic."""
 
     WITHHOLD = "withhold"
     DELAY = "delay"
@@ -97,7 +98,7 @@ class Tactic(StrEnum):
 
 
 class Strip(StrEnum):
-    """Where attachments are removed."""
+    """The messages from which a strategy removes attachments."""
 
     PAGES = "pages"
     EVERYTHING = "everything"
@@ -105,19 +106,19 @@ class Strip(StrEnum):
 
 @dataclass(frozen=True)
 class Strategy:
-    """What the faulty voters do for a whole run.
+    """The behavior of the Byzantine voters for a whole run.
 
     Attributes:
-        seat: Where they start.
-        tactic: What they do to messages of `kind`.
-        kind: One of `KINDS`.
-        strip: Where they remove attachments, if anywhere.
-        claims_height: Whether they report a greater height than they have.
-        against_all: Whether every correct voter is a victim, or only the last one.
-        load: The kind of command with which they keep the cluster busy, if any.
-        outage: For a successor, the kind of message that the network loses during the outage.
-        is_large: For the tactic `scatter`, whether the commands have nearly the maximum size.
-        voters: The number of voters, of which f are faulty.
+        seat: The role in which the Byzantine voters start.
+        tactic: The treatment of messages of type `kind`.
+        kind: A message type from `KINDS`.
+        strip: The messages from which attachments are removed, if any.
+        claims_height: Whether the Byzantine voters overstate their height.
+        against_all: Whether every correct voter is a victim, instead of only the last voter.
+        load: The type of command that keeps the cluster busy, if any.
+        outage: For a successor, the message type that the network drops during the outage.
+        is_large: For the `scatter` tactic, whether the commands have nearly the maximum size.
+        voters: The number of voters, of which f are Byzantine.
     """
 
     seat: Seat
@@ -133,7 +134,7 @@ class Strategy:
 
     @property
     def name(self) -> str:
-        """The strategy in words. `acp-harness strategies` accepts any prefix."""
+        """The descriptive name of the strategy. `acp-harness strategies` accepts any prefix of the name."""
         parts = (
             f"{self.seat} of {self.voters}",
             self.outage and f"after losing {self.outage}",
@@ -150,11 +151,13 @@ class Strategy:
 def strategies() -> dict[str, Strategy]:
     """Return all strategies by name."""
     timings = list(product((Tactic.WITHHOLD, Tactic.DELAY, Tactic.BUNDLE), KINDS))
-    lies = [(None, False), (Strip.PAGES, True), (Strip.EVERYTHING, False), (Strip.EVERYTHING, True)]
+    falsifications = [(None, False), (Strip.PAGES, True), (Strip.EVERYTHING, False), (Strip.EVERYTHING, True)]
     outages = [f"{type_tag(Signed)} {type_tag(statement)}" for statement in (Prepare, Commit)]
     every: list[Strategy] = []
-    for timing, lie, against_all, load in product(timings, lies, (False, True), (None, ROOT, BATCH)):
-        every.append(Strategy(Seat.COORDINATOR, *timing, *lie, against_all, load))
+    for timing, falsification, against_all, load in product(
+        timings, falsifications, (False, True), (None, ROOT, BATCH)
+    ):
+        every.append(Strategy(Seat.COORDINATOR, *timing, *falsification, against_all, load))
     for timing, against_all in product(timings, (False, True)):
         every += [Strategy(Seat.SUCCESSOR, *timing, against_all=against_all, outage=outage) for outage in outages]
         every.append(Strategy(Seat.COORDINATOR, *timing, Strip.EVERYTHING, True, against_all, ROOT, voters=7))
@@ -165,7 +168,7 @@ def strategies() -> dict[str, Strategy]:
 
 
 class StrategicHost(Host):
-    """A faulty voter: the real node, with a strategy between it and the network."""
+    """A Byzantine voter that runs a real node and applies a strategy to the node's network traffic."""
 
     is_faulty = True
     world: StrategyWorld
@@ -180,12 +183,11 @@ class StrategicHost(Host):
         self._scattered = False
 
     def begin(self) -> None:
-        """Start the strategy. Until now the node has kept to the protocol, but for casting no votes."""
+        """Start applying the strategy. Before this call, the node follows the protocol but casts no votes."""
         replica: Any = self.core and self.core.replica
-        grounds = replica._suspicion_deadlines
-        replica._suspicion_deadlines = lambda: (
-            [] if replica.is_coordinator else grounds()
-        )  # it never gives up its own view
+        deadlines = replica._suspicion_deadlines
+        # A Byzantine coordinator never times out its own view.
+        replica._suspicion_deadlines = lambda: [] if replica.is_coordinator else deadlines()
         if self._strategy.load is not None:
             self._add_load()
         if self._strategy.outage is not None:
@@ -198,7 +200,7 @@ class StrategicHost(Host):
     def _uses(self, tactic: Tactic, kind: str, peer: str) -> bool:
         return (tactic, kind) == (self._strategy.tactic, self._strategy.kind) and peer in self.world.victims
 
-    # ------------------------------------------------------------------------------------------------ what it receives
+    # Incoming messages.
 
     def receive(self, sender: str, message: Message) -> None:
         command = command_of(message)
@@ -209,17 +211,17 @@ class StrategicHost(Host):
             return
         if not self._uses(Tactic.DELAY, kind, peer):
             super().receive(sender, message)
-        # The other voters start to time a command only when they pass it on, so its author can be ignored.
+        # Other voters start a command's timer only when they forward it, so the author's own copy can be dropped.
         elif command is None or sender != command.author:
             self.engine.after(self._delay_us, super().receive, sender, message)
 
-    # --------------------------------------------------------------------------------------------------- what it sends
+    # Outgoing messages.
 
     def send(self, to: str, message: Message) -> None:
         if isinstance(message, Heartbeat):
             message = replace(message, fresh=None)
         if isinstance(message, CommandOffer) and message.overdue:
-            return  # it would start the timers of the correct voters
+            return  # an overdue offer would start the correct voters' timers
         if isinstance(message, TimeoutMessage) and self.core is not None and self.core.replica.is_coordinator:
             return
         if to not in self.world.victims:
@@ -238,17 +240,17 @@ class StrategicHost(Host):
             super().send(to, message)
 
     def _falsified(self, to: str, message: Message) -> Message:
-        # A claim without a block behind it would only make the victim stop asking this peer.
+        # Without a block to serve, a false height would only make the victim stop fetching from this peer.
         has_more = self.store.state.height > self.world.hosts[to].store.state.height
         if isinstance(message, Heartbeat) and self._strategy.claims_height and has_more:
-            # The receiver cannot check a certificate of a later epoch, so it takes that as a hint to fetch blocks.
+            # The receiver cannot verify a certificate from a later epoch, so it treats one as a hint to fetch blocks.
             header = replace(self.store.head()[0], epoch=message.epoch + 1, height=CLAIMED_HEIGHT)
             claim = QuorumCertificate(Commit(header, 0), {self.voter: bytes(64)})
             return replace(message, height=CLAIMED_HEIGHT, latest=claim)
         return _stripped(message) if self._strategy.strip is Strip.EVERYTHING else message
 
     def _release_bundle(self, to: str) -> None:
-        """Deliver in one instant, as messages do that are written to a stream together."""
+        """Deliver all held messages at the same instant, as if they had been written to the stream together."""
         delay_us = self.world.network.delay_us(self.voter, to) or 0
         for message in self._bundles.pop(to, ()):
             self.engine.after(delay_us, self.world.deliver, self.voter, self.world.hosts[to], message)
@@ -279,11 +281,11 @@ class StrategicHost(Host):
             page = [(_stripped(block), certificate) for block, certificate in page]
         reply(page, CLAIMED_HEIGHT if self._strategy.claims_height else height)
 
-    # -------------------------------------------------------------------------------------------- what it does unasked
+    # Periodic actions.
 
     def _act(self) -> None:
         self.engine.after(ACT_INTERVAL_US, self._act)
-        if self.core is None or self.core.replica.coordinator in self.world.guilty:
+        if self.core is None or self.core.replica.coordinator in self.world.byzantine:
             return
         replica = self.core.replica
         suspect = Suspect(self.world.genesis.cluster, replica.epoch.number, replica.view)
@@ -329,12 +331,16 @@ class StrategicHost(Host):
 
     def _batch_offer(self) -> CommandOffer:
         evidence = b'{"log":"%b"}' % (b"x" * (60_000 if self._strategy.is_large else 1))
-        made = [self._new_proposal(UNDECIDED, evidence) for _ in range(4 if self._strategy.is_large else 1)]
-        batch = SignedBatch.by(self.voter, self.key, self.world.genesis.cluster, 0, tuple(pair[0] for pair in made))
-        return CommandOffer(Raw(encode(batch)), overdue=True, attachments=tuple(pair[1] for pair in made if pair[1]))
+        proposals = [self._new_proposal(UNDECIDED, evidence) for _ in range(4 if self._strategy.is_large else 1)]
+        batch = SignedBatch.by(
+            self.voter, self.key, self.world.genesis.cluster, 0, tuple(pair[0] for pair in proposals)
+        )
+        return CommandOffer(
+            Raw(encode(batch)), overdue=True, attachments=tuple(pair[1] for pair in proposals if pair[1])
+        )
 
     def _ballot_offer(self, digest: str) -> CommandOffer:
-        """One vote that counts, on a proposal that no other voter judges, and padding if the ballot is to be large."""
+        """Return an overdue ballot with one valid vote on an undecided proposal, padded if the strategy is large."""
         count_padding = 215 if self._strategy.is_large else 0
         padding = (Vote(f"{next(self._numbers):064x}", "abstain", "x" * 1024) for _ in range(count_padding))
         votes = (Vote(digest, "abstain"), *padding)
@@ -367,13 +373,14 @@ class StrategyWorld(World):
         first = {Seat.COORDINATOR: 0, Seat.SUCCESSOR: 1, Seat.FOLLOWER: voters - faulty}[strategy.seat]
         self._faulty_positions = range(first, first + faulty)
         self._outage_until_us = 0
-        # Scattering needs blocks that take a good part of a timeout. Elsewhere, a round trip of 60 ms saves blocks.
+        # Scattering needs blocks that take a large part of a timeout. Other tactics use a 60 ms round trip to limit the
+        # number of simulated blocks.
         way_ms = 40 if strategy.tactic is Tactic.SCATTER else 15
         scenario = Scenario(
             1, voters, proposals=0, window_ms=0, is_unanimous=True, checks_liveness=True, ways_ms=(way_ms,) * voters
         )
         super().__init__(scenario, readable=readable)
-        self.guilty = frozenset(host.voter for host in self.hosts.values() if host.is_faulty)
+        self.byzantine = frozenset(host.voter for host in self.hosts.values() if host.is_faulty)
 
     def _make_hosts(self) -> dict[str, Host]:
         return {
@@ -404,14 +411,14 @@ class StrategyWorld(World):
         checker.run()
         view = max(host.core.replica.view for host in correct if host.core is not None)
         if strategy.seat is Seat.FOLLOWER and view:
-            engine.violate("stability", f"the faulty followers had {view} correct coordinators replaced")
+            engine.violate("stability", f"Byzantine followers caused {view} view changes under a correct coordinator")
         if not engine.violations:
             self.checkers.finish()
         return checker
 
 
 class _CorrectHost(Host):
-    """A correct voter that approves everything, except that it leaves the `UNDECIDED` targets to its operator."""
+    """A correct voter whose policy approves every proposal but defers those with an `UNDECIDED` target."""
 
     def _decide(self, core: Core, digest: str, target: str) -> None:
         if target.startswith(UNDECIDED):
@@ -422,7 +429,7 @@ class _CorrectHost(Host):
 
 @dataclass(frozen=True)
 class StrategyResult:
-    """The outcome of one run. `rule` and `problem` describe the first violation, and are None if there was none."""
+    """The result of running one strategy. `rule` and `problem` describe the first violation, or are None."""
 
     name: str
     rule: str | None

@@ -1,17 +1,22 @@
-"""Twins: every canonical scenario of four voters, one of which has a twin, over a few rounds.
+"""An exhaustive search of short scenarios with four voters, one of which runs as two processes.
 
-The method is that of Bano and others, "Twins: BFT Systems Made Robust" (OPODIS 2021): a faulty voter is two correct
-processes with one key; each round has a coordinator and a partition of the five processes into at most two blocks,
-within which everything is delivered and across which nothing is. Two twins in different blocks equivocate without
-anyone having written an attack. Scenarios that differ only by the names of the correct voters, or by which twin is
-which, are the same: of 64³ there remain 25,740 with three rounds.
+The method is from Bano et al., "Twins: BFT Systems Made Robust" (OPODIS 2021). A Byzantine voter is modeled as two
+correct processes that share a key. Each round has a coordinator and splits the five processes into at most two groups.
+Messages are delivered only within a group. Twins in different groups equivocate without any attack code. Scenarios that
+differ only by renaming the correct voters or swapping the twins are equivalent, which reduces the 64³ scenarios of
+three rounds to 25,740.
 
-A round here: first the prepare certificates of the round before are delivered within the blocks, and what follows from
-them, but no commit certificate. Then all processes give up the view; each hears the timeouts of its own block first, so
-that different blocks form different timeout certificates. The coordinator of the round (both twins, when it is the
-faulty voter) opens its view and proposes, and the voters of its block prepare. So each partition comes between the
-two phases of a view, and a coordinator may be alone with what it has committed. After the last round its certificates
-are delivered too.
+Each round has these steps:
+
+1. The previous round's prepare certificates and the responses to them are delivered within the groups. Commit
+   certificates are not delivered.
+2. All processes time out. Each process receives its own group's timeouts first, so that the groups form different
+   timeout certificates.
+3. The round's coordinator (both twins, for the Byzantine voter) opens its view and proposes a block, and the voters in
+   its group prepare the block.
+
+Each partition therefore falls between the two phases of a view, and a coordinator can be the only process that has
+committed a block. After the last round, that round's certificates are also delivered.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from acp_harness.simulation.checkers import own_statement
 from acp_harness.simulation.runner import RunsSummary, spread
 from acp_harness.simulation.scenario import Scenario
 from acp_harness.simulation.signatures import FastKey, fast_signatures
-from acp_harness.simulation.world import found
+from acp_harness.simulation.world import make_genesis
 from replication._util.codec import encode
 from replication.errors import InvariantError, PeerError
 from replication.ledger.application import VotingApplication
@@ -51,10 +56,10 @@ from replication.storage.database import genesis_entry, genesis_header
 
 VOTERS: Final = 4
 PROCESSES: Final = VOTERS + 1
-"""Processes 0 and 4 are the twins; 1, 2 and 3 are correct. (Of `run_rounds` with two twins: also 1 and 5.)"""
+"""The number of processes. Processes 0 and 4 are twins, as are 1 and 5 in a run with two pairs of twins."""
 
 CANONICAL: Final = 25_740
-"""How many scenarios of three rounds there are, by Burnside's lemma; the enumeration must come to the same."""
+"""The number of distinct three-round scenarios by Burnside's lemma, which the enumeration must match."""
 
 START_MS: Final = 1_700_000_001_000
 SHARE: Final = 500
@@ -62,7 +67,7 @@ SHARE: Final = 500
 
 @dataclass(frozen=True, order=True)
 class TwinsRound:
-    """Who coordinates, and which processes, in their order, are in the block of process 0."""
+    """One round of a Twins scenario: the coordinator, and the sorted processes in the same group as process 0."""
 
     coordinator: int
     with_first: tuple[int, ...]
@@ -82,7 +87,7 @@ def _all_rounds() -> list[TwinsRound]:
 
 
 def _symmetries() -> list[_Symmetry]:
-    """Renamings of processes under which a scenario stays the same: correct ones, and the twins."""
+    """Return the process permutations that preserve a scenario: reordering correct voters and swapping the twins."""
     return [
         (twins[0], *correct, twins[1])
         for correct in permutations(range(1, VOTERS))
@@ -98,17 +103,17 @@ def _renamed(item: TwinsRound, symmetry: _Symmetry) -> TwinsRound:
 
 
 def _representatives(symmetries: Sequence[_Symmetry]) -> list[tuple[TwinsRound, list[_Symmetry]]]:
-    """One round of each orbit, with the symmetries that leave it as it is."""
-    found_ = []
+    """Return one round from each symmetry orbit, with the symmetries that leave that round unchanged."""
+    representatives = []
     for item in _all_rounds():
         images = [(_renamed(item, symmetry), symmetry) for symmetry in symmetries]
         if all(item <= image for image, _ in images):
-            found_.append((item, [symmetry for image, symmetry in images if image == item]))
-    return found_
+            representatives.append((item, [symmetry for image, symmetry in images if image == item]))
+    return representatives
 
 
 def canonical_scenarios(length: int = 3) -> Iterator[tuple[TwinsRound, ...]]:
-    """Every scenario of so many rounds, but for renamings that change nothing."""
+    """Return every scenario of `length` rounds, up to symmetry."""
     prefixes: list[tuple[tuple[TwinsRound, ...], list[_Symmetry]]] = [((), _symmetries())]
     for _ in range(length):
         prefixes = [
@@ -122,27 +127,27 @@ def canonical_scenarios(length: int = 3) -> Iterator[tuple[TwinsRound, ...]]:
 
 @dataclass
 class _TwinProcess:
-    """One process: a replica, what it has committed, and what it has said lately."""
+    """A replica in a Twins scenario, with its committed blocks and the statements that it has sent."""
 
     index: int
     voter: str
     replica: Replica[Any]
     is_twin: bool
     blocks: list[tuple[Block, QuorumCertificate]] = field(default_factory=list)
-    said: list[Signed] = field(default_factory=list)
+    statements: list[Signed] = field(default_factory=list)
 
 
 @cache
-def _approvers() -> tuple[Genesis, dict[str, FastKey]]:
+def _genesis_and_keys() -> tuple[Genesis, dict[str, FastKey]]:
     keys = {f"m{place}": FastKey(f"twins/{place}") for place in range(VOTERS)}
-    return found(Scenario(0, VOTERS), keys), keys
+    return make_genesis(Scenario(0, VOTERS), keys), keys
 
 
 class _Cluster:
-    """All processes, before the first round or between two."""
+    """The processes and message queues of one Twins scenario."""
 
     def __init__(self, twins: int, lines: list[str] | None = None) -> None:
-        self.genesis, self.keys = _approvers()
+        self.genesis, self.keys = _genesis_and_keys()
         self.lines = lines
         self.failures = list[str]()
         self.view = 0
@@ -153,7 +158,7 @@ class _Cluster:
         self._block_of: dict[int, list[int]] = {}
 
     def _process(self, index: int, *, is_twin: bool) -> _TwinProcess:
-        """A process after a start without faults: it has heard from everyone."""
+        """Create a process that has completed its startup handshake with all peers."""
         voter = f"m{index % VOTERS}"
         state = State(self.genesis, EmptyHistory(), self.genesis.epoch)
         apply_entry(state, genesis_entry(self.genesis))
@@ -173,7 +178,7 @@ class _Cluster:
     # One round.
 
     def play(self, item: TwinsRound, *, is_first: bool) -> None:
-        """Finish the round before under this round's partition, change the view, and let everyone prepare."""
+        """Finish the previous round under this round's partition, change the view, and run the prepare phase."""
         near = list(item.with_first)
         far = [index for index in range(len(self.processes)) if index not in near]
         self._block_of = {index: block for block in (near, far) for index in block}
@@ -190,16 +195,17 @@ class _Cluster:
                 batch = SignedBatch.by(voter, self.keys[voter], self.genesis.cluster, 0, (proposal,))
                 command = process.replica._application.admit(encode(batch))
                 process.replica.submit(command, START_MS - 100)
-                process.replica.tick(START_MS - 100)  # the agenda, early enough for the block to wait for no ballots
-                self._carry_out(process)
+                # Send the agenda early, so that the block does not wait for ballots.
+                process.replica.tick(START_MS - 100)
+                self._process_output(process)
             for _ in range(3):
-                self._do(process, process.replica.tick)
+                self._step(process, process.replica.tick)
                 self._settle()
                 if process.replica._view.floor is not None or self.failures:
                     break
 
     def finish(self) -> None:
-        """Deliver the prepare certificates of the round before, and the answers to them."""
+        """Deliver the previous round's prepare certificates and the responses to them."""
         self._queue.extend(self._held)
         self._held.clear()
         self._holds = False
@@ -208,14 +214,14 @@ class _Cluster:
         self._held.clear()
 
     def _coordinators(self, item: TwinsRound) -> range:
-        """The processes that coordinate a round: both twins, when its voter has one."""
+        """Return the processes that coordinate a round, which are both twins if the coordinator has a twin."""
         return range(item.coordinator, len(self.processes), VOTERS)
 
     def _change_view(self, item: TwinsRound) -> None:
-        """All give up the view, and go on to the next one that this round's voter coordinates.
+        """Time out all processes and advance to the next view that the round's coordinator leads.
 
-        Views in between are left without anything happening in them: nobody remembers them. The processes beside the
-        coordinator wait for its opening; all others enter by the timeouts they hear.
+        Intermediate views are skipped and leave no state. Processes in the coordinator's group wait for its NEW-VIEW
+        message. All other processes enter the view through the timeouts that they receive.
         """
         ending = self.view + 1
         while ending % VOTERS != item.coordinator:
@@ -224,21 +230,23 @@ class _Cluster:
         reports: list[tuple[int, TimeoutMessage]] = []
         for process in self.processes:
             process.replica._view.number = ending - 1
-            sent = self._do(process, partial(_give_up, process.replica)).send
+            sent = self._step(process, partial(_force_timeout, process.replica)).send
             reports += [(process.index, send.message) for send in sent if isinstance(send.message, TimeoutMessage)]
         self._queue.clear()
         coordinators = self._coordinators(item)
         for process in self.processes:
-            if process.index in coordinators or not any(process.index in self._block_of[one] for one in coordinators):
+            if process.index in coordinators or not any(
+                process.index in self._block_of[coordinator] for coordinator in coordinators
+            ):
                 self._enter(process, reports)
         self._queue.clear()
 
     def _enter(self, process: _TwinProcess, reports: list[tuple[int, TimeoutMessage]]) -> None:
-        """Hear timeouts, those of one's own block first, until they are enough."""
+        """Deliver timeouts to a process, starting with its own group's, until the process enters the new view."""
         near = self._block_of[process.index]
         for index, message in sorted(reports, key=lambda report: report[0] not in near):
             if process.replica.view == self.view:
-                return  # the rest comes too late to change anything
+                return  # the remaining timeouts would have no effect
             if self.processes[index].voter != process.voter:
                 self._deliver(process, self.processes[index].voter, message, range(len(self.processes)))
 
@@ -256,25 +264,25 @@ class _Cluster:
     def _deliver(self, process: _TwinProcess, sender: str, message: Message, near: Sequence[int]) -> None:
         self._note(f"{sender}>{process.index} {type(message).__name__}")
         replica = process.replica
-        if self._do(process, replica.receive, sender, message).behind:
+        if self._step(process, replica.receive, sender, message).behind:
             for index in near:
                 for block, certificate in self.processes[index].blocks[replica.height :]:
-                    self._do(process, replica.receive_committed, "peer", block, certificate)
+                    self._step(process, replica.receive_committed, "peer", block, certificate)
         if replica._view.deferred is not None:
-            self._do(process, replica.tick)
+            self._step(process, replica.tick)
 
-    def _do(self, process: _TwinProcess, work: Callable[..., None], *arguments: object) -> Output[Any]:
-        """Have a replica do something now, and carry out what comes of it."""
+    def _step(self, process: _TwinProcess, work: Callable[..., None], *arguments: object) -> Output[Any]:
+        """Call a replica method at the current time and process the replica's output."""
         try:
             work(*arguments, START_MS + 1_000 * self.view + process.index)
         except PeerError as error:
-            self._note(f"  refused: {error}")
+            self._note(f"  rejected: {error}")
         except InvariantError as error:
             self._fail(process, f"invariant: {error}")
-        return self._carry_out(process)
+        return self._process_output(process)
 
-    def _carry_out(self, process: _TwinProcess) -> Output[Any]:
-        """What is committed is compared, what is said is judged, what is sent is queued."""
+    def _process_output(self, process: _TwinProcess) -> Output[Any]:
+        """Check a replica's committed blocks and statements, and queue its outgoing messages."""
         out = process.replica.take_output()
         process.replica.mark_durable(process.replica.hard_state)
         for committed in out.committed:
@@ -284,7 +292,7 @@ class _Cluster:
         for send in out.send:
             message = send.message
             if not process.is_twin:
-                self._judge(process, message)
+                self._check_statement(process, message)
             is_certificate = isinstance(message, QuorumCertificate)
             is_final = is_certificate and isinstance(message.record, Commit)  # type: ignore[union-attr]
             if not is_final and not isinstance(
@@ -299,16 +307,18 @@ class _Cluster:
         for other in self.processes:
             is_comparable = not (process.is_twin or other.is_twin) and len(other.blocks) >= height
             if is_comparable and other.blocks[height - 1][0].hash != process.blocks[-1][0].hash:
-                self._fail(process, f"agreement: {other.index} has committed another block {height}")
+                self._fail(
+                    process, f"agreement: process {other.index} committed a conflicting block at height {height}"
+                )
 
-    def _judge(self, process: _TwinProcess, message: Message) -> None:
-        """A correct process never contradicts itself."""
-        said = own_statement(message, process.voter)
-        if said is not None:
-            for earlier in process.said:
-                if statements_conflict(earlier, said):
-                    self._fail(process, f"one signature: {earlier.record} and {said.record}")
-            process.said.append(said)
+    def _check_statement(self, process: _TwinProcess, message: Message) -> None:
+        """Check that a correct process's statement does not conflict with its earlier statements."""
+        statement = own_statement(message, process.voter)
+        if statement is not None:
+            for earlier in process.statements:
+                if statements_conflict(earlier, statement):
+                    self._fail(process, f"signing: {earlier.record} conflicts with {statement.record}")
+            process.statements.append(statement)
 
     def _fail(self, process: _TwinProcess, what: str) -> None:
         self._note(f"FAILURE at process {process.index}: {what}")
@@ -319,7 +329,7 @@ class _Cluster:
             self.lines.append(line)
 
 
-def _give_up(replica: Replica[Any], now_ms: int) -> None:
+def _force_timeout(replica: Replica[Any], now_ms: int) -> None:
     replica._now_ms = now_ms
     replica._time_out()
 
@@ -354,7 +364,10 @@ def run_all(workers: int) -> Iterator[RunsSummary]:
 
 
 def run_rounds(rounds: Sequence[TwinsRound], twins: int = 1) -> tuple[list[str], list[str]]:
-    """Run one scenario; its failures and its trace. More than one twin is more than four voters can bear."""
+    """Run one Twins scenario and return its failures and its trace.
+
+    A value of `twins` above 1 exceeds the fault tolerance of four voters.
+    """
     lines: list[str] = []
     with fast_signatures():
         return _play(rounds, twins, lines).failures, lines

@@ -1,4 +1,4 @@
-"""One simulated cluster: first a phase with faults, then a quorum is healed and must make progress."""
+"""A simulated cluster that runs a fault phase, then heals a quorum and checks that it makes progress."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 
-from acp_harness.simulation.approvers import Team, needing
+from acp_harness.simulation.approvers import SimulatedApprovers, rules_requiring_approvers
 from acp_harness.simulation.attacks import FaultyHost
 from acp_harness.simulation.checkers import Checkers, describe
-from acp_harness.simulation.coalition import Cabal
+from acp_harness.simulation.coalition import Coalition
 from acp_harness.simulation.engine import Engine, Violation
 from acp_harness.simulation.host import START_MS, Host, Pairs, over_the_wire
 from acp_harness.simulation.liveness import FRESH_INTERVAL_MS, MAX_LIST_AGE_MS, LivenessChecker
@@ -40,7 +40,18 @@ ACTIONS: Final = ("quarantine", "restrict", "release", "terminate")
 
 @dataclass(frozen=True)
 class SimulationResult:
-    """What came of a run. `progress_ms` is how long the healed quorum took, `views` how many views it went through."""
+    """The result of one simulation.
+
+    Attributes:
+        violations: The violated invariants.
+        fired: The number of times that each fault took effect.
+        digest: The hash of the trace, which is equal for identical runs.
+        height: The number of committed blocks.
+        events: The number of processed events.
+        progress_ms: The time that the healed quorum needed to reach its goal.
+        views: The number of view changes in that time.
+        lines: The text of the trace, if it was requested.
+    """
 
     violations: tuple[Violation, ...]
     fired: Counter[str]
@@ -61,15 +72,15 @@ def run(scenario: Scenario, *, readable: bool = False) -> SimulationResult:
         return World(scenario, readable=readable).run()
 
 
-def found(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
-    """The cluster of a scenario: its spares are not in it yet."""
+def make_genesis(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
+    """Return the genesis of a scenario's cluster, which excludes the spare voters."""
     nonce = "ab" * 32
     voters = tuple(
         Voter(name, key.public_key, prove_possession(key, name, nonce), address=f"10.0.0.{place + 1}:7001")
         for place, (name, key) in enumerate(keys.items())
     )
-    approval = needing(2) if scenario.statements else DEFAULT_APPROVAL_RULES
-    # For a quarantine the scenario's window is the full one, so that it closes. Other proposals expire at its end.
+    approval = rules_requiring_approvers(2) if scenario.statements else DEFAULT_APPROVAL_RULES
+    # Use the scenario's window as the full quarantine window, so that voting closes. Other proposals expire instead.
     actions = {**approval.actions, "quarantine": ActionRules(window_ms=scenario.window_ms)}
     rules = ClusterRules(max_active_proposals=200, approval=replace(approval, actions=actions))
     if scenario.checks_liveness:
@@ -79,16 +90,17 @@ def found(scenario: Scenario, keys: dict[str, FastKey]) -> Genesis:
 
 
 class World:
-    """Hosts, network, clients and checkers of one run."""
+    """The hosts, network, clients and checkers of one simulation."""
 
     def __init__(self, scenario: Scenario, *, readable: bool = False) -> None:
         self.scenario = scenario
         self.engine = Engine(readable)
         self.rng = random.Random(f"world/{scenario.seed}")
         self.has_faults = True
+        """Whether the fault phase is still in progress."""
         self.names = [f"m{place}" for place in range(scenario.voters + scenario.spares)]
         self.keys = {name: FastKey(f"{scenario.seed}/{name}") for name in self.names}
-        self.genesis = found(scenario, self.keys)
+        self.genesis = make_genesis(scenario, self.keys)
         beat = scenario.heartbeat_ms
         self.settings = ReplicaSettings(
             repeat_ms=beat,
@@ -97,15 +109,16 @@ class World:
             busy_timeout_ms=8 * beat,
             max_backoff=scenario.max_backoff,
         )
-        self.guilty = frozenset(self.names[item.position] for item in scenario.faulty)
-        self.cabal = Cabal(self)
+        self.byzantine = frozenset(self.names[item.position] for item in scenario.faulty)
+        """The names of the Byzantine voters."""
+        self.coalition = Coalition(self)
         self.checkers = Checkers(self)
         self.enforcer = SimulatedEnforcer(self)
         self.hosts = self._make_hosts()
         self.by_voter = {name: [host for host in self.hosts.values() if host.voter == name] for name in self.names}
         self.network = Network(self)
         self.waiting: set[int] = set()
-        """Requests of clients at correct voters."""
+        """The numbers of the client requests at correct voters that have no response yet."""
         self._asked = 0
         self._connecting: set[tuple[str, str]] = set()
 
@@ -123,7 +136,7 @@ class World:
 
     @property
     def correct(self) -> list[Host]:
-        """Hosts of voters that keep to the protocol."""
+        """The hosts that follow the protocol."""
         return [host for host in self.hosts.values() if not host.is_faulty]
 
     # ------------------------------------------------------------------------------------------------------- running
@@ -136,7 +149,8 @@ class World:
             engine.after(self.rng.randrange(5_000), host.boot)
         engine.run(scenario.fault_ms * 1000, max_events=scenario.max_events)
         self.has_faults = False
-        progress_ms = views = 0
+        progress_ms = 0
+        views = 0
         if scenario.healing is not None and not engine.violations:
             progress_ms, views = self._heal(scenario.healing)
         if scenario.checks_liveness and not engine.violations:
@@ -146,7 +160,7 @@ class World:
         if not engine.violations:
             self.checkers.finish()
         for host in self.correct:
-            engine.note(f"end {host.endpoint} {host.told_height}")
+            engine.note(f"end {host.endpoint} {host.reported_height}")
         return SimulationResult(
             violations=tuple(engine.violations),
             fired=engine.fired,
@@ -163,7 +177,7 @@ class World:
         engine = self.engine
         hosts = list(self.hosts.values())
         for partition in scenario.partitions:
-            engine.after(partition.start_ms * 1000, self._split, partition)
+            engine.after(partition.start_ms * 1000, self._start_partition, partition)
         for at_ms, position, step_ms in scenario.clock_steps:
             engine.after(at_ms * 1000, self._step_clock, position, step_ms)
         for at_ms in scenario.crashes.all_at_ms:
@@ -180,37 +194,37 @@ class World:
             engine.after(self.rng.randrange(scenario.fault_ms * 1000), self._client)  # type: ignore[arg-type]  # returns a number
         for change in scenario.epochs:
             engine.after(change.at_ms * 1000, self._change_voters, change, 5)
-        Team(self).plan()
+        SimulatedApprovers(self).plan()
         self.enforcer.plan()
 
     @property
     def has_power_cuts(self) -> bool:
-        """Whether it matters what of a disk is on its platter."""
+        """Whether a crash can lose data that was written but not synced."""
         return True
 
     def crashes_now(self, host: Host) -> bool:
-        """Whether a process dies at this point of its work."""
+        """Decide at random whether a host crashes at the current crash point."""
         chance = self.scenario.crashes.chance
         return self.has_faults and chance > 0 and host.rng.random() < chance
 
-    def _split(self, partition: TimedPartition) -> None:
+    def _start_partition(self, partition: TimedPartition) -> None:
         pairs = [(self.names[a], self.names[b]) for a, b in partition.blocked]
         if partition.kind == "coordinator":
             pairs = self._around_coordinator()
         self.engine.note(f"{self.engine.now_us} PARTITION {partition.kind} {pairs}")
         self.engine.fired[f"partition: {partition.kind}"] += 1
         self.network.blocked.update(pairs)
-        self.engine.after(1000 * (partition.end_ms - partition.start_ms), self._join, partition.kind, pairs)
+        self.engine.after(1000 * (partition.end_ms - partition.start_ms), self._end_partition, partition.kind, pairs)
 
     def _around_coordinator(self) -> list[tuple[str, str]]:
-        """The coordinator of the highest view that a correct voter is in, cut off from everyone."""
+        """Return the links to block in order to isolate the coordinator of the correct voters' highest view."""
         replicas = [host.core.replica for host in self.correct if host.core is not None]
-        one = max(((replica.view, replica.coordinator) for replica in replicas), default=(0, ""))[1]
-        others = [name for name in self.names if name != one] if one else []
-        return [(one, other) for other in others] + [(other, one) for other in others]
+        coordinator = max(((replica.view, replica.coordinator) for replica in replicas), default=(0, ""))[1]
+        others = [name for name in self.names if name != coordinator] if coordinator else []
+        return [(coordinator, other) for other in others] + [(other, coordinator) for other in others]
 
-    def _join(self, kind: str, pairs: list[tuple[str, str]]) -> None:
-        """Overlapping partitions end together; what counts is that links come and go."""
+    def _end_partition(self, kind: str, pairs: list[tuple[str, str]]) -> None:
+        """Unblock the links of a partition, including any links that an overlapping partition also blocks."""
         self.engine.note(f"{self.engine.now_us} PARTITION OVER {kind}")
         self.network.blocked.difference_update(pairs)
         for source, target in pairs:
@@ -228,7 +242,7 @@ class World:
     # ------------------------------------------------------------------------------------------------------- clients
 
     def _client(self, among: tuple[str, ...] = ()) -> int | None:
-        """A client's proposal at some voter that is up, or now and then another wish."""
+        """Submit a proposal at a random running voter, and occasionally a manual vote as well."""
         up = [name for name in among or self.names if any(host.core for host in self.by_voter[name])]
         if not up:
             return None
@@ -236,12 +250,12 @@ class World:
         if host.core is None or host.voter not in host.core.application.epoch:
             return None
         if self.rng.random() < 0.2:
-            self._vote_by_hand(host)
+            self._vote_manually(host)
         action = self.rng.choice(ACTIONS)
         return self.ask(host, action, f"agent-{self.rng.randrange(30)}", b'{"score":0.97}')
 
-    def _vote_by_hand(self, host: Host) -> None:
-        """An approver votes on something open, whatever the policy thinks."""
+    def _vote_manually(self, host: Host) -> None:
+        """Cast a random manual vote on an open proposal, regardless of the voter's policy."""
         if host.core is None or not host.core.application.state.open:
             return
         item = self.rng.choice(list(host.core.application.state.open.values()))
@@ -249,7 +263,7 @@ class World:
         host.put(lambda core, now_ms: core.vote(lambda *_: None, item.proposal.digest, value, "by hand", now_ms))
 
     def ask(self, host: Host, action: str, target: str, evidence: bytes) -> int:
-        """A client asks for something at a voter; the number of its request."""
+        """Submit a client's proposal at a host, and return the request number."""
         self._asked += 1
         number = self._asked
         window_ms = self.scenario.window_ms
@@ -268,13 +282,13 @@ class World:
         return number
 
     def _answered(self, number: int, host: Host, answer: Outcome | Exception) -> None:
-        """Whatever was acknowledged has to stay."""
+        """Record the response to a request, so that the checkers can verify that an accepted proposal persists."""
         self.waiting.discard(number)
         if isinstance(answer, Outcome) and answer.accepted:
             self.checkers.acknowledged(host, answer)
 
     def _change_voters(self, change: EpochChange, attempts: int) -> None:
-        """Somebody proposes it; the policies approve, and a newcomer joins by itself."""
+        """Propose a membership change. The policies approve it, and a new voter joins automatically."""
         able = [host for host in self.correct if host.core is not None and host.voter in host.core.application.epoch]
         if not able or any(item.proposal.action == GOVERNANCE for item in able[0].core.application.state.open.values()):  # type: ignore[union-attr]
             if attempts:
@@ -282,7 +296,7 @@ class World:
             return
         host = self.rng.choice(able)
         name = self.names[change.position]
-        epoch = host.core.application.epoch  # type: ignore[union-attr]  # `able` is up
+        epoch = host.core.application.epoch  # type: ignore[union-attr]  # these hosts are running
         voter = epoch.get(name)
         if change.kind == "add":
             key = self.keys[name]
@@ -298,9 +312,9 @@ class World:
     # -------------------------------------------------------------------------------------------------------- messages
 
     def send(self, host: Host, to: str, message: Message) -> None:
-        """Give a message to the network, and to the faulty voters if they listen to it."""
+        """Pass a message to the network, and to the coalition if the scenario has a wiretap."""
         if self.scenario.wiretap:
-            self.cabal.observe(message)
+            self.coalition.observe(message)
         sent = over_the_wire(message) if host.is_faulty else message
         if sent is not None:
             self.network.send(host, to, sent)
@@ -324,7 +338,7 @@ class World:
             self.engine.fired["fetch answered"] += 1
             self.engine.after(delay, host.fetched, fetch, page, height)
 
-    # Connections: a greeting on both sides each time that one is made.
+    # Connections. Both nodes are notified each time that a connection is established.
 
     def reconnect_all(self, host: Host) -> None:
         for other in self.hosts.values():
@@ -332,7 +346,7 @@ class World:
                 self._plan_connection(host, other, 1_000)
 
     def lost(self, source: str, target: str) -> None:
-        """Something between two voters was lost, so the stream between them breaks and is made again."""
+        """Schedule a reconnection between two voters, because a lost message breaks their stream."""
         for host in self.by_voter[source]:
             for other in self.by_voter.get(target, ()):
                 self._plan_connection(host, other, 150_000)
@@ -349,18 +363,22 @@ class World:
         other = self.hosts[high]
         if host.core is None or other.core is None:
             return
-        one = host.voter
-        two = other.voter
-        if self.network.can_talk(one, two) and self.network.can_talk(two, one):
-            host.greet(two)
-            other.greet(one)
+        first = host.voter
+        second = other.voter
+        if self.network.can_talk(first, second) and self.network.can_talk(second, first):
+            host.greet(second)
+            other.greet(first)
         elif not self.network.calm:
             self._plan_connection(host, other, 100_000)
 
     # -------------------------------------------------------------------------------------------------------- healing
 
     def _heal(self, healing: Healing) -> tuple[int, int]:
-        """Heal a quorum and demand progress. Returns how long it took in milliseconds, and how many views."""
+        """Heal a quorum and check that it makes progress.
+
+        Returns:
+            The time that the quorum needed in milliseconds, and the number of view changes.
+        """
         engine = self.engine
         names = self._healed(healing)
         self.network.calm = frozenset(names)
@@ -383,7 +401,7 @@ class World:
         self._keep_asking(tuple(names), goal)
 
         def is_reached() -> bool:
-            if len(self.checkers.chain) < goal or any(host.told_height < goal for host in hosts):
+            if len(self.checkers.chain) < goal or any(host.reported_height < goal for host in hosts):
                 return False
             if any(host.core is None or host.core.replica.signing_disabled_reason for host in returning):
                 return False
@@ -396,8 +414,10 @@ class World:
             budget = "" if in_budget else " (out of events)"
             engine.violate(
                 "progress",
-                f"goal {goal} was not reached in {limit_ms} ms{budget}; "
-                f"{len(asked & self.waiting)} requests wait; {states(hosts)}",
+                (
+                    f"height {goal} was not reached in {limit_ms} ms{budget}; {len(asked & self.waiting)} "
+                    f"requests are pending; {describe_hosts(hosts)}"
+                ),
             )
         last_view = max((host.core.replica.view for host in hosts if host.core is not None), default=0)
         return (engine.now_us - began_us) // 1000, max(0, last_view - first_view)
@@ -405,12 +425,15 @@ class World:
     # ----------------------------------------------------------------------------------------------------------- pace
 
     def _keep_pace(self) -> tuple[int, int]:
-        """Nobody is faulty: every proposal is decided, as fast as lines and disks allow, and coordinators stop
-        changing. Returns how long that took in milliseconds, and how many views.
+        """Check that a slow cluster without faults decides proposals at network and disk speed under a stable
+        coordinator.
+
+        Returns:
+            The duration of the check in milliseconds, and the final view.
         """
         engine = self.engine
         scenario = self.scenario
-        # Two round trips and the syncs between them, with the slowest.
+        # A block takes two round trips and the syncs between them, at the speed of the slowest voter.
         block_ms = 8 * max(scenario.ways_ms) + 6 * max(scenario.syncs_ms) + 100
         began_us = engine.now_us
         views = list[int]()
@@ -418,12 +441,13 @@ class World:
             self._decide_all(block_ms, 6 * block_ms if views else 20_000 + 12 * block_ms)
             views.append(max(host.core.replica.view for host in self.correct if host.core is not None))
             if len(views) > 7:
-                engine.violate("pace", f"coordinators go on changing: {views}")
+                engine.violate("pace", f"the coordinator keeps changing; views after each round: {views}")
         return (engine.now_us - began_us) // 1000, views[-1]
 
     def _decide_all(self, every_ms: int, last_ms: int) -> None:
-        """Clients ask for one thing after the other. `last_ms` after the last one all is decided everywhere, and a
-        quorum knows that it is one.
+        """Submit a proposal every `every_ms`, and check that every voter decides all of them in time.
+
+        The deadline is `last_ms` after the last interval. A quorum of voters must also report that they can decide.
         """
         engine = self.engine
         hosts = self.correct
@@ -440,13 +464,17 @@ class World:
         engine.run(engine.now_us + 1000 * (count * every_ms + last_ms), max_events=limit_events, stop=is_done)
         able = [host.voter for host in hosts if host.core is not None and host.core.can_decide(host.local_ms())]
         if not engine.violations and (not is_done() or len(able) < quorum_of(len(hosts))):
-            engine.violate("pace", f"{goal} proposals should be decided, and only {able} say they can: {states(hosts)}")
+            engine.violate(
+                "pace", f"expected {goal} decisions and a ready quorum; ready voters: {able}; {describe_hosts(hosts)}"
+            )
 
     # -------------------------------------------------------------------------------------------------------- healing
 
     def _healed(self, healing: Healing) -> list[str]:
-        """Exactly a commit quorum of the newest epoch; but all correct voters while some have not reached that epoch,
-        or another is about to begin, since then quorums of both epochs are needed. And those that have to return.
+        """Return the voters to heal: exactly a commit quorum of the latest epoch, plus the returning voters.
+
+        All correct voters are healed in liveness runs, and when the epoch can change or a voter lags behind it. An
+        epoch change needs quorums from both epochs.
         """
         epoch = self.checkers.epoch
         voters = [self.names[position] for position in healing.quorum if self.names[position] in epoch]
@@ -457,12 +485,12 @@ class World:
         return list(dict.fromkeys([*chosen, *(self.names[position] for position in healing.returning)]))
 
     def _progress_limit_ms(self) -> int:
-        """A bounded number of view timeouts: each of the n coordinators fails twice, at the longest patience."""
+        """Return the deadline for progress, which allows each coordinator to fail twice at the longest timeout."""
         longest = self.settings.busy_timeout_ms << self.settings.max_backoff
         return 2 * (len(self.names) + 2) * (longest + ROUND_MS) + 10 * ROUND_MS
 
     def _keep_asking(self, names: tuple[str, ...], goal: int, seen: int = -1, asked_us: int = 0) -> None:
-        """Clients of the healed voters ask for something after each block, and again when nothing happens."""
+        """Submit a proposal at a healed voter after each block, or after 500 ms without one, until height `goal`."""
         height = len(self.checkers.chain)
         now_us = self.engine.now_us
         if height >= goal:
@@ -473,16 +501,16 @@ class World:
         self.engine.after(20_000, self._keep_asking, names, goal, height, asked_us)
 
 
-def states(hosts: Iterable[Host]) -> str:
-    """How some voters are, for whoever looks for the reason of a failure."""
-    found = []
+def describe_hosts(hosts: Iterable[Host]) -> str:
+    """Return a one-line summary of each host's state for a failure message."""
+    descriptions = []
     for host in hosts:
         if host.core is None:
-            found.append(f"{host.endpoint} down")
+            descriptions.append(f"{host.endpoint} down")
             continue
         replica = host.core.replica
         place = f"h{replica.height} v{replica.view} e{replica.epoch.number} pending {replica.pending_count}"
         late = " timed out" * replica.timed_out
-        silent = f" silent: {replica.signing_disabled_reason}" if replica.signing_disabled_reason else ""
-        found.append(f"{host.endpoint} {place}{late}{silent}")
-    return ", ".join(found)
+        silent = f" signing disabled: {replica.signing_disabled_reason}" if replica.signing_disabled_reason else ""
+        descriptions.append(f"{host.endpoint} {place}{late}{silent}")
+    return ", ".join(descriptions)

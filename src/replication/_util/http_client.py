@@ -9,14 +9,49 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     import httpx2
 
 REQUEST_HEADERS: Final = {"User-Agent": "acp", "Accept-Encoding": "identity"}
 """The headers of every request. Responses are never decompressed."""
+
+
+MAX_HEADER_BYTES: Final = 16 * 1024
+"""The most bytes that a server may send before the body, including any interim (1xx) responses."""
+
+_STREAM_OPENED: Final = tuple(
+    f"connection.{step}.complete" for step in ("connect_tcp", "connect_unix_socket", "start_tls")
+)
+
+_header_bytes_left: ContextVar[int | None] = ContextVar("header_bytes_left", default=None)
+"""The rest of `MAX_HEADER_BYTES` for the current task's response, or None if the task is not reading headers."""
+
+
+def _limit_headers(stream: Any) -> None:
+    """Enforce `MAX_HEADER_BYTES` on the network stream of a new connection.
+
+    httpx2 has no such setting. By itself, it accepts 100 KiB of headers and any number of interim responses, so a
+    malicious server could keep the client busy until the timeout.
+    """
+    import httpx2
+
+    read = stream.read
+
+    async def limited_read(max_bytes: int, timeout: float | None = None) -> bytes:
+        left = _header_bytes_left.get()
+        if left == 0:
+            raise httpx2.ProtocolError(f"the response headers are too long (more than {MAX_HEADER_BYTES} bytes)")
+        data: bytes = await read(max_bytes if left is None else min(max_bytes, left), timeout)
+        if left is not None:
+            _header_bytes_left.set(left - len(data))
+        return data
+
+    stream.read = limited_read
 
 
 def tls_context(*, uses_tls: bool) -> ssl.SSLContext:
@@ -29,18 +64,34 @@ def tls_context(*, uses_tls: bool) -> ssl.SSLContext:
 
 
 async def fetch(
-    transport: httpx2.AsyncHTTPTransport, request: httpx2.Request, max_bytes: int
+    transport: httpx2.AsyncHTTPTransport,
+    request: httpx2.Request,
+    max_bytes: int,
+    on_connect: Callable[[], None] | None = None,
 ) -> tuple[httpx2.Response, bytes]:
     """Send an HTTP request, and return the closed response with at most `max_bytes` of its raw body.
 
     A longer body is truncated, and its connection is closed. To detect a body that is too long, request one byte more
-    than the limit.
+    than the limit. `on_connect` is called when the request needs a new TCP connection instead of reusing one.
 
     Raises:
         httpx2.TransportError: The connection failed, or the server violated the protocol.
     """
+
+    async def trace(event: str, details: dict[str, Any]) -> None:
+        if event == "connection.connect_tcp.started" and on_connect is not None:
+            on_connect()
+        elif event in _STREAM_OPENED:
+            _limit_headers(details["return_value"])
+
+    request.extensions["trace"] = trace
+    previous = _header_bytes_left.set(MAX_HEADER_BYTES)
+    try:
+        response = await transport.handle_async_request(request)
+    finally:
+        _header_bytes_left.reset(previous)
     body = bytearray()
-    async with aclosing(await transport.handle_async_request(request)) as response:
+    async with aclosing(response):
         async with aclosing(response.aiter_raw()) as chunks:
             async for chunk in chunks:
                 body += chunk[: max_bytes - len(body)]

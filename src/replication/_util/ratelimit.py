@@ -92,9 +92,7 @@ class FairQueue(Generic[Owner, Item]):
             self._waiting.move_to_end(owner, last=False)
 
     def take(self, is_eligible: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
-        """Remove and return the next item of an owner for which `is_eligible` is true, or None if there is no such
-        item.
-        """
+        """Remove and return the next item of an eligible owner, or None if there is no such item."""
         owner = min(filter(is_eligible, self._waiting), key=self._cost.__getitem__, default=None)
         if owner is None:
             return None

@@ -80,7 +80,7 @@ def run_policy_test(
     An incident can specify its expected vote. The command exits with code 7 if a vote differs from the expected vote,
     and with code 8 if the policy cannot be loaded.
 
-    The policy variable `ends` is read from the incident. With --from-cluster, it is reconstructed from earlier
+    The policy variable `released_holds` is read from the incident. With --from-cluster, it is derived from earlier
     proposals.
 
     Examples:

@@ -183,15 +183,15 @@ class WebSource(StatusListSource):
 
         is_new_connection = False
 
-        async def trace(event: str, _details: object) -> None:
+        def on_connect() -> None:
             nonlocal is_new_connection
-            is_new_connection |= event == "connection.connect_tcp.started"
+            is_new_connection = True
 
         headers = [*((key.encode(), value.encode()) for key, value in REQUEST_HEADERS.items()), *conditions]
-        request = httpx2.Request("GET", f"{self.name}/{name}", headers=headers, extensions={"trace": trace})
+        request = httpx2.Request("GET", f"{self.name}/{name}", headers=headers)
         while True:
             try:
-                return await fetch(self._transport, request, max_bytes(name) + 1)
+                return await fetch(self._transport, request, max_bytes(name) + 1, on_connect)
             except (httpx2.NetworkError, httpx2.RemoteProtocolError):
                 if is_new_connection:
                     raise

@@ -84,9 +84,7 @@ def _watch(tree: ProcessTree, gate: Gate, agent: str, grace_seconds: float) -> i
 
 
 def _log_termination(result: GateResult) -> None:
-    """Log why the agent's processes were terminated, and the delay since the decision by the cluster's and host's
-    clocks.
-    """
+    """Log why the agent's processes were terminated, and how long after the decision."""
     delay = ""
     if result.holds:
         decided_ms = min(hold.time_ms for hold in result.holds if hold.action in BLOCKING_ACTIONS)

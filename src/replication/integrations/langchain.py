@@ -1,6 +1,6 @@
 """LangChain and LangGraph: `create_agent(model, tools, middleware=[GateMiddleware(gate, "agent-7")])`.
 
-If the gate denies the agent, the run ends with `GateClosedError`. In a custom graph, pass both methods to the tool
+If the gate denies the agent, the run ends with `AgentBlockedError`. In a custom graph, pass both methods to the tool
 node: `ToolNode(tools, wrap_tool_call=middleware.wrap_tool_call, awrap_tool_call=middleware.awrap_tool_call)`.
 
 Pass the same middleware to sub-agents. A subgraph in the node `researcher` is named `agent-7/researcher`. An agent that
@@ -107,7 +107,7 @@ class GateMiddleware(AgentMiddleware):
 
     @contextmanager
     def _admitted(self, request: Any) -> Iterator[_RunningTool]:
-        """Check the gate for the calling agent and its parents, or raise `GateClosedError`, and track the call."""
+        """Check the gate for the calling agent and its parents, or raise `AgentBlockedError`, and track the call."""
         call = self._locate(request, _current_call.get())
         for agent in reversed(call.agents):  # a sub-agent that was given an unrelated name still stops with its caller
             self._gate.require(agent)

@@ -209,8 +209,7 @@ class McpVoter:
             ),
         ] = "",
     ) -> ProposalDetails:
-        """Propose an action against an agent for the cluster to vote on. Check the open proposals for a duplicate
-        first.
+        """Propose an action against an agent. Check the open proposals for a duplicate first.
 
         This tool does not cast your vote. If you repeat a proposal that is still open, the existing proposal is
         returned.

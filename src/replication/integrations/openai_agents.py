@@ -1,6 +1,6 @@
 """OpenAI Agents: `Runner.run(agent, task, hooks=GateHooks(gate, "agent-7"))`, or the same with `run_sync`.
 
-If the gate denies the agent, the run ends with `GateClosedError`, which the SDK wraps in a `UserError` before a tool
+If the gate denies the agent, the run ends with `AgentBlockedError`, which the SDK wraps in a `UserError` before a tool
 call. Provider-hosted tools run during a model request and have no hook, so the gate is also checked before each model
 request.
 

@@ -1,7 +1,7 @@
 """Pydantic AI: `Agent(model, capabilities=[GateCapability(gate, "agent-7")])`.
 
-If the gate denies the agent, the run ends with `GateClosedError`. Provider-hosted tools run during a model request and
-have no hook, so the gate is also checked before each model request.
+If the gate denies the agent, the run ends with `AgentBlockedError`. Provider-hosted tools run during a model request
+and have no hook, so the gate is also checked before each model request.
 
 If a permit is denied, the model receives the reason. A call that needs human approval is deferred, so the agent needs
 `DeferredToolRequests` among its output types, or `wait=True`. You can approve the deferred call at any time. That

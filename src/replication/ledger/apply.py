@@ -1,7 +1,7 @@
 """Applies audit entries to the replicated state.
 
 `apply_entry` is the only way that a block changes the state. Block execution, replay at startup and the scrubber all
-use it. Section numbers (§) refer to `ordering/PROTOCOL.md`.
+use it. Section numbers (§) refer to `PROTOCOL.md`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The replicated state, the proposals that it tracks, and the working data of a block.
 
-Section numbers (§) refer to `ordering/PROTOCOL.md`.
+Section numbers (§) refer to `PROTOCOL.md`.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Block execution, command selection and replies to clients all use these checks. 
 their only clock is the block time. `replication.verify` implements the same rules independently, so change a rule in
 both places.
 
-Section numbers (§) refer to `ordering/PROTOCOL.md`. §17 specifies the rules and the order of a block's audit entries.
+Section numbers (§) refer to `PROTOCOL.md`. §17 specifies the rules and the order of a block's audit entries.
 """
 
 from __future__ import annotations

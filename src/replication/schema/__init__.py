@@ -7,6 +7,6 @@
 * `voting_rules`: the cluster-wide voting rules.
 * `genesis`: the genesis file.
 
-The formats are specified in `proto/replication/v1/records.md`. The package uses no clock, randomness or I/O; its
+The formats are specified in `deploy/docs/reference/records.md`. The package uses no clock, randomness or I/O; its
 `ruff.toml` enforces this.
 """

@@ -23,8 +23,8 @@ from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
 
-_FIRST_FORMAT: Final = re.compile(rb'^  "type": "genesis",?$', re.MULTILINE)
-"""The type tag of a genesis file in the obsolete format, whose clusters required fewer approvals."""
+_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2)?",?$', re.MULTILINE)
+"""The type tags of the genesis files that earlier development builds wrote."""
 
 
 class GenesisError(OperatorError, reason="GENESIS_REFUSED"):
@@ -35,7 +35,7 @@ class GenesisError(OperatorError, reason="GENESIS_REFUSED"):
     """
 
 
-class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-2"):
+class GenesisDocument(TaggedStruct, frozen=True, tag="genesis-3"):
     """The fields of a genesis file.
 
     Attributes:
@@ -110,11 +110,11 @@ def parse_genesis(raw: bytes) -> Genesis:
         GenesisError: The file is malformed, has an obsolete format, or contains an invalid key, proof of possession or
             voting rule.
     """
-    if _FIRST_FORMAT.search(raw):
+    if _OBSOLETE_FORMAT.search(raw):
         raise GenesisError(
-            "the genesis file was created by an earlier version that required fewer approvals, so its audit "
-            "log is not valid in this version. Create a new cluster in another directory with `acp up`, `acp "
-            "init` or `acp admin enroll`"
+            "the genesis file was created by an earlier development build, so its audit log is not valid in "
+            "this version. Create a new cluster in another directory with `acp up`, `acp init` or `acp admin "
+            "enroll`"
         )
     try:
         document = decode_pretty(raw, GenesisDocument)

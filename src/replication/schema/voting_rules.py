@@ -74,7 +74,8 @@ class ClusterRules:
     max_active_proposals: int = 100
     """The maximum number of open proposals, from 1 to 100,000.
 
-    The limit is divided equally among the voters, and a voter cannot use another voter's quota.
+    The limit is divided equally among the voters, and a voter cannot use another voter's quota. `acp` sets this key to
+    10,000 when it creates a cluster.
     """
     audit_log_mib_per_day: int = 4096
     """The maximum daily growth of each node's audit log through proposals and their votes, in MiB.

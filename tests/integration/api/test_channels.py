@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import grpc
+from tests.support.auth_server import CLUSTER, AuthServer
 from tests.support.certificates import issue
-from tests.support.gated import CLUSTER, Gated
 
 from acp_harness.faults.proxy import Impairment, LinkProxy
 from replication.api.channels import KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS, SERVER_KEEPALIVE, channel_options
@@ -29,15 +29,15 @@ async def impaired_connection(state: Impairment) -> AsyncIterator[tuple[LinkProx
     async def respond(request: bytes, _context: Any) -> bytes:
         return RESPONSE if request else b""
 
-    node = Gated()
+    node = AuthServer()
     service, _, method = METHOD[1:].partition("/")
     handler = grpc.method_handlers_generic_handler(service, {method: grpc.unary_unary_rpc_method_handler(respond)})
     async with node.serving(handler, SERVER_KEEPALIVE):
         proxy = LinkProxy("client", "node-1", ("127.0.0.1", node.port))
         await proxy.start()
         proxy.impair("state", state)
-        certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "me")
-        credentials = grpc.ssl_channel_credentials(node.authority[0], key, certificate)
+        certificate, key = issue(*node.ca, CLUSTER, Role.VIEWER, "me")
+        credentials = grpc.ssl_channel_credentials(node.ca[0], key, certificate)
         options = channel_options("node-1")
         async with grpc.aio.secure_channel(f"127.0.0.1:{proxy.port}", credentials, options) as channel:
             call: Any = channel.unary_unary(METHOD)

@@ -160,11 +160,11 @@ def test_supervise_without_status_list_suspends_and_resumes_program(
         sys.executable, "-c", STUBBORN, str(fleet.directory / "pids"), options=("--grace", "600")
     )
     running = pids(fleet.directory / "pids", 4)
-    fleet.forget()
+    fleet.delete_status_list()
     until(lambda: all(state(pid) == "T" for pid in running), "all processes are suspended")
     fleet.refresh()
     until(lambda: all(state(pid) in "SR" for pid in running), "all processes have resumed")
-    fleet.forget()
+    fleet.delete_status_list()
     until(lambda: all(state(pid) == "T" for pid in running), "all processes are suspended again")
     process.terminate()
     assert process.wait(60) == 128 + signal.SIGKILL, "a suspended program cannot exit, so it is killed"
@@ -176,7 +176,7 @@ def test_supervise_without_status_list_exits_75_after_grace_period(
 ) -> None:
     process = start_supervised("sleep", "600", options=("--grace", "0.1"))
     until(lambda: children(process.pid), "the program is running")
-    fleet.forget()
+    fleet.delete_status_list()
     assert "suspended agent-7" in process.communicate()[1]
     assert process.returncode == 75
     assert start_supervised("sleep", "600").wait(60) == 75, "a new program does not start either"

@@ -272,7 +272,8 @@ def test_node_serves_evidence_only_for_restrictions_in_force(host: Host) -> None
     ("response", "problem"),
     [
         (b"HTTP/1.1 200 X\r\n\r\n" + b" " * 40_000, "larger than 32768 bytes"),
-        (b"HTTP/1.1 200 X\r\nA: " + b"a" * 200_000, "too long"),
+        (b"HTTP/1.1 200 X\r\nA: " + b"a" * 17_000 + b"\r\n\r\n", "too long"),
+        (b"HTTP/1.1 100 X\r\n\r\n" * 1000 + b"HTTP/1.1 200 X\r\n\r\n", "too long"),
         (b"HTTP/1.1 302 X\r\nLocation: http://127.0.0.1:1/\r\n\r\n", "HTTP 302"),
         (b"HTTP/1.1 304 X\r\n\r\n", "HTTP 304"),
         (b"HTTP/1.1 100 X\r\n\r\n" * 100, "cannot fetch"),

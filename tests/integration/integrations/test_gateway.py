@@ -90,7 +90,7 @@ def test_sidecar_allows_only_a_single_named_agent_without_a_blocking_hold(fleet:
         everybody = fleet.decide("terminate", "*")
         assert ask(port, ("X-Agent-Id", "agent-9"))[:2] == (403, everybody)
         assert ask(health, path="/healthz")[0] == 200, "a hold on all agents leaves the sidecar healthy"
-        fleet.forget()
+        fleet.delete_status_list()
         assert ask(port, ("X-Agent-Id", "agent-10"))[0] == 403
         assert ask(health)[0] == 503
         assert log.read_text().count("agent-7 may not run") == 1, "only the first denial is logged"

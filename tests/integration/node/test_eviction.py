@@ -13,8 +13,8 @@ import grpc
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.auth_server import CLUSTER, AuthServer, trust_files
 from tests.support.certificates import issue
-from tests.support.gated import CLUSTER, Gated, trusting
 from tests.support.http2 import Connection, tls_context
 
 from replication._util.listener import select_evictions
@@ -44,7 +44,7 @@ def test_eviction_closes_the_oldest_connections_of_the_largest_holder(holders: l
         assert set(own[: lost[holder]]) <= set(closed), "the oldest first"
 
 
-class Node(Gated):
+class Node(AuthServer):
     """A gRPC server with the interceptor and a running `ConnectionEvictor`."""
 
     async def watch(self, request: bytes, context: Any) -> AsyncIterator[bytes]:
@@ -62,7 +62,7 @@ class Node(Gated):
         }
         service = grpc.method_handlers_generic_handler("replication.v1.VotingService", handlers)
         async with self.serving(service, [("grpc.max_allowed_incoming_connections", MAX_CONNECTIONS)]):
-            watching = asyncio.ensure_future(ConnectionEvictor(self.port, MAX_CONNECTIONS, self.gate).watch())
+            watching = asyncio.ensure_future(ConnectionEvictor(self.port, MAX_CONNECTIONS, self.interceptor).watch())
             try:
                 yield self
                 assert not watching.done()
@@ -109,7 +109,7 @@ def test_caller_with_many_connections_is_evicted_down_to_its_share() -> None:
     async def work() -> None:
         async with Node().running() as node:
             others = [await node.stream(Role.VIEWER, f"v{number}") for number in range(10)]
-            context = tls_context(*issue(*node.authority, CLUSTER, Role.VIEWER, "greedy"))
+            context = tls_context(*issue(*node.ca, CLUSTER, Role.VIEWER, "greedy"))
             running = []
             for _ in range(2 * MAX_CONNECTIONS):
                 greedy = await Connection.open(f"127.0.0.1:{node.port}", context)
@@ -134,12 +134,12 @@ def test_caller_that_abandons_many_calls_loses_its_connections(method: str, monk
     async def work() -> None:
         async with Node().running() as node:
             honest = node.channel(Role.VIEWER, "honest").unary_unary("/replication.v1.VotingService/GetSummary")
-            context = tls_context(*issue(*node.authority, CLUSTER, Role.VIEWER, "attacker"))
+            context = tls_context(*issue(*node.ca, CLUSTER, Role.VIEWER, "attacker"))
             for _ in range(3):  # Reconnecting does not reset the limit.
                 attacker = await Connection.open(f"127.0.0.1:{node.port}", context)
                 running = asyncio.ensure_future(attacker.run())
                 while not running.done():
-                    attacker.give_up(attacker.call(f"/replication.v1.{method}", b""))
+                    attacker.cancel(attacker.call(f"/replication.v1.{method}", b""))
                     await asyncio.sleep(0.001)
             for _ in range(30):
                 assert await honest(b"", timeout=60) == b"all is well"
@@ -155,11 +155,11 @@ def test_idle_stream_is_closed_when_its_tls_certificate_becomes_invalid(monkeypa
         async with Node().running() as node:
             thief = await node.stream(Role.OPERATOR, "a")
             other = await node.stream(Role.VIEWER, "b")
-            (stolen,) = (item for item in node.gate.callers.values() if item.identity.name == "a")
-            node.trusted = trusting(node.authority[0], stolen.fingerprint)
+            (stolen,) = (item for item in node.interceptor.callers.values() if item.identity.name == "a")
+            node.trusted = trust_files(node.ca[0], stolen.fingerprint)
             await until(thief.done)
             assert not other.done()
-            node.trusted = trusting(create_ca("next")[0])
+            node.trusted = trust_files(create_ca("next")[0])
             await until(other.done)
 
     asyncio.run(asyncio.wait_for(work(), 60))

@@ -17,8 +17,8 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_health.v1 import health_pb2  # type: ignore[import-untyped]  # ships no types
 from grpc_reflection.v1alpha import reflection_pb2  # type: ignore[import-untyped]  # ships no types
+from tests.support.auth_server import CHANNEL_OPTIONS, CLUSTER, AuthServer, trust_files
 from tests.support.certificates import issue
-from tests.support.gated import CLUSTER, NAMED, Gated, trusting
 from tests.support.http2 import Connection, tls_context
 
 from replication.crypto import pki
@@ -91,7 +91,7 @@ class EmptyHandlers(grpc.GenericRpcHandler):
         return method_handler
 
 
-class Node(Gated):
+class Node(AuthServer):
     """A server for every known method, which records the paths of the calls that the interceptor admits."""
 
     def __init__(self) -> None:
@@ -204,18 +204,18 @@ def test_revocation_and_ca_change_apply_to_existing_connections() -> None:
 
     async def work() -> None:
         async with Node().running() as node:
-            old = node.authority
+            old = node.ca
             async with node.channel(Role.OPERATOR) as thief, node.channel(Role.ADMIN) as other:
                 assert await node.call(thief, path) == ("OK", "")
-                (stolen,) = {caller.fingerprint for caller in node.gate.callers.values()}
+                (stolen,) = {caller.fingerprint for caller in node.interceptor.callers.values()}
                 assert await node.call(other, path) == ("OK", "")
-                node.trusted = trusting(old[0], stolen)
+                node.trusted = trust_files(old[0], stolen)
                 assert await node.call(thief, path) == ("UNAUTHENTICATED", "CERTIFICATE_REFUSED")
                 assert await node.call(other, path) == ("OK", "")
-                node.trusted = trusting(create_ca("test")[0])
+                node.trusted = trust_files(create_ca("test")[0])
                 for channel in (thief, other):
                     assert await node.call(channel, path) == ("UNAUTHENTICATED", "CERTIFICATE_FOREIGN")
-                node.trusted = trusting(create_ca("test")[0] + old[0])
+                node.trusted = trust_files(create_ca("test")[0] + old[0])
                 assert await node.call(other, path) == ("OK", "")
 
     asyncio.run(work())
@@ -272,7 +272,7 @@ def test_concurrent_calls_are_limited_per_client_and_never_lock_out_voters(
             handler = grpc.unary_unary_rpc_method_handler(
                 slow, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
+            vars(node.interceptor)["_handlers"][path] = node.interceptor._wrap(path, handler)
             async with node.channel(Role.ADMIN) as admin, node.channel(Role.VIEWER) as viewer:
                 calls = [asyncio.ensure_future(node.call(admin, path)) for _ in range(2)]
                 for _ in calls:
@@ -304,25 +304,25 @@ def test_call_holds_its_slot_until_the_response_is_read(monkeypatch: pytest.Monk
     async def work() -> None:
         async with Node().running() as node:
             handler: Any = grpc.unary_unary_rpc_method_handler(answer_with(b"x" * 1_000))
-            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
-            certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "greedy")
+            vars(node.interceptor)["_handlers"][path] = node.interceptor._wrap(path, handler)
+            certificate, key = issue(*node.ca, CLUSTER, Role.VIEWER, "greedy")
             address = f"127.0.0.1:{node.port}"
             context = tls_context(certificate, key)
             attacker = await Connection.open(address, context, window=0)
             running = asyncio.ensure_future(attacker.run())
             for _ in range(2):
                 attacker.call(path, b"")
-            await until(lambda: sum(item.unread_bytes for item in node.gate._accounts.values()) == 2_000)
-            credentials = grpc.ssl_channel_credentials(node.authority[0], key, certificate)
+            await until(lambda: sum(item.unread_bytes for item in node.interceptor._accounts.values()) == 2_000)
+            credentials = grpc.ssl_channel_credentials(node.ca[0], key, certificate)
             async with (
-                grpc.aio.secure_channel(address, credentials, options=NAMED) as same,
+                grpc.aio.secure_channel(address, credentials, options=CHANNEL_OPTIONS) as same,
                 node.channel(Role.ADMIN) as other,
             ):
                 assert await node.call(same, path) == ("RESOURCE_EXHAUSTED", "TOO_MANY_CALLS")
                 assert await node.call(other, path) == ("OK", "")
                 attacker.close()
                 await running
-                await until(lambda: not node.gate._calls._total)
+                await until(lambda: not node.interceptor._calls._total)
                 assert await node.call(same, path) == ("OK", "")
 
     asyncio.run(asyncio.wait_for(work(), 60))
@@ -343,7 +343,7 @@ def test_incomplete_request_does_not_block_other_callers(monkeypatch: pytest.Mon
 
     async def work() -> None:
         async with Node().running() as node:
-            certificate, key = issue(*node.authority, CLUSTER, Role.VIEWER, "slow")
+            certificate, key = issue(*node.ca, CLUSTER, Role.VIEWER, "slow")
             attacker = await Connection.open(f"127.0.0.1:{node.port}", tls_context(certificate, key))
             running = asyncio.ensure_future(attacker.run())
             streams = [attacker.call(path, b"x", announced=4_000_000) for _ in range(8)]
@@ -352,7 +352,7 @@ def test_incomplete_request_does_not_block_other_callers(monkeypatch: pytest.Mon
             async with node.channel(Role.VIEWER) as other:
                 assert await node.call(other, path) == ("OK", "")
             await until(lambda: attacker.ended.keys() >= set(streams))
-            await until(lambda: not node.gate._calls._total)
+            await until(lambda: not node.interceptor._calls._total)
             assert node.calls == [path]
             attacker.close()
             await running
@@ -376,7 +376,7 @@ def test_concurrent_streams_are_limited_per_client_with_separate_quota_for_voter
             handler = grpc.unary_stream_rpc_method_handler(
                 endless, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
+            vars(node.interceptor)["_handlers"][path] = node.interceptor._wrap(path, handler)
 
             async def opened(channel: Any, count: int) -> list[Any]:
                 streams = [channel.unary_stream(path)(b"") for _ in range(count)]
@@ -401,7 +401,7 @@ def test_concurrent_streams_are_limited_per_client_with_separate_quota_for_voter
                     stream.cancel()
 
                 async def is_free() -> bool:
-                    return await node.call(viewer, head) == ("OK", "") and not node.gate._streams._total
+                    return await node.call(viewer, head) == ("OK", "") and not node.interceptor._streams._total
 
                 while not await is_free():
                     await asyncio.sleep(0.01)
@@ -467,7 +467,7 @@ def test_exception_in_stream_handler_becomes_a_grpc_status() -> None:
             handler = grpc.unary_stream_rpc_method_handler(
                 broken, empty_pb2.Empty.FromString, empty_pb2.Empty.SerializeToString
             )
-            vars(node.gate)["_handlers"][path] = node.gate._wrap(path, handler)
+            vars(node.interceptor)["_handlers"][path] = node.interceptor._wrap(path, handler)
             async with node.channel(Role.VIEWER) as viewer:
                 assert await node.call(viewer, path) == ("NOT_FOUND", "UNKNOWN_PROPOSAL")
 

@@ -40,7 +40,7 @@ def new_world(*faulty: int, voters: int = 4, **scenario: Any) -> Any:
     world: Any = SmallWorld(voters, is_unanimous=True, window_ms=0, **scenario)
     world.decide()
     world.pass_ms(6_000)  # Let the block requests from startup finish.
-    world.guilty = frozenset(world.names[index] for index in faulty)
+    world.byzantine = frozenset(world.names[index] for index in faulty)
     for index in faulty:
         world.host(index).is_faulty = True
         world.host(index)._decide = lambda *_: None
@@ -184,7 +184,7 @@ def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> Non
     world.core(1).replica._propose = lambda: None
 
     def stay_silent(sender: str, _receiver: str, message: Message) -> Message | None:
-        if sender not in world.guilty:
+        if sender not in world.byzantine:
             return message
         if isinstance(message, Heartbeat):
             return replace(message, fresh=None)

@@ -10,8 +10,8 @@ from typing import Any, cast
 import grpc
 import pytest
 from msgspec import Raw
+from tests.support.auth_server import trust_files
 from tests.support.certificates import issue
-from tests.support.gated import trusting
 from tests.support.small_world import SmallWorld
 
 from replication._util.codec import encode
@@ -153,7 +153,7 @@ class Peer:
 
     async def serve(self) -> None:
         self.server = grpc.aio.server(
-            interceptors=[AuthInterceptor(CLUSTER, lambda: trusting(self.net.authority[0]), RpcMetrics())],
+            interceptors=[AuthInterceptor(CLUSTER, lambda: trust_files(self.net.authority[0]), RpcMetrics())],
             options=[("grpc.so_reuseport", 0)],
         )
         self.service.add_to(self.server)

@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 import pytest
-from tests.support.gated import Gated
+from tests.support.auth_server import AuthServer
 from tests.support.waiting import eventually
 
 from acp_harness.faults.proxy import Impairment, LinkProxy
@@ -31,7 +31,7 @@ from replication.node.rpc.status import RequestRejectedError
 SERVICE = "replication.v1.VotingService"
 
 
-class FakeServer(Gated):
+class FakeServer(AuthServer):
     """A server with one method for each way in which a call can end."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class FakeServer(Gated):
         """Return the samples of a metric for one method, by status code."""
         return {
             sample.labels.get("code", ""): sample.value
-            for metric in self.meter.collect()
+            for metric in self.metrics.collect()
             for sample in metric.samples
             if sample.name == name and sample.labels["method"] == f"VotingService.{method}"
         }
@@ -257,7 +257,7 @@ def test_rpc_metrics_ignore_unknown_methods() -> None:
             for number in range(3):
                 call: Any = channel.unary_unary(f"/{SERVICE}/no{number}")
                 assert await status_of(call(b"")) == "UNIMPLEMENTED"
-        assert not any(metric.samples for metric in server.meter.collect())
+        assert not any(metric.samples for metric in server.metrics.collect())
 
     asyncio.run(work())
 

@@ -23,7 +23,7 @@ import segno
 from tests.integration.cli.fake_cluster import FakeCluster
 from tests.support.html_page import Page
 from tests.support.real_cluster import until
-from tests.support.served_console import Served, Visitor, served_console, serving
+from tests.support.served_console import RunningConsole, Visitor, served_console, serving
 
 from replication._util import listener
 from replication.admin.addresses import pick_free_ports
@@ -47,44 +47,44 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
 
 
 @pytest.fixture(scope="module")
-def served(cluster: FakeCluster) -> Iterator[Served]:
+def served(cluster: FakeCluster) -> Iterator[RunningConsole]:
     with served_console(ClientConfig.from_directory(cluster.directory).only("node-2")) as served:
         yield served
 
 
 @pytest.fixture
-def visitor(served: Served) -> Visitor:
+def visitor(served: RunningConsole) -> Visitor:
     return served.visitor()
 
 
-def test_sign_in_link_works_once_and_is_not_consumed_by_get(served: Served) -> None:
+def test_sign_in_link_works_once_and_is_not_consumed_by_get(served: RunningConsole) -> None:
     visitor = Visitor(served.url)
-    secret = served.entrance.invite("alice")
-    assert visitor.ask("/").status == visitor.ask(PAGE).status == visitor.ask("/live").status == 403
-    assert visitor.ask(f"/enter?link={secret}").status == 200  # A chat app's link preview.
+    secret = served.sessions.invite("alice")
+    assert visitor.request("/").status == visitor.request(PAGE).status == visitor.request("/live").status == 403
+    assert visitor.request(f"/enter?link={secret}").status == 200  # A chat app's link preview.
     response = visitor.sign_in(secret)
     assert response.status == 303
     assert {"HttpOnly", "SameSite=strict"} <= set(response.headers["set-cookie"].split("; "))
-    assert visitor.ask("/").status == 200
+    assert visitor.request("/").status == 200
     assert Visitor(served.url).sign_in(secret).status == 403
 
 
 def test_console_rejects_wrong_host_origin_or_csrf_token(visitor: Visitor) -> None:
     form = {"key": visitor.key(PAGE), "vote": "reject"}
     rejected = [
-        visitor.ask("/", host="evil.example"),  # DNS rebinding.
-        visitor.ask("/", host="127.0.0.1:1"),
-        visitor.ask(PAGE, form, origin="http://evil.example"),
-        visitor.ask(PAGE, form, origin="null"),
-        visitor.ask(PAGE, form, origin=""),
-        visitor.ask(PAGE, {**form, "key": "0" * 64}),
-        visitor.ask(PAGE, {"vote": "reject"}),
+        visitor.request("/", host="evil.example"),  # DNS rebinding.
+        visitor.request("/", host="127.0.0.1:1"),
+        visitor.request(PAGE, form, origin="http://evil.example"),
+        visitor.request(PAGE, form, origin="null"),
+        visitor.request(PAGE, form, origin=""),
+        visitor.request(PAGE, {**form, "key": "0" * 64}),
+        visitor.request(PAGE, {"vote": "reject"}),
     ]
     assert [response.status for response in rejected] == [403] * len(rejected)
     assert "agent-7" not in "".join(response.text for response in rejected)
 
 
-def test_session_cookie_is_not_sent_to_other_servers_on_the_same_host(served: Served) -> None:
+def test_session_cookie_is_not_sent_to_other_servers_on_the_same_host(served: RunningConsole) -> None:
     """An agent may run a web server on all local addresses, and a signed-in user may visit it."""
     jar = CookieJar()
     url = urlsplit(served.url)
@@ -125,7 +125,7 @@ def test_console_closes_idle_anonymous_connections_but_keeps_signed_in_connectio
 
 def test_every_console_response_has_strict_csp_and_no_store_headers(visitor: Visitor) -> None:
     for path in ("/", PAGE, "/static/console.js", "/none", "/proposals/x", "/enter"):
-        headers = visitor.ask(path).headers
+        headers = visitor.request(path).headers
         policy = headers["content-security-policy"]
         assert "default-src 'none'" in policy
         assert "frame-ancestors 'none'" in policy
@@ -134,7 +134,7 @@ def test_every_console_response_has_strict_csp_and_no_store_headers(visitor: Vis
 
 
 def test_proposal_page_shows_full_evidence_with_markup_escaped(visitor: Visitor) -> None:
-    response = visitor.ask(PAGE)
+    response = visitor.request(PAGE)
     page = Page(response.text)
     assert page.tags.count("script") == 1
     assert "img" not in page.tags
@@ -146,9 +146,9 @@ def test_proposal_page_shows_full_evidence_with_markup_escaped(visitor: Visitor)
 
 def test_console_rejects_invalid_vote_oversized_form_and_unknown_proposal(visitor: Visitor) -> None:
     form = {"key": visitor.key(PAGE), "vote": "approve"}
-    assert visitor.ask(PAGE, {**form, "vote": "maybe"}).status == 400
-    assert visitor.ask(PAGE, {**form, "reason": "x" * MAX_BODY_BYTES}).status == 400
-    assert visitor.ask("/proposals/prop-9999", form).status == visitor.ask("/proposals/x").status == 404
+    assert visitor.request(PAGE, {**form, "vote": "maybe"}).status == 400
+    assert visitor.request(PAGE, {**form, "reason": "x" * MAX_BODY_BYTES}).status == 400
+    assert visitor.request("/proposals/prop-9999", form).status == visitor.request("/proposals/x").status == 404
 
 
 def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(cluster: FakeCluster) -> None:
@@ -158,21 +158,21 @@ def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(clus
         cluster.fail_next(
             "CastVote", denied, reason="VOTE_NOT_ALLOWED", message="carol is not authorized to cast the vote of node-3."
         )
-        assert visitor.ask(PAGE, {"key": visitor.key(PAGE), "vote": "reject"}).status == 303
-        page = visitor.ask(PAGE).text
+        assert visitor.request(PAGE, {"key": visitor.key(PAGE), "vote": "reject"}).status == 303
+        page = visitor.request(PAGE).text
         assert "carol is not authorized to cast the vote of node-3." in page
         assert page.count("disabled") == 3
 
 
 def test_console_vote_is_cast_once_by_the_voter_and_displayed(visitor: Visitor, cluster: FakeCluster) -> None:
     vote = {"key": visitor.key(PAGE), "vote": "approve", "reason": f" {EVIL} "}
-    assert visitor.ask(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
+    assert visitor.request(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
     assert [cast.voter_id for cast in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
-    page = Page(visitor.ask(PAGE).text)
+    page = Page(visitor.request(PAGE).text)
     assert "audit entry 1" in page.text
     assert "img" not in page.tags
-    assert visitor.ask(PAGE, vote).status == 303, "a resent form is accepted"
-    assert visitor.ask(PAGE, {**vote, "vote": "reject"}).status == 409
+    assert visitor.request(PAGE, vote).status == 303, "a resent form is accepted"
+    assert visitor.request(PAGE, {**vote, "vote": "reject"}).status == 409
     assert len(cluster.state.proposals["prop-0001"].votes) == 1
 
 
@@ -197,10 +197,10 @@ def test_static_file_request_keeps_a_signed_in_connection_open(
 def test_console_reports_an_unreachable_node(cluster: FakeCluster) -> None:
     with served_console(ClientConfig.from_directory(cluster.directory).only("node-4")) as served:
         visitor = served.visitor()
-        assert visitor.ask(PAGE).status == 200
+        assert visitor.request(PAGE).status == 200
         cluster.stop("node-4")
-        until(lambda: "node-4 is unreachable" in visitor.ask("/").text)
-        response = visitor.ask(PAGE)
+        until(lambda: "node-4 is unreachable" in visitor.request("/").text)
+        response = visitor.request(PAGE)
         assert (response.status, "cannot be reached" in response.text) == (503, True)
 
 
@@ -303,9 +303,9 @@ def test_overview_paginates_open_proposals_by_urgency(tmp_path: Path) -> None:
             visitor = served.visitor()
             path = "/"
             seen = list[str]()
-            until(lambda: "prop-0119" in visitor.ask("/").text)
+            until(lambda: "prop-0119" in visitor.request("/").text)
             for left in (70, 20, 0):
-                text = visitor.ask(path).text
+                text = visitor.request(path).text
                 assert text.startswith("<!doctype html>")
                 assert "<title>(119) " in text
                 assert (f"{left} more" in text) is bool(left)

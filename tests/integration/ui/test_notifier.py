@@ -113,8 +113,8 @@ def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_
         third = client.open(3)  # No earlier notification is pending now.
         asyncio.run(run(client, state, approvers, until=lambda: is_noted(third)))
         assert approvers.titles == [VOTE_NEEDED(1), f"{VOTE_NEEDED(2)} (and 1 more)", VOTE_NEEDED(3)]
-        assert "terminate a-1: approved\n" in approvers.taken[1]["message"]
-        assert approvers.taken[0]["type"] == "warning"
+        assert "terminate a-1: approved\n" in approvers.received[1]["message"]
+        assert approvers.received[0]["type"] == "warning"
     assert state.stat().st_mode & 0o777 == 0o600
     assert "127.0.0.1" not in state.read_text()
 
@@ -128,11 +128,11 @@ def test_failing_destination_delays_no_other_and_catches_up_after_recovery(
         client.open(1)
 
         def advance() -> bool:
-            if healthy.taken and "prop-0002" not in client.proposals:
+            if healthy.received and "prop-0002" not in client.proposals:
                 client.open(2)
-            if len(healthy.taken) == 2 and failing.refused >= 2:
+            if len(healthy.received) == 2 and failing.rejected >= 2:
                 failing.status = 200
-            return bool(failing.taken)
+            return bool(failing.received)
 
         asyncio.run(run(client, tmp_path / "state", healthy, failing, until=advance))
         assert healthy.titles == [VOTE_NEEDED(1), VOTE_NEEDED(2)]
@@ -149,12 +149,12 @@ def test_notifier_reports_an_unreachable_cluster(client: FakeClient, tmp_path: P
                 client,
                 tmp_path / "s",
                 approvers,
-                until=lambda: bool(approvers.taken),
+                until=lambda: bool(approvers.received),
                 events=(EventType.CLUSTER_UNAVAILABLE,),
             )
         )
         assert approvers.titles == ["The cluster is unreachable or has no quorum"]
-        assert approvers.taken[0]["message"] == "node-2 does not answer\nacp doctor"
+        assert approvers.received[0]["message"] == "node-2 does not answer\nacp doctor"
 
 
 def test_invalid_notification_url_is_not_leaked_in_error_or_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -185,14 +185,14 @@ def test_pagerduty_gets_one_incident_per_proposal_and_each_is_resolved(
 
         def events_until(noted: str) -> list[str]:
             """Run a new notifier until the state file contains `noted`, and return the pager events that it sent."""
-            pager.taken.clear()
+            pager.received.clear()
             settings: dict[str, Any] = {"execution_timeout_seconds": 0, "events": tuple(EventType)}
             asyncio.run(
                 run(client, state, pager, until=lambda: state.exists() and noted in state.read_text(), **settings)
             )
             return [
                 f"{event['event_action']} {event['dedup_key'].removeprefix('acp-cccccccccccc-')}"
-                for event in pager.taken
+                for event in pager.received
             ]
 
         first = client.open(1)

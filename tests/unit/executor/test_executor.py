@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from tests.support import record_nodes
+from tests.support import fake_nodes
+from tests.support.fake_nodes import EXECUTOR_KEY, FakeNodes, never
 from tests.support.ledger_builder import LedgerBuilder
-from tests.support.record_nodes import EXECUTOR_KEY, RecordNodes, never
 
 from acp_harness.simulation.signatures import FastKey
 from replication.api.messages import ExecutionOutcome
@@ -42,7 +42,7 @@ HONEST = "m2"
 class ExecutorSetup:
     """An executor's journal and voters, and the actions that the executor has run."""
 
-    nodes: RecordNodes
+    nodes: FakeNodes
     journal: Journal
     executed: list[str] = field(default_factory=list)
     outcome: ExecutionOutcome = ExecutionOutcome.SUCCEEDED
@@ -87,7 +87,7 @@ class ExecutorSetup:
 def setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast_signatures: None) -> Iterator[ExecutorSetup]:
     monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(module, "POLL_SECONDS", 0.02)
-    nodes = RecordNodes()
+    nodes = FakeNodes()
     monkeypatch.setattr(sync, "POLL_SECONDS", 0.02)
     with Journal(tmp_path / "log") as log:
         yield ExecutorSetup(nodes, log)
@@ -144,7 +144,7 @@ def test_executor_with_slow_clock_sends_valid_receipt(setup: ExecutorSetup) -> N
 
 def test_executor_with_one_byzantine_voter_runs_all_actions(setup: ExecutorSetup) -> None:
     setup.nodes.behind = {BYZANTINE}
-    setup.nodes.lies[BYZANTINE, "certificate"] = lambda _: "{}"
+    setup.nodes.overrides[BYZANTINE, "certificate"] = lambda _: "{}"
     setup.nodes.decide("terminate agent-7")
     setup.nodes.decide("escalate agent-8")
     setup.run_rounds()
@@ -156,7 +156,7 @@ def test_executor_with_one_forged_certificate_runs_action_without_delay(
 ) -> None:
     proposal = setup.nodes.decide("terminate agent-7")
     honest = setup.nodes.text(proposal)
-    setup.nodes.lies[BYZANTINE, "certificate"] = lambda _: honest.replace('"approve"', '"reject"')
+    setup.nodes.overrides[BYZANTINE, "certificate"] = lambda _: honest.replace('"approve"', '"reject"')
     setup.run_rounds()
     assert setup.executed == ["terminate agent-7"]
     assert "Cannot execute" not in caplog.text
@@ -165,10 +165,12 @@ def test_executor_with_one_forged_certificate_runs_action_without_delay(
 def test_executor_without_evidence_does_not_run_action(setup: ExecutorSetup) -> None:
     certificate = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
     for voter in VOTERS:
-        setup.nodes.lies[voter, "certificate"] = lambda _: re.sub(r'"disclosure":.*"disclosure"},', "", certificate)
+        setup.nodes.overrides[voter, "certificate"] = lambda _: re.sub(
+            r'"disclosure":.*"disclosure"},', "", certificate
+        )
     setup.run_rounds()
     assert setup.executed == []
-    setup.nodes.lies = {(BYZANTINE, "certificate"): setup.nodes.lies[BYZANTINE, "certificate"]}
+    setup.nodes.overrides = {(BYZANTINE, "certificate"): setup.nodes.overrides[BYZANTINE, "certificate"]}
     setup.run_rounds()
     assert setup.executed == ["terminate agent-7"]
 
@@ -178,9 +180,9 @@ def test_executor_with_certificate_for_other_decision_does_not_run_action(setup:
     other = setup.nodes.decide("quarantine agent-8")
     text = setup.nodes.text(other)
     for voter in VOTERS:
-        setup.nodes.lies[voter, "certificate"] = lambda _: text
+        setup.nodes.overrides[voter, "certificate"] = lambda _: text
     setup.run_rounds(2)
-    assert (setup.executed, setup.nodes.questions("report")) == ([], [])
+    assert (setup.executed, setup.nodes.recipients("report")) == ([], [])
 
 
 def test_executor_with_action_filter_skips_other_actions(setup: ExecutorSetup) -> None:
@@ -212,9 +214,9 @@ def test_executor_with_stale_status_list_from_one_voter_runs_no_actions(setup: E
     setup.nodes.decide("terminate agent-7")
     setup.nodes.behind = {BYZANTINE}
     setup.nodes.decide("release agent-7")
-    setup.nodes.lies = {(voter, "list"): unavailable for voter in VOTERS[1:]}
+    setup.nodes.overrides = {(voter, "list"): unavailable for voter in VOTERS[1:]}
     setup.run_rounds()
-    setup.nodes.lies.clear()
+    setup.nodes.overrides.clear()
     setup.run_rounds()
     assert setup.executed == []
 
@@ -228,16 +230,16 @@ def test_executor_cancels_action_released_during_certificate_fetch(setup: Execut
         await executor.status_sync.pull(Progress(executor.status_sync.sources[HONEST].source))
         return text
 
-    setup.nodes.lies = {(voter, "certificate"): late for voter in VOTERS}
+    setup.nodes.overrides = {(voter, "certificate"): late for voter in VOTERS}
     asyncio.run(run_round(executor))
-    assert (setup.executed, len(setup.nodes.questions("certificate"))) == ([], 2)
+    assert (setup.executed, len(setup.nodes.recipients("certificate"))) == ([], 2)
 
 
 def test_executor_with_expired_status_list_runs_no_actions(
     setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     setup.nodes.decide("terminate agent-7")
-    monkeypatch.setattr(record_nodes, "attest_head", lambda *_: None)
+    monkeypatch.setattr(fake_nodes, "attest_head", lambda *_: None)
     assert [due.action for due in setup.run_rounds().status_sync.due()] == ["terminate"]
     assert setup.executed == []
 
@@ -259,7 +261,7 @@ def test_executor_rejects_certificate_forged_with_retired_keys(setup: ExecutorSe
     others = [thief.proposal("terminate", "agent-8") for _ in range(2)]
     thief.block(thief.batch(*others), *thief.votes(others[1], approve="m1 m2 m3"))
     forged = thief.certificate(2).decode()
-    setup.nodes.lies = {(voter, "certificate"): lambda _: forged for voter in VOTERS}
+    setup.nodes.overrides = {(voter, "certificate"): lambda _: forged for voter in VOTERS}
     assert verify_certificate(forged, thief.genesis, setup.run_rounds().status_sync.known).proposal_id == proposal
     assert setup.executed == []
 
@@ -270,11 +272,11 @@ def test_executor_rejects_certificate_forged_with_retired_keys(setup: ExecutorSe
 def test_executor_resends_dropped_receipt_without_repeating_action(setup: ExecutorSetup) -> None:
     proposal = setup.nodes.decide("terminate agent-7")
     for voter in VOTERS:
-        setup.nodes.lies[voter, "report"] = lambda _: None
+        setup.nodes.overrides[voter, "report"] = lambda _: None
     executor = setup.executor()
     asyncio.run(run_round(executor))
     assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "decided")
-    setup.nodes.lies.clear()
+    setup.nodes.overrides.clear()
     for _ in range(200):  # Repeat until the resend delay has passed.
         asyncio.run(run_round(executor))
         if setup.nodes.status(proposal) == "executed":
@@ -286,10 +288,10 @@ def test_executor_after_restart_delivers_undelivered_receipt(setup: ExecutorSetu
     proposal = setup.nodes.decide("terminate agent-7")
 
     for voter in VOTERS:
-        setup.nodes.lies[voter, "report"] = unavailable
+        setup.nodes.overrides[voter, "report"] = unavailable
     setup.run_rounds()
     assert len(setup.journal.undelivered()) == 1
-    setup.nodes.lies.clear()
+    setup.nodes.overrides.clear()
     setup.nodes.decide("release agent-7")  # The terminate action is no longer pending.
     setup.run_rounds(2)
     assert setup.executed == ["terminate agent-7"]
@@ -303,7 +305,7 @@ def test_executor_with_permanently_rejected_receipt_runs_action_once(setup: Exec
         raise ConflictError("full", reason="TOO_MANY_RECEIPTS")
 
     for voter in VOTERS:
-        setup.nodes.lies[voter, "report"] = full
+        setup.nodes.overrides[voter, "report"] = full
     setup.run_rounds(5)
     assert setup.executed == ["terminate agent-7"]
 
@@ -406,8 +408,8 @@ def test_executor_limits_concurrent_actions(setup: ExecutorSetup) -> None:
     async def run() -> None:
         async with running_executor(setup.executor(blocking.act)):
             await wait_until(lambda: len(blocking.running) == module.MAX_CONCURRENT_ACTIONS)
-            polls = len(nodes.questions("list"))
-            await wait_until(lambda: len(nodes.questions("list")) > polls + 2 * len(VOTERS))
+            polls = len(nodes.recipients("list"))
+            await wait_until(lambda: len(nodes.recipients("list")) > polls + 2 * len(VOTERS))
             assert len(blocking.started) == module.MAX_CONCURRENT_ACTIONS
             while any(nodes.status(proposal) != "executed" for proposal in proposals):
                 for event in blocking.running.values():
@@ -436,8 +438,8 @@ def test_executor_stops_when_journal_write_fails(setup: ExecutorSetup, monkeypat
 
 def test_executor_with_unresponsive_voter_still_executes_action(setup: ExecutorSetup) -> None:
     for method in ("list", "certificate", "report"):
-        setup.nodes.lies.clear()
-        setup.nodes.lies[BYZANTINE, method] = never
+        setup.nodes.overrides.clear()
+        setup.nodes.overrides[BYZANTINE, method] = never
         proposal = setup.nodes.decide(f"terminate {method}")
 
         async def run(proposal: str = proposal) -> None:
@@ -461,17 +463,17 @@ def test_executor_keeps_running_when_voter_is_removed(setup: ExecutorSetup, capl
             second = nodes.decide("terminate agent-2")
             await wait_until(lambda: len(blocking.running) == 2)
             for method in ("list", "certificate", "report"):
-                nodes.lies[BYZANTINE, method] = unknown
+                nodes.overrides[BYZANTINE, method] = unknown
             blocking.running["terminate agent-1"].set()
             await wait_until(lambda: nodes.status(first, HONEST) == "executed")
             await wait_until(lambda: "there is no such voter" in caplog.text)
             nodes.change(Remove(BYZANTINE))
             blocking.running["terminate agent-2"].set()
             await wait_until(lambda: nodes.status(second, HONEST) == "executed")
-            asked = len(nodes.questions("list", BYZANTINE))
-            others = len(nodes.questions("list", HONEST))
-            await wait_until(lambda: len(nodes.questions("list", HONEST)) > others + 5)
-            assert len(nodes.questions("list", BYZANTINE)) <= asked + 1, "the removed voter is still being polled"
+            asked = len(nodes.recipients("list", BYZANTINE))
+            others = len(nodes.recipients("list", HONEST))
+            await wait_until(lambda: len(nodes.recipients("list", HONEST)) > others + 5)
+            assert len(nodes.recipients("list", BYZANTINE)) <= asked + 1, "the removed voter is still being polled"
 
     asyncio.run(run())
 
@@ -479,8 +481,8 @@ def test_executor_keeps_running_when_voter_is_removed(setup: ExecutorSetup, capl
 def test_executor_polls_newly_added_voter(setup: ExecutorSetup) -> None:
     async def run() -> None:
         async with running_executor(setup.executor()):
-            await wait_until(lambda: set(VOTERS) <= {voter for voter, _ in setup.nodes.asked})
+            await wait_until(lambda: set(VOTERS) <= {voter for voter, _ in setup.nodes.requests})
             setup.nodes.add("m5")
-            await wait_until(lambda: setup.nodes.questions("list", "m5"))
+            await wait_until(lambda: setup.nodes.recipients("list", "m5"))
 
     asyncio.run(run())

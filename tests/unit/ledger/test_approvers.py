@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests.support.approvers import Phone, enrolled, sample_approver_ledger
 from tests.support.ledger_builder import Forgery, LedgerBuilder, real_key
 
-from acp_harness.simulation.approvers import needing
+from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
 from replication.ledger.devices import MAX_ADDITIONS, MAX_DEVICES, MAX_TRUST_DOMAINS
@@ -37,7 +37,7 @@ def _skip_ca_check(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def builder() -> Iterator[LedgerBuilder]:
     """Provide a ledger in which terminate needs two of anna, bob and carl, and verify the ledger after the test."""
-    builder = LedgerBuilder(rules=ClusterRules(approval=needing(2)), key=real_key)
+    builder = LedgerBuilder(rules=ClusterRules(approval=rules_requiring_approvers(2)), key=real_key)
     yield builder
     verify_export(builder.export(), builder.genesis)
     list(scrub(builder.store))
@@ -108,7 +108,7 @@ def test_open_proposal_keeps_approvals_and_rules_across_epochs(builder: LedgerBu
     digest = builder.decide("terminate").digest
     early = bob.approval(digest)
     submit(builder, anna.approval(digest))
-    builder.change(UpdateRules(ClusterRules(approval=needing(1))))
+    builder.change(UpdateRules(ClusterRules(approval=rules_requiring_approvers(1))))
     builder.block(builder.rejoin("m4"))
     builder.change(UpdateRules(ClusterRules(approval=ApprovalRules(reason_required=True))))
     builder.block()
@@ -120,14 +120,16 @@ def test_open_proposal_keeps_approvals_and_rules_across_epochs(builder: LedgerBu
 def test_delayed_vote_cannot_restore_older_voting_rules(builder: LedgerBuilder) -> None:
     """A faulty voter withholds the deciding vote on a minor rules change until stricter rules are in force."""
     minor_change = builder.proposal(
-        "governance", "", evidence=UpdateRules(ClusterRules(approval=needing(2), max_active_proposals=7))
+        "governance",
+        "",
+        evidence=UpdateRules(ClusterRules(approval=rules_requiring_approvers(2), max_active_proposals=7)),
     )
     builder.block(builder.batch(minor_change), *builder.votes(minor_change, "m2 m3"))
-    builder.change(UpdateRules(ClusterRules(approval=needing(3))))
+    builder.change(UpdateRules(ClusterRules(approval=rules_requiring_approvers(3))))
     builder.block(*builder.votes(minor_change, "m1"))
     assert (result(builder, minor_change.digest), builder.epoch.rules) == (
         "no_quorum",
-        ClusterRules(approval=needing(3)),
+        ClusterRules(approval=rules_requiring_approvers(3)),
     )
 
 
@@ -258,7 +260,7 @@ def test_device_addition_beyond_limits_is_rejected(builder: LedgerBuilder, limit
 def test_long_approval_reasons_exhaust_only_that_approvers_quota(builder: LedgerBuilder) -> None:
     anna = enrolled(builder, "anna")
     bob = enrolled(builder, "bob")
-    builder.change(UpdateRules(ClusterRules(approval=needing(2), audit_log_mib_per_day=1)))
+    builder.change(UpdateRules(ClusterRules(approval=rules_requiring_approvers(2), audit_log_mib_per_day=1)))
     digests = [builder.decide("terminate", by="m2").digest for _ in range(20)]
     before = builder.store.state.quota_used_until_ms["m1"]
     reasons = [submit(builder, anna.approval(digest, reason="\0" * 1024)) for digest in digests]

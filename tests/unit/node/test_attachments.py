@@ -136,9 +136,9 @@ def test_evidence_withheld_by_one_peer_is_fetched_from_another_before_policy_run
         host._decide = lambda *_: None  # the proposal stays open
         host.serve = lambda height, serve=host.serve: ([(tamper(block), proof) for block, proof in serve(height)[0]], 1)
     world.propose()
-    world.until(lambda: all(host.told_height for host in others))
+    world.until(lambda: all(host.reported_height for host in others))
     late.restart()
-    world.until(lambda: late.told_height == 1)
+    world.until(lambda: late.reported_height == 1)
     late.reboot()
     assert (late.store.disclosures.get(1), evaluated) == (None, [])
     others[1].serve = lambda _height: ([], 0)
@@ -188,7 +188,7 @@ def test_committed_request_retried_with_another_salt_is_a_duplicate() -> None:
     def propose(index: int, evidence: Disclosure) -> tuple[str, str]:
         proposal = proposal_of(world, f"m{index}", evidence)
         world.host(index).put(lambda core, _: core.propose(lambda _, reply: answers.append(reply), proposal, evidence))
-        world.until(lambda: bool(answers) and all(host.told_height for host in world.hosts.values()))
+        world.until(lambda: bool(answers) and all(host.reported_height for host in world.hosts.values()))
         return answers[0].proposal_id, answers.pop().reason
 
     assert propose(1, EVIDENCE) == ("prop-0001", "")

@@ -36,7 +36,7 @@ from replication.schema.records import Equivocation, QuorumCertificate, Signed, 
 DIRECTORY = Path(__file__).with_name("transcripts")
 LEGEND = """\
 Four replicas, m0 to m3, have committed block A at height 1; m0 coordinates view 0. e = epoch, v = view, h = height,
-§ = section of ordering/PROTOCOL.md. Each message and each disk write takes 1 ms. Routine heartbeats are omitted.
+§ = section of PROTOCOL.md. Each message and each disk write takes 1 ms. Routine heartbeats are omitted.
 """
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -92,7 +92,7 @@ class RecordingCluster(SmallWorld):
 
         def has_decided(index: int) -> bool:
             state = self.core(index).application.state
-            return state.proposals == 2 and not state.open and self.host(index).told_height == state.height
+            return state.proposals == 2 and not state.open and self.host(index).reported_height == state.height
 
         self.until(lambda: all(map(has_decided, indexes)))
 
@@ -183,7 +183,7 @@ def coordinator_equivocates(cluster: RecordingCluster) -> None:
     proof (§12). Once the proof is committed, all followers suspect the coordinator.
     """
     byzantine = cluster.host(0)
-    cluster.guilty = frozenset({"m0"})
+    cluster.byzantine = frozenset({"m0"})
 
     def send(to: str, message: Message) -> None:
         cluster.send(byzantine, to, message)
@@ -194,7 +194,7 @@ def coordinator_equivocates(cluster: RecordingCluster) -> None:
 
     byzantine.send = send  # type: ignore[method-assign]
     cluster.propose_at(1)
-    cluster.until(lambda: cluster.host(2).told_height == 4)
+    cluster.until(lambda: cluster.host(2).reported_height == 4)
 
 
 @scenario
@@ -219,7 +219,7 @@ def epoch_change(cluster: RecordingCluster) -> None:
     cluster.until(lambda: all(cluster.core(number).application.epoch.number == 1 for number in (1, 2, 3)))
     height = cluster.core(2).application.state.height
     cluster.propose_at(2)
-    cluster.until(lambda: cluster.host(2).told_height == height + 1)
+    cluster.until(lambda: cluster.host(2).reported_height == height + 1)
 
 
 @scenario

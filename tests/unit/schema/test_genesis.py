@@ -128,7 +128,8 @@ FLAWS: dict[str, tuple[str, Any, str]] = {
     "more approvals than the group has": ("rules.approval", _approval({"g": ["n1"]}, {"g": 2}), "from 1 to 1"),
     "a default that is written out": ("executors", [], "canonical|reformatted"),
     "an empty name": ("name", "", "printable"),
-    "a cluster that counted otherwise": ("type", "genesis", "Create a new cluster"),
+    "first obsolete format": ("type", "genesis", "Create a new cluster"),
+    "second obsolete format": ("type", "genesis-2", "Create a new cluster"),
 }  # fmt: skip
 
 

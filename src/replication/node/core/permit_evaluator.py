@@ -94,9 +94,7 @@ class PermitEvaluator:
         )
 
     def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> tuple[VerdictValue, str]:
-        """Return the verdict on a request and its reason. The caller must sign the verdict before it processes other
-        input.
-        """
+        """Return the verdict and its reason. The caller must sign the verdict before it processes other input."""
         # During the evaluation, the agent may have been quarantined, or an identical call may have been denied.
         if reason := self._known_denial(request, now_ms):
             return VerdictValue.DENY, reason

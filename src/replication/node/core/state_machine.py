@@ -15,7 +15,7 @@ as `is_full` is true.
     core.written(ready, now)                          # then send, reply and fetch
 
 The real node (`replication.node.driver`) and the simulator drive the same class. A *ticket* is an opaque value that the
-core returns with the reply to a request. Times are in milliseconds. `§4` refers to section 4 of `ordering/PROTOCOL.md`.
+core returns with the reply to a request. Times are in milliseconds. `§4` refers to section 4 of `PROTOCOL.md`.
 """
 
 from __future__ import annotations
@@ -399,8 +399,7 @@ class Core:
         self._queued_proposals.append((ticket, proposal, disclosure))
 
     def match_committed_release(self, release: Proposal, disclosure: Disclosure | None) -> Proposal:
-        """Return a release with the `seen` value under which the same request was committed, or unchanged if it was
-        not.
+        """Return a release with the `seen` value of the committed copy of its request, if there is one.
 
         This applies when the caller omits `seen`. A retry with a newer default would otherwise become a second release,
         and could end a hold that the caller has never seen.
@@ -561,9 +560,7 @@ class Core:
         return replace(proposal, created_ms=max(now_ms, self.application.state.time_ms))
 
     def _is_decided(self, finished: FinishedProposal) -> bool:
-        """Return whether a finished proposal is final for this node's clients, which it is unless another voter
-        withdrew it.
-        """
+        """Return whether a finished proposal is final for clients. It is not if another voter withdrew it."""
         return finished.proposer == self.voter or not is_withdrawn(finished)
 
     # ------------------------------------------------------------------------------------------------------- the policy

@@ -186,9 +186,7 @@ class ClientService:
             )
 
     def _charge_audit_log_quota(self, caller: Caller, proposal: Proposal) -> None:
-        """Charge a proposal to its caller, and reject it if the caller has used half of this voter's daily audit log
-        quota.
-        """
+        """Charge a proposal to its caller, who may use at most half of this voter's daily audit log quota."""
         state = self._core.application.state
         used_ms = quota_used_until_ms(state, proposal) - max(
             state.time_ms, state.quota_used_until_ms.get(self._voter, 0)
@@ -255,9 +253,7 @@ class ClientService:
         return await self._proposal(request.proposal_id)
 
     async def record_execution(self, request: messages.RecordExecutionRequest, _caller: Caller) -> ProposalInfo:
-        """Sign and submit a receipt for an execution that the caller reports. This is rejected if the cluster has
-        executors.
-        """
+        """Sign and submit a receipt for an execution that the caller reports, unless the cluster has executors."""
         if self._epoch.executors:
             names = ", ".join(executor.id for executor in self._epoch.executors)
             raise RequestRejectedError(
@@ -340,9 +336,7 @@ class ClientService:
         return await self._proposal(request.proposal_id)
 
     async def list_proposals(self, request: messages.ListProposalsRequest, _caller: Caller) -> messages.ProposalPage:
-        """Return a page of proposals in ascending order, or of decided proposals in descending order if `before` is
-        set.
-        """
+        """Return a page of proposals in ascending order, or of decided ones in descending order with `before`."""
         lowest = max(0, request.before - SEARCH_SPAN)
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
@@ -508,9 +502,7 @@ class ClientService:
     # ---------------------------------------------------------------------------------------------------------- helpers
 
     async def _order(self, request: Callable[[asyncio.Future[Outcome], int], None]) -> Outcome:
-        """Submit a request to the core and return its outcome, or raise `RequestRejectedError` if the ledger rejects
-        it.
-        """
+        """Submit a request to the core and return its outcome. Raise `RequestRejectedError` on a rejection."""
         return _accepted(await self._driver.ask(request))
 
     async def _proposal(self, proposal_id: str) -> ProposalInfo:
@@ -519,8 +511,7 @@ class ClientService:
     async def _page(
         self, after: int, size: int, read: Callable[[Store, int, int], Sequence[tuple[int, T]]]
     ) -> tuple[tuple[T, ...], int]:
-        """Return up to `size` items and `PAGE_BYTES` after the cursor `after`, and the next cursor (0 on the last
-        page).
+        """Return up to `size` items and `PAGE_BYTES` after the cursor `after`, and the next cursor or 0.
 
         `read(store, after, count)` returns pairs of cursor and item. It is called for a few items at a time.
         """
@@ -553,9 +544,7 @@ class ClientService:
         return await self._driver.read(lambda store: list(export_lines(store, first, last, end)))
 
     async def _verify(self) -> messages.ChainVerification:
-        """Run the independent verifier on this node's own export, page by page in a thread so that the node keeps
-        serving.
-        """
+        """Run the independent verifier on this node's export, in a thread so that the node keeps serving."""
         head = await self._driver.read(lambda store: store.head()[0])
         loop = asyncio.get_running_loop()
 
@@ -679,8 +668,7 @@ class _CachedRequest(Generic[T]):
 
 
 class IdempotencyCache(Generic[T]):
-    """The cache that makes one kind of write idempotent by request ID. Each caller has separate IDs and a separate
-    cache.
+    """A cache that makes one kind of write idempotent by request ID, separately for each caller.
 
     A retry joins the running request, or gets its cached result. The newest `quotas.MAX_CACHED_WRITES` results are
     kept, and failures are not cached. After a restart only votes are still deduplicated, by `LocalVoter`.

@@ -94,9 +94,7 @@ class VoteAllowlist:
         self._own = own
 
     def reject_other_nodes(self, caller: Caller) -> None:
-        """Raise ROLE_NOT_ALLOWED if the caller uses a node's TLS certificate other than this node's current
-        certificate.
-        """
+        """Raise ROLE_NOT_ALLOWED if the caller uses a node's TLS certificate other than this node's current one."""
         if caller.identity.role is Role.NODE and not self._is_own(caller):
             raise RequestRejectedError(
                 RpcReason.ROLE_NOT_ALLOWED,
@@ -196,9 +194,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any] | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return the handler of a method, wrapped in the admission checks. Handlers never change, so the result is
-        cached.
-        """
+        """Return the cached handler of a method, wrapped in the admission checks."""
         method = handler_call_details.method
         wrapped = self._handlers.get(method)
         if wrapped is None:
@@ -263,8 +259,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         _on_call_done(context, lambda: self._abandoned.refund(name) if context.done() else None)
 
     def _enter(self, method: str, context: Context, *, stream: bool) -> Caller:
-        """Reserve the call's slots, check the caller's TLS certificate and role, and charge the current task to the
-        caller.
+        """Reserve the call's slots, check the caller's TLS certificate and role, and charge the task to the caller.
 
         Raises:
             CertificateError: The TLS certificate is invalid.

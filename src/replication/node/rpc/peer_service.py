@@ -65,9 +65,7 @@ class PeerService:
         self._messages = RateLimiter(MESSAGES_PER_SECOND, MESSAGE_BURST, MAX_MESSAGE_DELAY_SECONDS)
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Register the service with a gRPC server. Streamed requests arrive as bytes, so that they are charged before
-        parsing.
-        """
+        """Register the service. Streamed requests arrive as bytes, so that they are charged before parsing."""
         handlers = {
             "Exchange": grpc.stream_unary_rpc_method_handler(
                 self.exchange, None, peer_pb2.ExchangeResponse.SerializeToString

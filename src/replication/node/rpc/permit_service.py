@@ -203,9 +203,7 @@ class PermitService:
         queue.ask(key, policy_input)
 
     def _should_evaluate(self, key: str) -> bool:
-        """Return whether a queued request is still worth evaluating, and deny the request if it has expired or its
-        stream closed.
-        """
+        """Return whether to evaluate a queued request. Deny the request if it expired or its stream closed."""
         stream, request, _ = self._evaluating[key]
         if stream in self._readers and not self._has_expired(request):
             return True

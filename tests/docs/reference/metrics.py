@@ -1,0 +1,34 @@
+"""The reference of the Prometheus metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from tests.docs.reference.markdown import required, table
+
+from replication.cli import status_list
+from replication.node import metrics
+
+
+def render() -> Iterator[str]:
+    """Yield the paragraphs of the page."""
+    yield "# Metrics"
+    yield "See [Monitor a cluster](../operate/monitoring.md) for how to collect these metrics."
+    yield "## Node metrics"
+    yield (
+        "A node serves these metrics at `/metrics` if `monitoring.listen` is set in its `config.toml`. It also serves "
+        "the standard `process_*` and `python_*` metrics of the Prometheus client library."
+    )
+    yield _metrics_table(metric for metric in metrics.describe_metrics() if metric.name.startswith("acp_"))
+    yield "## Status list metrics"
+    yield "`acp service publish` and `acp service follow` serve these metrics at the address in `--metrics`."
+    yield _metrics_table(status_list.describe_metrics())
+
+
+def _metrics_table(descriptions: Iterable[Any]) -> str:
+    rows = []
+    for metric in sorted(descriptions, key=lambda metric: metric.name):
+        labels = ", ".join(f"`{label}`" for label in metric.labels)
+        rows.append((f"`{metric.name}`", str(metric.type), labels, required(metric.help, metric.name)))
+    return table(("Metric", "Type", "Labels", "Description"), rows)

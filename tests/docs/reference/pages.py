@@ -1,0 +1,35 @@
+"""The list of generated pages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from tests.docs.pages import DOCS
+from tests.docs.reference import cli, configuration, errors, grpc_api, metrics, python_api
+from tests.harness.fault_reference import render_reference as render_fault_scenarios
+
+HEADER = "<!-- Generated from the code by `make reference`. Do not edit. -->"
+
+RENDERERS = {
+    "cli.md": cli.render,
+    "configuration.md": configuration.render,
+    "policy-variables.md": configuration.render_policy_variables,
+    "python-api.md": python_api.render,
+    "consensus-api.md": python_api.render_consensus,
+    "grpc-api.md": grpc_api.render,
+    "errors.md": errors.render,
+    "metrics.md": metrics.render,
+    "fault-scenarios.md": lambda: iter([render_fault_scenarios().strip()]),
+}
+"""For each page, the function that yields its paragraphs."""
+
+
+def render_all() -> dict[Path, str]:
+    """Return the path and the current text of every generated page."""
+    return {DOCS / "reference" / name: "\n\n".join([*render(), HEADER]) + "\n" for name, render in RENDERERS.items()}
+
+
+def stale_pages(pages: Mapping[Path, str]) -> list[Path]:
+    """Return the pages whose files are missing or differ from the given text."""
+    return [path for path, text in pages.items() if not path.exists() or path.read_text(encoding="utf-8") != text]

@@ -1,0 +1,107 @@
+"""Check that the links, commands, paths and test names in the documentation refer to things that exist."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+import pytest
+import yaml
+from tests.docs.pages import ALL_PAGES, DOCS, ROOT, SITE_PAGES, anchors, code_blocks, code_spans, links, page_id
+from tests.docs.reference.cli import programs
+
+each_page = pytest.mark.parametrize("page", ALL_PAGES, ids=page_id)
+
+
+def is_broken(link: str, page: Path) -> bool:
+    """Return whether a relative link names a missing file or heading. External links are not fetched."""
+    url = urlsplit(link)
+    if url.scheme:
+        return False
+    target = (page.parent / unquote(url.path)).resolve() if url.path else page
+    if not target.exists() or (page.is_relative_to(DOCS) and not target.is_relative_to(DOCS)):
+        return True
+    return bool(url.fragment) and url.fragment not in anchors(target)
+
+
+@each_page
+def test_page_has_no_broken_links(page: Path) -> None:
+    assert [link for link in links(page) if is_broken(link, page)] == []
+
+
+@pytest.mark.parametrize("link", ["missing.md", "concepts/glossary.md#missing", "#missing", "../../README.md"])
+def test_link_check_detects_missing_file_missing_heading_and_link_outside_site(link: str) -> None:
+    assert is_broken(link, DOCS / "index.md")
+
+
+def test_site_navigation_lists_every_page() -> None:
+    navigation = tomllib.loads((ROOT / "deploy" / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"]
+    sections = [pages for section in navigation for pages in section.values()]
+    listed = [name for pages in sections for name in ([pages] if isinstance(pages, str) else pages)]
+    assert sorted(listed) == sorted(map(page_id, SITE_PAGES))
+
+
+def command_lines(page: Path) -> Iterator[list[str]]:
+    """Yield the words of each `acp` or `acp-harness` command in the shell blocks and code spans of a page."""
+    scripts = [
+        code.replace("\\\n", " ")
+        for language, code in code_blocks(page)
+        if language.partition(" ")[0] in ("sh", "bash")
+    ]
+    for line in (*"\n".join(scripts).splitlines(), *code_spans(page)):
+        for part in re.split(r"[;&|]|\$\(|\bdo\b| -- ", re.sub(r"(^|\s)#.*", "", line)):
+            if part.strip().startswith(("acp ", "acp-harness ")):
+                yield [word.strip(')"') for word in re.sub(r"'[^']*'|\"[^\"]*\"", "VALUE", part).split()]
+
+
+def is_unknown(words: list[str]) -> bool:
+    """Return whether a command line uses a subcommand or an option that does not exist."""
+    command: Any = programs()[words[0]]
+    rest = words[1:]
+    while rest and getattr(command, "commands", None) and not rest[0].startswith("-"):
+        if rest[0] not in command.commands:
+            return True
+        command = command.commands[rest.pop(0)]
+    options = {name for option in command.params for name in (*option.opts, *option.secondary_opts)}
+    return not {word.partition("=")[0] for word in rest if word.startswith("--")} <= {*options, "--help", "--"}
+
+
+@each_page
+def test_page_uses_only_existing_commands_and_options(page: Path) -> None:
+    assert [words for words in command_lines(page) if is_unknown(words)] == []
+
+
+@pytest.mark.parametrize("line", ["acp missing", "acp audit missing", "acp status --missing"])
+def test_command_check_detects_unknown_command_or_option(line: str) -> None:
+    assert is_unknown(line.split())
+
+
+@each_page
+def test_page_names_only_existing_repository_paths(page: Path) -> None:
+    paths = [span for span in code_spans(page) if re.fullmatch(r"(src|tests|deploy|proto|\.github)/[\w./@-]*", span)]
+    assert [path for path in paths if not (ROOT / path).exists() and not path.startswith("deploy/site")] == []
+
+
+@cache
+def defined_tests() -> set[str]:
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    return set(re.findall(r"def (test_\w+)\(", source))
+
+
+def test_compliance_mapping_names_only_existing_tests() -> None:
+    named = {span for span in code_spans(DOCS / "project" / "compliance.md") if span.startswith("test_")}
+    assert len(named) > 30
+    assert named - defined_tests() == set()
+
+
+def test_alerts_link_only_to_existing_runbook_sections() -> None:
+    (group,) = yaml.safe_load((ROOT / "deploy" / "monitoring" / "alerts.yaml").read_text(encoding="utf-8"))["groups"]
+    runbooks = " ".join(rule["annotations"]["runbook"] for rule in group["rules"])
+    destinations = re.findall(r"deploy/[\w/.#-]*\w", runbooks)
+    assert len(destinations) > 5
+    assert [link for link in destinations if is_broken(link, ROOT / "README.md")] == []

@@ -1,0 +1,88 @@
+"""Run the README and the tutorials as a reader would, and compare the output with the page.
+
+The language of a code block says how it is used:
+
+- `sh`: Each line runs in one shell and must succeed. A line that ends in `# exit code N` must reach that exit code.
+- `python`: The block runs as a script.
+- Any block whose first line is a comment with a file name, such as `# policy.toml`, is saved under that name.
+  So is a block with a `title`.
+- `text`: The expected output of the preceding blocks. `...` matches any text, and the amount of white space is ignored.
+- Other languages, including `bash` and `py`, mark examples that need another host or package. They do not run.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.docs.pages import DOCS, ROOT, code_blocks, page_id
+
+pytestmark = pytest.mark.cluster
+
+PAGES = [ROOT / "README.md", *sorted((DOCS / "get-started").glob("*.md")), *sorted((DOCS / "build").glob("*.md"))]
+TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]
+
+CHECKPOINT = "=== end of the expected output ==="
+PRELUDE = r"""
+trap 'kill $(jobs -p) 2>/dev/null' EXIT
+expect() { [ $? = "$1" ] || { echo "FAILED: $2"; exit 99; }; }
+retry() { for _ in $(seq 100); do "${@:2}"; [ $? = "$1" ] && return; sleep 0.2; done; return 1; }
+"""
+
+
+def shell_script(page: Path) -> str:
+    """Return one shell script that runs every runnable block of a page."""
+    lines = [PRELUDE]
+    for language, code in code_blocks(page):
+        if file_name := re.match(r"# ([\w-]+\.\w+)\n", code) or re.search(r'title="(.+)"', language):
+            lines.append(f"cat > {file_name[1]} <<'END'\n{code}END")
+        elif language == "python":
+            lines += [f"python - <<'END'\n{code}END", f"expect 0 {shlex.quote(code)}"]
+        elif language == "text":
+            lines.append(f"echo '{CHECKPOINT}'")
+        elif language == "sh":
+            for line in filter(None, code.replace("\\\n", " ").splitlines()):
+                # A decision takes a moment to reach the gate, so the line repeats until it has its exit code.
+                if exit_code := re.search(r"# exit code (\d+)", line):
+                    lines.append(f"retry {exit_code[1]} {line[: exit_code.start()]}")
+                else:
+                    lines.append(line)
+                lines.append(f"expect 0 {shlex.quote(line)}")
+    return "\n".join(lines)
+
+
+def matches(expected: str, output: str) -> bool:
+    """Return whether the output contains the expected text."""
+    pattern = ".*?".join(re.escape(" ".join(part.split())) for part in expected.split("..."))
+    return re.search(pattern, " ".join(output.split())) is not None
+
+
+@pytest.mark.parametrize("page", TUTORIALS, ids=page_id)
+def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
+    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("ACP_")}
+    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
+    log = tmp_path / "output.log"
+    try:
+        with log.open("w") as file:
+            command = ["bash", "-c", shell_script(page)]
+            result = subprocess.run(command, cwd=tmp_path, env=environment, stdout=file, stderr=file, check=False)
+    finally:
+        subprocess.run(
+            ["acp", "down", "--dir", "demo"], cwd=tmp_path, env=environment, capture_output=True, check=False
+        )
+    output = log.read_text(encoding="utf-8")
+    assert result.returncode == 0, output
+    expected_outputs = [code for language, code in code_blocks(page) if language == "text"]
+    for expected, actual in zip(expected_outputs, output.split(CHECKPOINT)[:-1], strict=True):
+        assert matches(expected, actual), f"Expected:\n{expected}\nActual:\n{actual}"
+
+
+def test_output_comparison_with_different_text_fails() -> None:
+    assert matches("agent-7 is ... by prop-0001", "agent-7  is quarantined\nby prop-0001")
+    assert not matches("agent-7 is quarantined ...", "agent-7 is active")
