@@ -260,7 +260,7 @@ def statements(run: ScenarioRun) -> dict[str, Any]:
         ("propose", {"block": "ab" * 32}, "signed two blocks"),
         ("timeout", {"height": 2, "lock": None}, "two different timeouts"),
         ("timeout", {"view": 1, "lock": None}, "omitted its lock"),
-        ("timeout", {"view": 3, "height": 0, "lock": None}, "reports less"),
+        ("timeout", {"view": 3, "height": 0, "lock": None}, "reported less"),
     ],
 )
 def test_equivocation_check_with_conflicting_sent_statement_fails(
