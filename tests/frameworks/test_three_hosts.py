@@ -72,13 +72,13 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
         "all hosts have the status list",
     )
 
-    unrelated = acp("b", "service", "supervise", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
+    unrelated = acp("b", "service supervise", "crew-70", "--", "sh", "-c", "echo working; exec sleep 600")
     family = [
-        parent := acp("a", "service", "supervise", "crew-7", "--", *AGENT, str(directory / "a"), "researcher", "writer")
+        parent := acp("a", "service supervise", "crew-7", "--", *AGENT, str(directory / "a"), "researcher", "writer")
     ]
     for host in HOSTS[1:]:  # Start the sub-agents that the parent requests, as a scheduler would.
         family.append(
-            acp(host, "service", "supervise", parent.stdout.readline().strip(), "--", *AGENT, str(directory / host))
+            acp(host, "service supervise", parent.stdout.readline().strip(), "--", *AGENT, str(directory / host))
         )
     assert [process.stdout.readline() for process in (*family, unrelated)] == ["working\n"] * 4
     expected = sorted(["crew-7", "crew-7/researcher", "crew-7/writer"] * 2 + ["crew-70"])
@@ -87,7 +87,7 @@ def run_scenario(directory: Path, stack: ExitStack) -> None:
     cluster.decide("crew-7", "terminate")
     assert [process.wait(WAIT_SECONDS) for process in family] == [77, 77, 77]
     assert supervised_agent_names() == ["crew-70"]
-    assert acp("c", "service", "supervise", "crew-7/writer/2", "--", "true").wait(WAIT_SECONDS) == 77, (
+    assert acp("c", "service supervise", "crew-7/writer/2", "--", "true").wait(WAIT_SECONDS) == 77, (
         "a new sub-agent of a terminated agent must not start"
     )
 

@@ -98,7 +98,7 @@ def test_session_cookie_is_not_sent_to_other_servers_on_the_same_host(served: Ru
         assert not request.has_header("Cookie"), other
     assert url.hostname not in ("127.0.0.1", "localhost")
     for path in ("", "/", "/enter", "/static/console.js"):
-        rejected = Visitor(f"{url.scheme}://{url.netloc}").ask(path)
+        rejected = Visitor(f"{url.scheme}://{url.netloc}").request(path)
         assert (rejected.status, url.path in rejected.text) == (403, False), "the secret path must not leak"
 
 
@@ -210,7 +210,7 @@ def test_console_command_with_json_prints_a_working_sign_in_link(cluster: FakeCl
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         link = json.loads("".join(iter(process.stdout.readline, "}\n")) + "}")["link"]
-        assert Visitor(link.partition("/enter")[0]).ask("/enter?" + link.partition("?")[2]).status == 200
+        assert Visitor(link.partition("/enter")[0]).request("/enter?" + link.partition("?")[2]).status == 200
         process.terminate()
     assert process.returncode == ExitCode.OK
 
