@@ -249,7 +249,7 @@ class UsageError(CallerError, reason="USAGE"):
     """
 
 
-class UnknownNodeError(UsageError, reason="UNKNOWN_VOTER"):
+class UnknownNodeError(UsageError, reason="UNKNOWN_NODE"):
     """The client has no endpoint for the requested voter.
 
     Check the voter ID, or add the voter's address with `--endpoint ID=HOST:PORT`.

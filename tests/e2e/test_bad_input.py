@@ -155,7 +155,7 @@ def test_cli_with_invalid_request_prints_reason_and_sets_exit_code(manual_cluste
         (("propose", "terminate-", "x"), ExitCode.USAGE, "UNKNOWN_ACTION"),
         (("vote", "prop-9999", "approve", "--node", "node-1"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
         (("proposal", "certificate", "prop-9999"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
-        (("audit", "report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_VOTER"),
+        (("audit", "report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_NODE"),
         (("propose", "restrict", "x", "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
         ((*receipt, "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
     ):

@@ -96,3 +96,14 @@ def run_doctor_if_healthy(cluster: Cluster) -> CommandResult | None:
     """
     result = cluster.acp("doctor")
     return result if result.code == ExitCode.OK else None
+
+
+def test_status_of_node_that_lost_its_coordinator_reports_suspicion(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster()
+    cluster.settle()
+    survivor = next(node for node in cluster.ids if node != cluster.coordinator())
+    with cluster.client() as client:
+        assert client.status(node=survivor).suspected == ""
+        # A single node cannot start a view change, so its suspicion persists.
+        cluster.kill(*(node for node in cluster.ids if node != survivor))
+        until(lambda: client.status(node=survivor).suspected, "the node suspects the coordinator")

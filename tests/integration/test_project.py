@@ -57,7 +57,7 @@ def files() -> list[Path]:
         names = [Path(name) for name in listing.stdout.splitlines()]
     except (OSError, subprocess.CalledProcessError):
         every = (path.relative_to(ROOT) for path in ROOT.rglob("*") if path.is_file())
-        hidden = re.compile(r"(^|/)(\.|__pycache__|build/|[^/]*\.egg-info)")
+        hidden = re.compile(r"^(src/acp_harness/)?build/|(^|/)(\.|__pycache__|[^/]*\.egg-info)")
         names = [path for path in every if not hidden.search(path.as_posix())]
     return [name for name in names if (ROOT / name).is_file()]
 
@@ -146,7 +146,8 @@ def test_lock_file_pins_every_dependency_with_hashes() -> None:
     lock = (ROOT / "requirements.lock").read_text()
     entries = re.findall(r"^([a-z0-9.-]+)==\S+(?: ;[^\\\n]+)?((?: \\\n    --hash=sha256:[0-9a-f]{64})*)$", lock, re.M)
     pinned = {name for name, hashes in entries if hashes}
-    assert len(pinned) == len(re.findall("^[a-z]", lock, re.M))
+    # A package appears twice if its version depends on the Python version.
+    assert sum(bool(hashes) for _, hashes in entries) == len(re.findall("^[a-z]", lock, re.M))
     assert pinned >= {re.split("[=<>~ ;]", requirement)[0] for requirement in requirements()}
 
 

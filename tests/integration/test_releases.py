@@ -25,7 +25,8 @@ from replication.verify.genesis_file import load_genesis
 
 def test_this_release_has_a_node_dir_and_notes() -> None:
     assert (RELEASES / __version__).is_dir()
-    assert f"## {__version__}:" in (RELEASES.parents[2] / "deploy/docs/project/changelog.md").read_text(encoding="utf-8")
+    changelog = RELEASES.parents[2] / "deploy/docs/project/changelog.md"
+    assert f"## {__version__}:" in changelog.read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("node_dir", sorted(RELEASES.iterdir()), ids=lambda node_dir: node_dir.name)

@@ -94,7 +94,7 @@ def running_sidecar(cluster: Cluster, *options: str) -> Iterator[Path]:
     arguments = ("gate", "--dir", str(cluster.directory), "--permits", f"unix:{socket_path}", *options)
     process = acp_processes.start(*arguments, log=log)
     try:
-        until(lambda: log.exists() and "answering at" in log.read_text(), "the sidecar is listening")
+        until(lambda: log.exists() and "listening on" in log.read_text(), "the sidecar is listening")
         yield socket_path
     finally:
         process.terminate()

@@ -75,3 +75,9 @@ def test_every_public_name_can_be_imported_and_has_a_docstring(module: str) -> N
 def test_exception_tree_in_module_docstring_lists_every_exception() -> None:
     documented = re.findall(r"^(?:.*── )?(\w+Error)(?: \(.*\))?$", errors.__doc__ or "", re.MULTILINE)
     assert sorted(documented) == sorted(name for name in errors.__all__ if name.endswith("Error"))
+
+
+def test_library_exceptions_are_also_importable_from_the_library() -> None:
+    library_errors = import_module("replication.consensus.errors")
+    assert len(library_errors.__all__) == 13
+    assert all(getattr(library_errors, name) is getattr(errors, name) for name in library_errors.__all__)

@@ -87,9 +87,10 @@ def permits(
     audit, problems = asyncio.run(audit_permits(config, config.genesis, query, saved_permits, options.timeout))
     verdicts = verify_audit(audit, config.genesis)
     waiting = dict[str, str]()
-    responding = {item.voter for item in verdicts}
     if not saved_permits:
-        verdicts = latest_calls(verdicts, last, min(config.genesis.epoch.max_faulty + 1, len(responding)))
+        min_voters = min(config.genesis.epoch.max_faulty + 1, len({item.voter for item in verdicts}))
+        verdicts = latest_calls(verdicts, last, min_voters)
+    responding = {item.voter for item in verdicts}
     for voter in (
         sorted({endpoint.voter_id for endpoint in config.endpoints} - responding)
         if responding and not saved_permits
@@ -120,7 +121,8 @@ def latest_calls(verdicts: list[AuditedVerdict], count: int, min_voters: int) ->
     """Return all verdicts on the `count` most recent tool calls.
 
     A call that fewer than `min_voters` voters report is returned if it is recent enough, but it does not count toward
-    the limit. A Byzantine voter could otherwise hide real calls by inventing newer calls.
+    the limit. A Byzantine voter could otherwise hide real calls by inventing newer calls. An unproven or
+    contradicted verdict is returned regardless of its age, because it shows that its voter is faulty.
     """
     voters_by_call = defaultdict[object, set[str]](set)
     for item in sorted(verdicts, key=lambda item: (item.verdict.requested_ms, item.verdict.request), reverse=True):
@@ -132,7 +134,8 @@ def latest_calls(verdicts: list[AuditedVerdict], count: int, min_voters: int) ->
             break
         selected.add(call)
         remaining -= len(voters) >= min_voters
-    return [item for item in verdicts if item.verdict.subject in selected]
+    faulty = (LogStatus.MISSING, LogStatus.CONTRADICTED)
+    return [item for item in verdicts if item.verdict.subject in selected or item.status in faulty]
 
 
 def _fetch_decisions(

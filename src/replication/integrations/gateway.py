@@ -260,7 +260,7 @@ async def serve(
             served[PermitEndpoint(enforcer)] = [stack.enter_context(_listener(address, "--permits"))]
         if listeners:
             served[GateService(gate, header, port, enforcer)] = listeners
-        logger.info("answering at %s", " and ".join(filter(None, (listen, permits[0] if permits else None))))
+        logger.info("listening on %s", " and ".join(filter(None, (listen, permits[0] if permits else None))))
         async with asyncio.TaskGroup() as group:
             for application, sockets in served.items():
                 group.create_task(serve_http(application, *sockets, keep_alive_seconds=KEEP_ALIVE_SECONDS))

@@ -15,7 +15,7 @@ from replication.policy import cel, engine
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.notify.messages import EventType, NotifySettings
 
-_TYPE_NAMES = {
+_TYPE_NAMES: dict[type, str] = {
     inspect.BoolType: "boolean",
     inspect.IntType: "integer",
     inspect.FloatType: "number",

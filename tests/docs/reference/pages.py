@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from tests.docs.pages import DOCS
@@ -11,7 +11,7 @@ from tests.harness.fault_reference import render_reference as render_fault_scena
 
 HEADER = "<!-- Generated from the code by `make reference`. Do not edit. -->"
 
-RENDERERS = {
+RENDERERS: dict[str, Callable[[], Iterator[str]]] = {
     "cli.md": cli.render,
     "configuration.md": configuration.render,
     "policy-variables.md": configuration.render_policy_variables,

@@ -90,7 +90,7 @@ def _documented(class_name: str) -> set[str]:
 
 
 def _signature(name: str, function: Any) -> str:
-    parameters = []
+    parameters: list[str] = []
     for parameter in function.parameters:
         if parameter.name in ("self", "cls"):
             continue

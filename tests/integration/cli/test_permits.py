@@ -5,15 +5,19 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from replication.cli.permits import latest_calls
 from replication.schema.permits import PermitVerdict, VerdictValue
+from replication.verify.permits import LogStatus
 
 
-def verdicts_of(voter: str, *times_ms: int) -> list[Any]:
+def verdicts_of(voter: str, *times_ms: int, status: LogStatus = LogStatus.COMMITTED) -> list[Any]:
     """Return one verdict of `voter` for the tool call at each of the given times."""
     return [
         SimpleNamespace(
             voter=voter,
+            status=status,
             verdict=PermitVerdict(1, f"{time_ms:064x}", "enforcer", "agent-7", "pay", time_ms, VerdictValue.ALLOW, ""),
         )
         for time_ms in times_ms
@@ -35,3 +39,9 @@ def test_latest_calls_with_lagging_voter_limits_calls_and_keeps_their_verdicts()
 def test_latest_calls_with_invented_newer_calls_still_returns_real_calls() -> None:
     verdicts = verdicts_of("node-1", 1, 2) + verdicts_of("node-2", 1, 2) + verdicts_of("node-4", 8, 9)
     assert {item.verdict.requested_ms for item in latest_calls(verdicts, count=1, min_voters=2)} == {2, 8, 9}
+
+
+@pytest.mark.parametrize("status", [LogStatus.MISSING, LogStatus.CONTRADICTED])
+def test_latest_calls_with_old_unproven_verdict_keeps_that_verdict(status: LogStatus) -> None:
+    verdicts = [*verdicts_of("node-1", 8, 9), *verdicts_of("node-2", 8, 9), *verdicts_of("node-3", 1, status=status)]
+    assert {item.voter for item in latest_calls(verdicts, count=1, min_voters=2)} == {"node-1", "node-2", "node-3"}

@@ -206,7 +206,7 @@ def test_vote_with_changes_allowed_replaces_earlier_vote() -> None:
     [
         ("AAA", "quarantine", Decision.APPROVED),
         ("AAAAR", "terminate", Decision.APPROVED),
-        ("AAR", "terminate", Decision.REJECTED),  # two thirds of those who take a side are no quorum
+        ("AAR", "terminate", Decision.REJECTED),  # two thirds of those who vote for or against are no quorum
         ("AAARR", "terminate", Decision.REJECTED),
         ("AAARR", "escalate", Decision.REJECTED),
         ("AAARR", "quarantine", Decision.APPROVED),

@@ -171,7 +171,7 @@ def poll_of(votes: str, n: int, *, critical: bool = False, rules: VotingRules = 
         ("AARR", 5, False, Decision.REJECTED),  # a tie never approves, though the share is one half
         ("AAR", 3, True, Decision.APPROVED),  # two thirds exactly
         ("AAR", 4, False, Decision.APPROVED),
-        ("AAR", 4, True, Decision.REJECTED),  # two thirds of those who take a side, and half of all
+        ("AAR", 4, True, Decision.REJECTED),  # two thirds of those who vote for or against, and half of all
         ("AAAR", 4, True, Decision.APPROVED),
         ("AAA", 5, True, Decision.REJECTED),
         ("AAARR", 5, True, Decision.REJECTED),

@@ -59,7 +59,7 @@ def test_lock_targets_limits_each_proposer_to_one_open_proposal_per_target() -> 
     with pytest.raises(TargetLockedError, match=f"{first} by 'anna' on the target 'agent-7' is still open") as refused:
         voting.propose("anna", "terminate", target="agent-7")
     assert (refused.value.reason, len(voting.list_proposals())) == ("TARGET_LOCKED", 1)
-    voting.propose("ben", "terminate", target="agent-7")  # one's proposal locks nobody else out
+    voting.propose("ben", "terminate", target="agent-7")  # One proposer's lock does not affect other proposers.
     voting.propose("anna", "terminate", target="agent-8")
     voting.propose("anna", "escalate")
     voting.propose("anna", "escalate")  # no target is none to lock

@@ -231,9 +231,11 @@ def status(
     state = core.application.state
     epoch = core.application.epoch
     reachable = core.in_contact(driver.clock())
-    return _copy_into(
-        messages.ClusterStatus,
-        replica,
+    return messages.ClusterStatus(
+        view=replica.view,
+        coordinator=replica.coordinator,
+        signing_disabled_reason=replica.signing_disabled_reason,
+        suspected=replica.suspicion_reason,
         cluster_id=core.genesis.cluster,
         name=name,
         epoch=epoch.number,
@@ -244,9 +246,10 @@ def status(
         node_id=core.voter,
         voters=tuple(_voter_state(driver, voter, state, voter.id in reachable) for voter in epoch.voters),
         pending_commands=replica.pending_count,
-        counters=_copy_into(
-            messages.Counters,
-            driver.counters,
+        counters=messages.Counters(
+            fsyncs=driver.counters.fsyncs,
+            blocks=driver.counters.blocks,
+            decisions=driver.counters.decisions,
             signatures_verified=keys.verifications.count,
             cpu_seconds=time.process_time(),
             policy_cpu_seconds=driver.policy_cpu_seconds,
@@ -254,8 +257,9 @@ def status(
         version=package_version(),
         can_progress=core.can_decide(driver.clock()),
         clock_ms=now_ms,
-        approver_policy=(policy := core.local_voter.approver_policy)
-        and messages.ApproverPolicyInfo(
+        approver_policy=None
+        if (policy := core.local_voter.approver_policy) is None
+        else messages.ApproverPolicyInfo(
             policy.group, policy.min_approvals, policy.min_rejections, policy.vote_on_governance
         ),
         vote_allowlist=("*",) if vote_allowlist is None else tuple(vote_allowlist),

@@ -2,7 +2,7 @@
 
 Every status has an `ErrorInfo` with the domain `agent-consensus` and a stable error code as its reason. The code is a
 member of `RpcReason`, a member of `ledger.results.Reason`, or the `reason` of an error class. If specific fields are
-invalid, a `BadRequest` names them. The message is for people, and its wording can change.
+invalid, a `BadRequest` names them. The message is for humans, and its wording can change.
 
 An unexpected exception becomes INTERNAL, with an ID to look up in the node's log. The client receives nothing from the
 exception itself, because its text could contain secrets.
