@@ -386,7 +386,7 @@ BUGS: Final = (
          ("permits/collector.py", "if awaited and not batch.verifies", "if False and not batch.verifies")),
     _bug("verdict-time-unbounded", "a voter copies an out-of-range request time into its verdict", f"{ENUMERATED}enforcer requests",
          ("schema/permits.py", "min(self.requested_ms, 2**47)", "self.requested_ms")),
-    # Waits that a faulty voter could prolong indefinitely (PROTOCOL.md §18).
+    # Waits that a faulty voter could prolong indefinitely (deploy/docs/project/PROTOCOL.md §18).
     _bug("ballot-waits-for-commit", "a node delays its ballot until it has signed COMMIT", f"{STRATEGIES}coordinator of 4, bundle proposed, load verdictroot",
          (_CORE, "if self.replica.signing_disabled_reason or self._is_mempool_full:", "if self.replica.signing_disabled_reason or self._is_mempool_full or (self.replica.is_busy and not self.replica.possibly_committed()):")),
     _bug("ballots-unbounded", "any number of ballots may be in flight", f"{STRATEGIES}coordinator of 4, delay signedballot, load signedbatch",

@@ -83,7 +83,7 @@ def test_promql_expression_uses_only_exported_metrics_and_labels(where: str) -> 
     check(expressions()[where])
 
 
-def test_expression_check_with_unknown_name_or_unclosed_bracket_fails() -> None:
+def test_promql_check_detects_unknown_name_or_unclosed_bracket() -> None:
     for wrong in ("acp_hight > 1", "sum by (membr) (acp_view)", "rate(acp_blocks_total[5m]", 'acp_view{clustr="a"}'):
         with pytest.raises(AssertionError):
             check(wrong)

@@ -83,6 +83,6 @@ def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) 
         assert matches(expected, actual), f"Expected:\n{expected}\nActual:\n{actual}"
 
 
-def test_output_comparison_with_different_text_fails() -> None:
+def test_tutorial_output_comparison_detects_different_text() -> None:
     assert matches("agent-7 is ... by prop-0001", "agent-7  is quarantined\nby prop-0001")
     assert not matches("agent-7 is quarantined ...", "agent-7 is active")

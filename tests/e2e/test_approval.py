@@ -31,9 +31,7 @@ window_ms = 60000
 """
 
 
-def test_cluster_with_approval_rules_enforces_them_and_lists_missing_approvals(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
+def test_cluster_enforces_approval_rules_and_lists_missing_approvals(make_cluster: MakeCluster, tmp_path: Path) -> None:
     file = tmp_path / "rules.toml"
     file.write_text(RULES)
     cluster = make_cluster(rules=read_rules(file))
@@ -81,7 +79,7 @@ def test_propose_beyond_per_caller_limit_fails_only_for_that_caller(make_cluster
         other.propose("restrict", "agent-7", node="node-1")
 
 
-def test_close_proposal_by_caller_outside_vote_allowlist_is_denied(make_cluster: MakeCluster) -> None:
+def test_caller_outside_vote_allowlist_cannot_close_proposal(make_cluster: MakeCluster) -> None:
     """Otherwise, one stolen TLS certificate could withdraw every proposal."""
     cluster = make_cluster(start=False)
     config = NodeDirectory(cluster.node_dir("node-1")).config

@@ -19,7 +19,7 @@ from replication.schema.voting_rules import ClusterRules
 pytestmark = pytest.mark.cluster
 
 
-def test_approver_votes_with_device_keys_decide_proposal_and_appear_in_certificate(
+def test_approvers_decide_proposal_with_device_keys_and_certificate_shows_their_votes(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     cluster = make_cluster(

@@ -111,7 +111,7 @@ def test_invalid_request_returns_status_reason_and_field(channel: grpc.Channel) 
     assert refused(channel, "Propose", evidence_json="x" * (4 * 1024 * 1024))[0] == "RESOURCE_EXHAUSTED"
 
 
-def test_request_that_conflicts_with_proposal_state_fails_precondition(
+def test_request_that_conflicts_with_proposal_state_returns_failed_precondition(
     manual_cluster: Cluster, client: Client, channel: grpc.Channel
 ) -> None:
     voted = client.propose("restrict", "agent-1", window_ms=0)
@@ -227,7 +227,7 @@ def test_node_with_invalid_directory_reports_cause_and_starts_after_repair(tmp_p
         damaged = ledger.read_bytes().replace(b"agent-1", b"agent-2", 1)
         for file, wrong, code, *words in (
             (genesis, (other / "genesis.json").read_bytes(), ExitCode.OPERATOR, "[NODE_DIR_INVALID]"),
-            (genesis, genesis.read_bytes()[:-20], ExitCode.OPERATOR, "[GENESIS_REFUSED]", "genesis.json"),
+            (genesis, genesis.read_bytes()[:-20], ExitCode.OPERATOR, "[GENESIS_INVALID]", "genesis.json"),
             (
                 config,
                 config.read_bytes().replace(b"idle_", b"idel_"),

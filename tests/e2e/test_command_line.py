@@ -136,7 +136,7 @@ def test_certificate_of_rejected_proposal_does_not_authorize(running: Path, tmp_
     assert (proof.code, proof.json["authorizes"], proof.json["decision"]) == (0, False, "rejected")
 
 
-def test_policy_test_from_cluster_compares_with_actual_votes(running: Path, tmp_path: Path) -> None:
+def test_policy_test_compares_policy_votes_with_actual_votes_in_cluster_history(running: Path, tmp_path: Path) -> None:
     first = decided(running, "agent-p", "approve", "approve", "approve")
     second = decided(running, "agent-q", "reject", "reject", "reject")
     rules = tmp_path / "rules.toml"
@@ -172,7 +172,7 @@ def test_verify_accepts_export_and_locates_a_modified_byte(running: Path, tmp_pa
     assert f"block {number - 1}: " in broken.err
 
 
-def test_list_report_and_log_include_a_decided_proposal(running: Path) -> None:
+def test_decided_proposal_appears_in_proposal_list_and_audit_report(running: Path) -> None:
     proposal_id = decided(running, "agent-5", "approve", "reject", "abstain", "approve")
     assert proposal_id in [item["id"] for item in run_json(running, "proposal", "list")]
     report = run_json(running, "audit", "report")

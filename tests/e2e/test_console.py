@@ -167,7 +167,7 @@ def test_console_and_report_screenshots_match_page_sizes(
     assert sum(file.stat().st_size for file in PICTURES.iterdir()) < MAX_BYTES
 
 
-def test_console_votes_by_mouse_and_keyboard_decide_proposal(
+def test_console_accepts_votes_by_mouse_and_by_keyboard(
     cluster: Cluster, consoles: dict[str, RunningConsole], open_page: Callable[..., Page]
 ) -> None:
     """One operator uses a mouse. The other uses only the keyboard, with a phone-sized window in dark mode."""

@@ -62,7 +62,7 @@ def test_client_reads_its_own_writes_from_the_same_node(manual_cluster: Cluster,
         assert client.close_proposal(proposal.id, node=node).decision == "no_quorum"
 
 
-def test_proposal_at_end_of_configured_voting_window_is_decided(make_cluster: MakeCluster) -> None:
+def test_proposal_is_decided_when_its_configured_voting_window_ends(make_cluster: MakeCluster) -> None:
     approval = ApprovalRules(actions={"release": ActionRules(window_ms=500)})
     with make_cluster(rules=replace(DEFAULT_RULES, approval=approval)).client() as client:
         decided = client.propose("release", next(TARGETS), wait_for_decision=True)

@@ -52,7 +52,7 @@ def test_doctor_reports_stopped_nodes_lost_quorum_and_readable_keys(make_cluster
     until(reports_only_the_keys, "the doctor reports only the readable keys")
 
 
-def test_doctor_with_shorter_diverging_audit_log_reports_divergence(make_cluster: MakeCluster) -> None:
+def test_doctor_detects_diverging_audit_log_even_if_it_is_shorter_than_the_others(make_cluster: MakeCluster) -> None:
     """The cluster runs twice from the same genesis, and node-4 returns with the shorter audit log of the first run."""
     cluster = make_cluster(approving=True, start=False)
     scratch = cluster.directory.parent
@@ -98,7 +98,7 @@ def run_doctor_if_healthy(cluster: Cluster) -> CommandResult | None:
     return result if result.code == ExitCode.OK else None
 
 
-def test_status_of_node_that_lost_its_coordinator_reports_suspicion(make_cluster: MakeCluster) -> None:
+def test_node_status_reports_that_it_suspects_unreachable_coordinator(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     cluster.settle()
     survivor = next(node for node in cluster.ids if node != cluster.coordinator())

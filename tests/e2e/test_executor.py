@@ -170,7 +170,7 @@ def test_executor_with_retry_option_repeats_abandoned_action(enforcement: Enforc
     assert enforcement.executed_targets() == ["agent-8", "agent-7"]
 
 
-def test_receipt_without_executor_key_is_rejected_and_action_still_runs(
+def test_receipt_not_signed_by_executor_is_rejected_and_does_not_prevent_execution(
     enforcement: Enforcement, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An operator who executes an action manually must sign the receipt with the executor's key, on its host."""
@@ -199,7 +199,7 @@ def test_receipt_without_executor_key_is_rejected_and_action_still_runs(
     assert enforcement.executed_targets() == ["agent-7"]
 
 
-def test_receipt_with_executor_tls_certificate_but_invalid_signature_is_rejected(
+def test_receipt_with_invalid_signature_is_rejected_despite_executor_tls_certificate(
     enforcement: Enforcement, client: Client
 ) -> None:
     """A receipt must be signed with the executor's registered signing key."""

@@ -53,7 +53,7 @@ def test_notifier_reports_pending_vote_approval_and_missing_execution(make_clust
             subject = 'terminate "agent-42 [<]!channel> [@]here"'
             assert approvers.titles[1] == f"{subject}: your vote is needed"
             proposer, missing, command, link = approvers.received[1]["message"].split("\n")
-            assert proposer == "prop-0001, proposed by node-1 (reportedly for admin)"
+            assert proposer == "prop-0001, proposed by node-1 (on behalf of admin)"
             assert missing.startswith("needs 3 more approvals from node-1, node-2, node-3 or node-4; ")
             assert "the vote closes in 59 min" in missing
             assert link == "https://votes.example/proposals/prop-0001"

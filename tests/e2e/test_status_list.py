@@ -54,7 +54,7 @@ def address_of(cluster: Cluster) -> str:
     return read_config(cluster.node_dir("node-2") / "config.toml").status_list.listen
 
 
-def test_status_list_long_poll_returns_next_signed_head(cluster: Cluster) -> None:
+def test_status_list_long_poll_waits_for_and_returns_next_version(cluster: Cluster) -> None:
     connection = HTTPConnection(address_of(cluster), timeout=WAIT_SECONDS)
 
     def get(path: str, etag: str = "") -> tuple[int, str, bytes]:
@@ -71,7 +71,9 @@ def test_status_list_long_poll_returns_next_signed_head(cluster: Cluster) -> Non
     connection.close()
 
 
-def test_follow_service_updates_gate_with_holds_and_epochs(cluster: Cluster, stack: ExitStack, tmp_path: Path) -> None:
+def test_service_follow_command_keeps_gate_updated_with_holds_and_epochs(
+    cluster: Cluster, stack: ExitStack, tmp_path: Path
+) -> None:
     gate = Gate(cluster.genesis, tmp_path)
     options = ("--gate-dir", str(tmp_path), "--dir", str(cluster.directory))
     stack.enter_context(

@@ -21,7 +21,7 @@ USER = os.getuid() or 54321
 """The agent's user ID, which is never root, as the documentation requires."""
 
 
-def test_supervisor_after_terminate_decision_stops_all_agent_processes(
+def test_supervisor_stops_all_agent_processes_after_terminate_decision(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     cluster = make_cluster(approving=True, executors=["fence-1"])

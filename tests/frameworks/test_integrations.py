@@ -141,7 +141,7 @@ def test_quarantine_between_model_response_and_tool_call_blocks_tool(
     assert (len(checked), world.calls) == (2, [])
 
 
-def test_langgraph_with_tool_error_handling_continues_without_running_blocked_tool(world: GatedWorld) -> None:
+def test_langgraph_skips_blocked_tool_and_continues_if_tool_error_handling_is_enabled(world: GatedWorld) -> None:
     world.decide("quarantine")
     message = langgraph_tools(world.gate, world.delete, handle_tool_errors=True)["messages"][-1]
     assert (message.status, world.calls) == ("error", [])

@@ -237,7 +237,7 @@ def test_outer_call_is_not_repeated_when_nested_call_waits_for_approval(bank: Cl
 
 
 @pytest.mark.parametrize("options", [{"is_streamed": False}, {"prompt": "helper"}])
-def test_claude_code_hook_blocks_for_approval_if_call_cannot_be_deferred(
+def test_claude_code_hook_waits_for_approval_if_tool_call_cannot_be_deferred(
     bank: Cluster, options: dict[str, Any]
 ) -> None:
     run = Run(bank, f"in place/{next(iter(options))}", 2000, 3000)
@@ -245,7 +245,7 @@ def test_claude_code_hook_blocks_for_approval_if_call_cannot_be_deferred(
     assert run.paid == [3000]
 
 
-def test_claude_code_tool_call_needs_both_permit_and_own_permission(bank: Cluster) -> None:
+def test_tool_call_needs_both_a_permit_and_permission_from_claude_code(bank: Cluster) -> None:
     async def can_use_tool(_tool: str, arguments: dict[str, Any], _context: Any) -> Any:
         amount = arguments["amount"]
         return PermissionResultAllow(updated_input={"amount": 10 * amount}) if amount else PermissionResultDeny()
@@ -268,7 +268,7 @@ def test_misconfigured_integration_runs_no_tool_without_permit(bank: Cluster) ->
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("package", "module"), [("autogen-agentchat", "autogen_agentchat"), ("crewai", "crewai")])
-def test_install_without_grpc_gets_permit_beside_frameworks_with_conflicting_protobuf(
+def test_permit_client_works_without_grpc_beside_frameworks_that_need_other_protobuf_version(
     bank: Cluster, tmp_path: Path, package: str, module: str
 ) -> None:
     guide = (ROOT / "deploy/docs/get-started/install.md").read_text(encoding="utf-8")

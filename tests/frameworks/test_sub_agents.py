@@ -97,7 +97,7 @@ def cleaner(world: GatedWorld, **options: Any) -> Any:
 
 @pytest.mark.parametrize("declared", [handoff, lambda agent: agent])
 @pytest.mark.parametrize(("is_detour", "name"), [(False, "crew/support/cleaner"), (True, "crew/cleaner")])
-def test_openai_handoff_target_is_blocked_under_name_of_shortest_handoff_path(
+def test_openai_handoff_target_is_gated_as_sub_agent_named_after_shortest_handoff_path(
     world: GatedWorld, declared: Any, is_detour: bool, name: str
 ) -> None:
     def run() -> None:

@@ -55,7 +55,7 @@ def load_until(monkeypatch: pytest.MonkeyPatch) -> LoadUntil:
     return hold
 
 
-def test_measure_counts_every_decision_once(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_benchmark_counts_every_decision_once(fake: FakeCluster, load_until: LoadUntil) -> None:
     load_until(lambda: len(fake.state.proposals) >= WARM_UP + 3 * CLIENTS)
     measurement = run(fake)
     document = measurement.figures
@@ -66,12 +66,12 @@ def test_measure_counts_every_decision_once(fake: FakeCluster, load_until: LoadU
     assert {node for method, node in fake.calls if method == "Propose"} == set(fake.genesis.epoch.ids)
 
 
-def test_measure_without_spread_sends_all_proposals_to_first_node(fake: FakeCluster) -> None:
+def test_benchmark_sends_all_proposals_to_first_node_unless_spread_is_enabled(fake: FakeCluster) -> None:
     run(fake, spread=False)
     assert {node for method, node in fake.calls if method == "Propose"} == {"node-1"}
 
 
-def test_measure_continues_after_a_node_stops(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_benchmark_continues_after_a_node_stops(fake: FakeCluster, load_until: LoadUntil) -> None:
     under_load = threading.Event()
     is_dead = threading.Event()
 
@@ -95,7 +95,7 @@ def test_measure_continues_after_a_node_stops(fake: FakeCluster, load_until: Loa
     assert measurement.load.decisions
 
 
-def test_measure_counts_errors_by_error_code(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_benchmark_counts_errors_by_error_code(fake: FakeCluster, load_until: LoadUntil) -> None:
     load_until(lambda: len(fake.state.proposals) >= WARM_UP + 3 * CLIENTS)
     fake.fail_next("Propose", grpc.StatusCode.RESOURCE_EXHAUSTED, after=WARM_UP, reason="BUSY")
     measurement = run(fake)
@@ -103,7 +103,7 @@ def test_measure_counts_errors_by_error_code(fake: FakeCluster, load_until: Load
     assert len(measurement.load.decisions) >= 3 * CLIENTS, "the workers continue after the error"
 
 
-def test_measure_detects_a_lost_decision(fake: FakeCluster, load_until: LoadUntil) -> None:
+def test_benchmark_detects_a_lost_decision(fake: FakeCluster, load_until: LoadUntil) -> None:
     load_until(lambda: len(fake.state.proposals) > 10)
     fake.state.forgotten = {"prop-0010"}
     measurement = run(fake)

@@ -58,7 +58,7 @@ def original_undefined_names(file: str) -> set[str]:
 
 
 @pytest.mark.parametrize("bug", ALL_BUGS.values(), ids=ALL_BUGS.keys())
-def test_seeded_bug_matches_source_once_and_compiles(bug: Bug | Mutant) -> None:
+def test_seeded_bug_patch_applies_at_exactly_one_place_and_compiles(bug: Bug | Mutant) -> None:
     assert all(edit.old != edit.new for edit in bug.edits)
     for file, source in edited_sources(bug.edits).items():
         compile(source, file, "exec", dont_inherit=True)
@@ -66,7 +66,7 @@ def test_seeded_bug_matches_source_once_and_compiles(bug: Bug | Mutant) -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=MUTANTS.keys())
-def test_mutant_keyword_selects_at_least_one_test(mutant: Mutant) -> None:
+def test_keyword_of_each_mutant_selects_at_least_one_test(mutant: Mutant) -> None:
     source = (REPOSITORY / mutant.test_file).read_text(encoding="utf-8")
     names = re.findall(r"^(?:async )?def (test_\w+)", source, re.MULTILINE)
     assert any(mutant.keyword in name for name in names)
@@ -79,7 +79,7 @@ def enumerated_rows() -> dict[str, list[Case]]:
 
 
 @pytest.mark.parametrize("bug", [bug for bug in BUGS if "gossip" not in bug.family], ids=lambda bug: bug.name)
-def test_simulated_bug_family_selects_at_least_one_scenario(bug: Bug) -> None:
+def test_each_seeded_simulator_bug_selects_at_least_one_simulation_scenario(bug: Bug) -> None:
     """The gossip row is excluded, because it exists only after its bug has added the message type."""
     if bug.family.startswith(ENUMERATED):
         wanted = bug.family.removeprefix(ENUMERATED)
@@ -94,7 +94,7 @@ def test_simulated_bug_family_selects_at_least_one_scenario(bug: Bug) -> None:
 
 
 @pytest.mark.parametrize("name", SCENARIO_BUGS)
-def test_scenario_bug_names_existing_bug_and_fault_scenario(name: str) -> None:
+def test_table_of_bugs_and_fault_scenarios_names_only_existing_bugs_and_scenarios(name: str) -> None:
     scenario, _ = SCENARIO_BUGS[name]
     assert find_bug(name).name == name
     assert find_scenario(scenario, None).name == scenario
@@ -110,12 +110,12 @@ def test_seeded_bug_names_are_unique() -> None:
 
 
 @pytest.mark.parametrize("old", ["text that is not in the file", "class "], ids=["missing", "ambiguous"])
-def test_edit_without_unique_match_is_rejected(old: str) -> None:
+def test_source_patch_is_rejected_unless_it_matches_exactly_once(old: str) -> None:
     with pytest.raises(ValueError, match="exactly once"):
         edited_sources([Edit("errors.py", old, "")])
 
 
-def test_injected_edit_is_imported_by_child_process() -> None:
+def test_child_process_imports_patched_source() -> None:
     edit = Edit("errors.py", "class CallerError(", 'print("injected")\nclass CallerError(')
     with inject([edit]) as environment:
         output = subprocess.check_output([sys.executable, "-P", "-c", "import replication.errors"], env=environment)
@@ -123,7 +123,7 @@ def test_injected_edit_is_imported_by_child_process() -> None:
 
 
 @pytest.mark.slow
-def test_runner_with_broken_replacement_text_reports_no_detection() -> None:
+def test_mutation_runner_raises_error_instead_of_counting_invalid_mutant_as_detected() -> None:
     mutant = MUTANTS["command-delays/idle-commands-never-deferred"]
     broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.file, mutant.old, "if entry.no_such_field:")
     with pytest.raises(RuntimeError, match="AttributeError"):

@@ -60,7 +60,7 @@ def violations_of(check: Check, run_data: RunData) -> str:
     return " ".join(result.violations)
 
 
-def test_checks_on_consistent_run_all_pass(run: ScenarioRun) -> None:
+def test_all_checks_pass_on_consistent_run(run: ScenarioRun) -> None:
     results = run_checks(run.run_data())
     assert [(result.name, result.status, result.violations) for result in results] == [
         (result.name, Status.PASSED, ()) for result in results
@@ -72,14 +72,14 @@ def test_checks_on_consistent_run_all_pass(run: ScenarioRun) -> None:
     "check",
     [check_durability, check_immutability, check_no_phantom_proposals, check_agreement, check_exports, check_reads],
 )
-def test_check_without_data_is_not_run(run: ScenarioRun, check: Check) -> None:
+def test_check_reports_not_run_when_it_has_no_data(run: ScenarioRun, check: Check) -> None:
     assert check(run.run_data(operations=[], exports={})).status is Status.NOT_RUN
 
 
 # ----------------------------------------------------------------------------------------------------------- audit logs
 
 
-def test_agreement_check_with_different_block_at_same_height_fails(run: ScenarioRun) -> None:
+def test_agreement_check_detects_different_blocks_at_same_height(run: ScenarioRun) -> None:
     headers = list(run.export.headers)
     headers[3] = replace(headers[3], time_ms=5)
     other = tampered(run.export, headers=headers)
@@ -90,7 +90,7 @@ def test_agreement_check_with_different_block_at_same_height_fails(run: Scenario
     assert check_agreement(run.run_data(exports={"m1": run.export, "m2": behind})).status is Status.PASSED
 
 
-def test_export_check_with_modified_or_missing_export_fails(run: ScenarioRun) -> None:
+def test_export_check_detects_modified_or_missing_audit_log_export(run: ScenarioRun) -> None:
     lines = list(run.export.lines)
     lines[2] = lines[2].replace(b"agent-0", b"agent-9")
     run_data = run.run_data(exports={"m4": AuditLogExport(tuple(lines))}, missing={"m3": "timed out"})
@@ -98,7 +98,7 @@ def test_export_check_with_modified_or_missing_export_fails(run: ScenarioRun) ->
     assert "m4: block" in violations_of(check_exports, run_data)
 
 
-def test_certificate_check_with_forged_or_mismatched_certificate_fails(run: ScenarioRun) -> None:
+def test_certificate_check_detects_forged_or_mismatched_certificate(run: ScenarioRun) -> None:
     forged = run.certificate.replace('"decision":"approved"', '"decision":"rejected"')
     assert "m1: certificate of prop-0003" in violations_of(
         check_certificates, run.run_data(certificates={("prop-0003", "m1"): forged})
@@ -116,24 +116,24 @@ def test_certificate_check_with_forged_or_mismatched_certificate_fails(run: Scen
 
 
 @pytest.mark.parametrize("lost", ["propose", "tally", "execute"])
-def test_durability_check_with_lost_acknowledged_write_fails(run: ScenarioRun, lost: str) -> None:
+def test_durability_check_detects_loss_of_acknowledged_write(run: ScenarioRun, lost: str) -> None:
     assert "m1 is missing" in violations_of(
         check_durability, run.with_export(entries=entries_without(run.export, lost))
     )
 
 
-def test_durability_check_with_lost_acknowledged_vote_fails(run: ScenarioRun) -> None:
+def test_durability_check_detects_loss_of_acknowledged_vote(run: ScenarioRun) -> None:
     run.add("vote", {}, {"proposal_id": "prop-0001", "voter": "m9", "value": "approve"}, node="m9")
     assert "vote of m9 on prop-0001" in violations_of(check_durability, run.run_data())
 
 
-def test_durability_and_immutability_checks_with_changed_decision_fail(run: ScenarioRun) -> None:
+def test_durability_and_immutability_checks_detect_changed_decision(run: ScenarioRun) -> None:
     run_data = run.with_export(decisions={**run.export.decisions, "prop-0002": "rejected"})
     assert "approved of prop-0002 (its audit log has rejected)" in violations_of(check_durability, run_data)
     assert "but the audit log has rejected" in violations_of(check_immutability, run_data)
 
 
-def test_phantom_check_with_unrequested_or_rejected_proposal_fails(run: ScenarioRun) -> None:
+def test_phantom_proposal_check_detects_committed_proposal_without_accepted_request(run: ScenarioRun) -> None:
     first, *others = run.operations
     assert "no client requested it" in violations_of(check_no_phantom_proposals, run.run_data(operations=others))
     assert (
@@ -159,17 +159,19 @@ def test_phantom_check_with_unrequested_or_rejected_proposal_fails(run: Scenario
         ("votes", {"m1": "reject"}),
     ],
 )
-def test_immutability_check_with_conflicting_responses_fails(run: ScenarioRun, field: str, value: Any) -> None:
+def test_immutability_check_detects_conflicting_responses_about_same_proposal(
+    run: ScenarioRun, field: str, value: Any
+) -> None:
     run.propose(2, **{field: value})
     assert ("m1 voted reject" if field == "votes" else field) in violations_of(check_immutability, run.run_data())
 
 
-def test_immutability_check_with_pending_response_passes(run: ScenarioRun) -> None:
+def test_immutability_check_allows_lagging_node_to_report_decided_proposal_as_pending(run: ScenarioRun) -> None:
     run.add("read", {}, {**run.proposal_response(1), "decision": "pending", "votes": {}}, node="m4")
     assert check_immutability(run.run_data()).status is Status.PASSED
 
 
-def test_idempotency_check_with_duplicate_proposal_or_receipt_fails(run: ScenarioRun) -> None:
+def test_idempotency_check_detects_duplicate_proposal_or_receipt(run: ScenarioRun) -> None:
     first = run.export.proposals["prop-0001"]
     doubled = {
         **run.export.proposals,
@@ -189,12 +191,14 @@ def test_idempotency_check_with_duplicate_proposal_or_receipt_fails(run: Scenari
 
 
 @pytest.mark.parametrize("change", [{"audit_head": "ab" * 32}, {"audit_size": 1_000}, {"block_hash": "cd" * 32}])
-def test_read_check_with_uncommitted_head_fails(run: ScenarioRun, change: dict[str, Any]) -> None:
+def test_read_consistency_check_detects_audit_log_head_that_was_never_committed(
+    run: ScenarioRun, change: dict[str, Any]
+) -> None:
     run.add("head", {}, {**run.head(5), **change}, node="m1")
     assert "m1" in violations_of(check_reads, run.run_data())
 
 
-def test_read_check_with_regressed_head_fails_unless_node_lost_data(run: ScenarioRun) -> None:
+def test_read_consistency_check_detects_shrinking_audit_log_unless_node_lost_its_data(run: ScenarioRun) -> None:
     run.add("head", {}, run.head(2), node="m2")
     assert "m2 returned" in violations_of(check_reads, run.run_data())
     assert check_reads(run.run_data(data_loss_voters=frozenset({"m2"}))).status is Status.PASSED, (
@@ -202,7 +206,7 @@ def test_read_check_with_regressed_head_fails_unless_node_lost_data(run: Scenari
     )
 
 
-def test_read_check_with_lagging_node_or_concurrent_reads_passes(run: ScenarioRun) -> None:
+def test_read_consistency_check_allows_lagging_node_and_concurrent_reads(run: ScenarioRun) -> None:
     run.add("head", {}, run.head(2), node="m4")
     newer = run.add("head", {}, run.head(5), node="m3")
     older = run.add("head", {}, run.head(4), node="m3")
@@ -219,14 +223,14 @@ def test_read_check_with_lagging_node_or_concurrent_reads_passes(run: ScenarioRu
         ({"receipts": 2}, "returned 2 receipts"),
     ],
 )
-def test_read_check_with_uncommitted_proposal_data_fails(
+def test_read_consistency_check_detects_proposal_data_that_was_never_committed(
     run: ScenarioRun, change: dict[str, Any], fragment: str
 ) -> None:
     run.add("read", {}, {**run.proposal_response(0), **change}, node="m1")
     assert fragment in violations_of(check_reads, run.run_data())
 
 
-def test_read_check_with_decided_proposal_returned_as_pending_fails(run: ScenarioRun) -> None:
+def test_read_consistency_check_detects_stale_read_of_decided_proposal(run: ScenarioRun) -> None:
     undecided = {**run.proposal_response(1), "decision": "pending"}
     run.add("read", {}, undecided, node="m4")  # m4 has not synced the decision yet.
     assert check_reads(run.run_data()).status is Status.PASSED
@@ -263,7 +267,7 @@ def statements(run: ScenarioRun) -> dict[str, Any]:
         ("timeout", {"view": 3, "height": 0, "lock": None}, "reported less"),
     ],
 )
-def test_equivocation_check_with_conflicting_sent_statement_fails(
+def test_equivocation_check_detects_conflicting_signed_messages_from_one_voter(
     run: ScenarioRun, kind: str, change: dict[str, Any], fragment: str
 ) -> None:
     honest = statements(run)
@@ -281,7 +285,7 @@ def test_equivocation_check_with_conflicting_sent_statement_fails(
     )
 
 
-def test_equivocation_check_without_statement_logs_examines_audit_logs(run: ScenarioRun) -> None:
+def test_equivocation_check_uses_only_audit_logs_if_sent_messages_were_not_recorded(run: ScenarioRun) -> None:
     result = check_no_equivocation(run.run_data(sent_statements={"m1": None}))
     assert result.status is Status.PASSED
     assert "audit logs only" in result.detail
@@ -292,7 +296,7 @@ def equivocation_entry(run: ScenarioRun, accused: str) -> Entry:
     return Entry(99, AuditEventType.EQUIVOCATION, "", "cluster", Equivocation(accused, signed, signed), 1, "")
 
 
-def test_accountability_check_with_unexpected_or_missing_proof_fails(run: ScenarioRun) -> None:
+def test_accountability_check_detects_unexpected_or_missing_equivocation_proof(run: ScenarioRun) -> None:
     run_data = run.with_export(entries=[*run.export.entries, equivocation_entry(run, "m3")])
     assert "proof against m3" in violations_of(check_accountability, run_data)
     vars(run_data)["byzantine_voters"] = frozenset({"m3"})
@@ -320,7 +324,7 @@ def test_accountability_check_with_unexpected_or_missing_proof_fails(run: Scenar
         ),
     ],
 )
-def test_liveness_check_with_missed_limit_fails(
+def test_liveness_check_fails_when_time_limit_is_exceeded(
     run: ScenarioRun, expect: dict[str, Any], times: dict[str, Any], fragment: str
 ) -> None:
     run_data = run.run_data(
@@ -339,7 +343,7 @@ def test_liveness_check_excludes_machine_pauses_from_stall_time(run: ScenarioRun
     )
 
 
-def test_view_change_check_enforces_minimum_and_maximum(run: ScenarioRun) -> None:
+def test_view_change_check_enforces_minimum_and_maximum_number_of_view_changes(run: ScenarioRun) -> None:
     entry = replace(run.export.entries[-1], event_type="coordinator")
     run_data = run.with_export(entries=[*run.export.entries, entry])
     for limits, status in (((1, 1), Status.PASSED), ((0, 0), Status.FAILED), ((2,), Status.FAILED)):

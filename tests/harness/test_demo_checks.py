@@ -121,7 +121,7 @@ def test_demo_with_unexpected_decision_fails(verifier: Verifier, capsys: pytest.
     assert "Some checks FAILED" in capsys.readouterr().out
 
 
-def test_demo_with_invalid_certificate_submits_no_receipt(verifier: Verifier) -> None:
+def test_demo_submits_no_receipt_if_decision_certificate_is_invalid(verifier: Verifier) -> None:
     verifier.broken = True
     result = run_demo(verifier, incident())
     assert "broken on purpose" in document(result)["incidents"][0]["problems"][0]
@@ -129,14 +129,14 @@ def test_demo_with_invalid_certificate_submits_no_receipt(verifier: Verifier) ->
     assert {"certificates verified offline", "executions with a signed receipt"} <= failed(result)
 
 
-def test_demo_with_mismatched_certificate_submits_no_receipt(verifier: Verifier) -> None:
+def test_demo_submits_no_receipt_if_certificate_proves_a_different_decision(verifier: Verifier) -> None:
     verifier.proves = "rejected"
     result = run_demo(verifier, incident())
     assert "does not match" in document(result)["incidents"][0]["problems"][0]
     assert [method for method, _ in verifier.fake.calls if method == "RecordExecution"] == []
 
 
-def test_demo_with_different_audit_heads_fails(verifier: Verifier) -> None:
+def test_demo_fails_if_audit_logs_differ_between_nodes(verifier: Verifier) -> None:
     verifier.heads = 2
     assert failed(run_demo(verifier, incident())) == {"audit log heads identical on all nodes"}
 

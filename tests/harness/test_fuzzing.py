@@ -32,7 +32,7 @@ print(sha256(b"".join(generate_input(name, seed) for name in TARGETS for seed in
 """
 
 
-def test_every_target_accepts_its_unmodified_corpus() -> None:
+def test_every_fuzz_target_accepts_its_unmodified_corpus() -> None:
     """Mutations of invalid inputs would exercise little of a decoder."""
     with fast_signatures():
         for target in TARGETS.values():
@@ -47,7 +47,7 @@ def test_seed_generates_same_input_in_every_process() -> None:
     assert there.stdout.strip() == here
 
 
-def test_split_seed_range_matches_whole_range_and_covers_every_target() -> None:
+def test_fuzzing_seed_range_in_parts_gives_same_result_as_one_run_and_covers_every_target() -> None:
     whole = RunsSummary()
     parts = RunsSummary()
     for _, part in run_range(0, len(schedule())):
@@ -75,7 +75,7 @@ def burning(text: bytes) -> None:
         hash(number)
 
 
-def test_run_input_reports_unexpected_exception_and_slow_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzer_reports_unexpected_exception_and_slow_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
     def target(read: object, *expected_errors: type[Exception]) -> Target:
         return Target("t", "", read, expected_errors, 1, list)  # type: ignore[arg-type]
 
@@ -88,7 +88,7 @@ def test_run_input_reports_unexpected_exception_and_slow_decoder(monkeypatch: py
     assert slow[0] == "too slow"
 
 
-def test_fuzzer_detects_saves_and_replays_input_for_lenient_decoder(
+def test_fuzzer_finds_saves_and_replays_input_that_buggy_decoder_wrongly_accepts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The patched decoder accepts non-canonical JSON."""

@@ -27,7 +27,7 @@ from acp_harness.faults.node_faults import (
 )
 
 
-def test_control_channel_passes_armed_faults_to_node_and_effects_to_harness(tmp_path: Path) -> None:
+def test_control_channel_sends_faults_to_node_and_reports_their_effects_to_harness(tmp_path: Path) -> None:
     directory = ControlDirectory(tmp_path / "node-1")
     control = FaultControl(directory.path, decode_faults)
     assert control.armed == []
@@ -93,7 +93,9 @@ def store(tmp_path: Path, fast_signatures: None) -> Path:
 @pytest.mark.parametrize(
     ("point", "kept"), [("before-safety-write", 1), ("during-safety-write", 1), ("after-safety-write", 2)]
 )
-def test_crash_fault_kills_process_at_point_and_logs_effect(store: Path, point: str, kept: int) -> None:
+def test_crash_fault_kills_process_at_configured_crash_point_and_logs_its_effect(
+    store: Path, point: str, kept: int
+) -> None:
     fault = Crash(point=point, occurrence=2)  # type: ignore[arg-type]  # the parameter is a valid literal
     process = run_instrumented(store, STORE + "write_state(1)\nwrite_state(2)\nprint('survived')", fault)
     assert process.returncode == -signal.SIGKILL, process.stderr
@@ -114,14 +116,14 @@ def test_disk_error_fault_makes_store_unusable(store: Path, error: str, fragment
     assert ControlDirectory(store).effects("disk-error") == [f"{error} on write"]
 
 
-def test_slow_disk_fault_delays_write_and_unarmed_write_succeeds(store: Path) -> None:
+def test_slow_disk_fault_delays_writes_and_store_works_after_fault_is_removed(store: Path) -> None:
     assert float(run_instrumented(store, STORE + "print(write_state(1))", SlowDisk(sync_ms=300.0)).stdout) >= 0.3
     assert ControlDirectory(store).effects("slow-disk")
     assert run_instrumented(store, STORE + "write_state(1)\nprint('survived')").stdout == "survived\n"
 
 
 @pytest.mark.parametrize(("jump", "low", "high"), [(3600.0, 3590, 3800), (-60.0, -70, 60)])
-def test_clock_skew_fault_shifts_clock_only_while_armed(tmp_path: Path, jump: float, low: float, high: float) -> None:
+def test_clock_skew_fault_shifts_clock_only_while_active(tmp_path: Path, jump: float, low: float, high: float) -> None:
     program = (
         "import time\nprint(time.time())\n"
         "from replication.node.driver import NodeClock\nprint(NodeClock()() / 1000)\n"

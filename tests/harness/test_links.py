@@ -36,21 +36,23 @@ def reach(start: str, links: set[tuple[str, str]]) -> set[str]:
 
 
 @given(st.sampled_from(SHAPES), sizes, seeds)
-def test_partition_cuts_are_symmetric_and_have_no_self_links(shape: str, nodes: int, seed: int) -> None:
+def test_partition_cuts_links_in_both_directions_and_only_between_different_nodes(
+    shape: str, nodes: int, seed: int
+) -> None:
     cuts = set(partition_links(shape, VOTERS[:nodes], VOTERS[:1], random.Random(seed)))
     assert cuts == {(target, source) for source, target in cuts}
     assert all(source != target for source, target in cuts)
 
 
 @given(sizes, seeds)
-def test_isolate_partition_separates_target_from_other_voters(nodes: int, seed: int) -> None:
+def test_isolating_partition_separates_target_from_other_voters(nodes: int, seed: int) -> None:
     links = open_links("isolate", nodes, ("node-2",), seed)
     assert reach("node-2", links) == {"node-2"}
     assert reach("node-1", links) == set(VOTERS[:nodes]) - {"node-2"}
 
 
 @given(sizes, seeds)
-def test_halves_partition_puts_target_in_smaller_half(nodes: int, seed: int) -> None:
+def test_partition_into_halves_puts_target_in_smaller_half(nodes: int, seed: int) -> None:
     side = reach("node-1", open_links("halves", nodes, ("node-1",), seed))
     assert len(side) == nodes // 2
 
@@ -63,7 +65,7 @@ def test_ring_partition_leaves_each_voter_two_neighbors(nodes: int, seed: int) -
 
 
 @given(st.integers(3, 7), seeds)
-def test_chain_partition_stays_connected_with_two_ends(nodes: int, seed: int) -> None:
+def test_chain_partition_connects_all_voters_in_a_line(nodes: int, seed: int) -> None:
     links = open_links("chain", nodes, (), seed)
     assert reach("node-1", links) == set(VOTERS[:nodes])
     assert sorted(sum(source == voter for source, _ in links) for voter in VOTERS[:nodes])[:2] == [1, 1]
@@ -77,7 +79,7 @@ def test_bridge_partition_connects_groups_only_through_target(nodes: int, seed: 
     assert len(reach("node-1", without)) < nodes - 1 or nodes == 3
 
 
-def test_links_touching_filters_by_direction() -> None:
+def test_links_of_a_node_can_be_selected_by_direction() -> None:
     voters = VOTERS[:3]
     assert links_touching(voters, ["node-1"], "outgoing") == [("node-1", "node-2"), ("node-1", "node-3")]
     assert links_touching(voters, ["node-1"], "incoming") == [("node-2", "node-1"), ("node-3", "node-1")]

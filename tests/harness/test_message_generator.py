@@ -40,7 +40,7 @@ def generator() -> MessageGenerator:
     return instance
 
 
-def test_generator_builds_valid_variations_of_new_message_type(generator: MessageGenerator) -> None:
+def test_message_generator_builds_valid_variations_of_new_message_type(generator: MessageGenerator) -> None:
     kind = kinds(Message | Gossip)["gossip"]
     message = generator.make(kind)
     assert decode(encode(message), Gossip) == message
@@ -60,14 +60,14 @@ def test_generator_builds_valid_variations_of_new_message_type(generator: Messag
         assert decode(encode(changed), Gossip) == changed, name
 
 
-def test_generator_signs_modified_statement_again(generator: MessageGenerator) -> None:
+def test_message_generator_signs_message_again_after_modifying_it(generator: MessageGenerator) -> None:
     message = generator.make(Gossip)
     later = generator.changes(Gossip, message)["statement.view at its next turn"]()
     assert later.statement.record.view == 9, "the next view that m1 coordinates"
     assert later.statement.verifies(FastKey("m1").public_key)
 
 
-def test_generator_fills_list_up_to_size_limit(generator: MessageGenerator) -> None:
+def test_message_generator_fills_list_field_up_to_message_size_limit(generator: MessageGenerator) -> None:
     generator.max_bytes = 20_000
     message = generator.make(Gossip)
     many = generator.changes(Gossip, message)["rumors filled, each another view"]()
@@ -87,7 +87,7 @@ def test_generated_batch_matches_its_signed_merkle_root(generator: MessageGenera
     assert expensive.statement.verifies(FastKey("m1").public_key)
 
 
-def test_enumeration_covers_every_message_and_command_type() -> None:
+def test_enumerated_attacks_cover_every_message_and_command_type() -> None:
     def names(of: Any) -> set[str]:
         return {name.split()[0] for name in of}
 
@@ -102,7 +102,7 @@ def test_generated_message_of_every_type_can_be_decoded(generator: MessageGenera
         assert read_message(encode(message)) == message
 
 
-def test_kind_of_generated_signed_message_matches_its_type_name(generator: MessageGenerator) -> None:
+def test_generated_signed_message_is_classified_as_the_type_that_was_requested(generator: MessageGenerator) -> None:
     for name, kind in kinds(Message).items():
         if "signed" in name:
             assert kind_of(generator.make(kind)) == name

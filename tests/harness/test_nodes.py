@@ -52,7 +52,7 @@ def run(work: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(main())
 
 
-def test_node_stays_down_until_last_fault_releases_it(shell: ShellNode) -> None:
+def test_killed_node_restarts_only_after_all_faults_on_it_end(shell: ShellNode) -> None:
     async def work() -> None:
         node = shell.node
         node.start()
@@ -68,7 +68,7 @@ def test_node_stays_down_until_last_fault_releases_it(shell: ShellNode) -> None:
     run(work)
 
 
-def test_exit_without_claim_is_recorded_as_unexpected(node_dir: Path) -> None:
+def test_node_exit_that_no_fault_explains_is_recorded_as_unexpected(node_dir: Path) -> None:
     async def work() -> None:
         shell = ShellNode(node_dir, "echo what went wrong; exit 9")
         shell.node.start()
@@ -96,7 +96,7 @@ def test_exit_allowed_by_fault_is_recorded_as_expected(node_dir: Path) -> None:
     run(work)
 
 
-def test_paused_node_resumes_when_last_fault_releases_it(shell: ShellNode) -> None:
+def test_paused_node_resumes_only_after_all_faults_on_it_end(shell: ShellNode) -> None:
     async def work() -> None:
         node = shell.node
         assert not node.pause("early")
@@ -138,7 +138,7 @@ def test_memory_and_state_are_reported_only_for_running_process(shell: ShellNode
 
 
 @pytest.mark.parametrize("marker", [SERVING_LOG_MARKER, CONNECTED_LOG_MARKER, STOPPING_LOG_MARKER])
-def test_log_marker_matches_a_log_call_of_the_node(marker: bytes) -> None:
+def test_every_log_message_that_harness_searches_for_exists_in_node_source(marker: bytes) -> None:
     """The harness reads these events from a node's log, so rewording a log message must update its marker."""
     source = inspect.getsource(server) + inspect.getsource(peers)
     messages = re.findall(r'_log\.info\(\s*"([^"]*)"', source)

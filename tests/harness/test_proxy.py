@@ -153,7 +153,7 @@ def test_stalled_proxy_limits_its_buffer() -> None:
     run(work)
 
 
-def test_clogged_proxy_buffers_megabytes() -> None:
+def test_stalled_proxy_with_clog_option_buffers_megabytes() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         _, writer = await dial(proxy)
         proxy.impair("x", Impairment(stall_forward=True, clog=True))
@@ -231,7 +231,7 @@ def test_proxy_reset_aborts_open_connections_and_accepts_new_connections() -> No
     run(work)
 
 
-def test_stale_connection_discards_bytes_without_notifying_either_end() -> None:
+def test_proxy_silently_discards_bytes_on_connections_marked_stale() -> None:
     async def work(proxy: LinkProxy, echo: Echo) -> None:
         old = await dial(proxy)
         older = await dial(proxy)
@@ -274,7 +274,7 @@ def test_stalled_proxy_delays_connection_reset_until_restored() -> None:
     run(work)
 
 
-def test_combine_sums_delays_and_keeps_worst_limits() -> None:
+def test_combining_network_impairments_sums_delays_and_keeps_worst_limits() -> None:
     both = combine(
         [
             Impairment(delay_ms=10, jitter_ms=1, bytes_per_second=500, stall_forward=True),

@@ -23,14 +23,14 @@ from replication.verify import verify_certificate, verify_export
 from replication.verify.genesis_file import load_genesis
 
 
-def test_this_release_has_a_node_dir_and_notes() -> None:
+def test_current_release_has_sample_node_directory_and_changelog_entry() -> None:
     assert (RELEASES / __version__).is_dir()
     changelog = RELEASES.parents[2] / "deploy/docs/project/changelog.md"
     assert f"## {__version__}:" in changelog.read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("node_dir", sorted(RELEASES.iterdir()), ids=lambda node_dir: node_dir.name)
-def test_the_node_dir_of_a_release_opens(node_dir: Path, tmp_path: Path) -> None:
+def test_current_code_opens_sample_node_directory_of_each_release(node_dir: Path, tmp_path: Path) -> None:
     genesis = load_genesis(node_dir / "genesis.json")
     assert read_config(node_dir / "config.toml").id == VOTER
     assert verify_certificate((node_dir / "certificate.json").read_bytes(), genesis).evidence == {"score": 0.97}

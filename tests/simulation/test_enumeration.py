@@ -13,7 +13,7 @@ from acp_harness.simulation.enumeration import ATTACKERS, rows, run_row
 @pytest.mark.slow
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("method", ATTACKERS)
-def test_cluster_under_enumerated_attacks_keeps_deciding(method: str) -> None:
+def test_cluster_keeps_deciding_under_every_enumerated_attack(method: str) -> None:
     results = [run_row(name) for name, cases in rows().items() if cases[0].method == method]
     failures = [f"{result.failing_cases}: {result.problem}" for result in results if result.problem]
     print(f"{method}: {sum(result.tried for result in results)} cases in {len(results)} rows")

@@ -31,7 +31,7 @@ def test_cluster_after_random_faults_satisfies_liveness_invariants() -> None:
     assert {seed: result.violations[0] for seed, result in results.items() if result.failed} == {}
 
 
-def test_enumeration_applies_each_timing_tactic_to_each_kind_of_message() -> None:
+def test_byzantine_strategies_withhold_delay_and_bundle_every_kind_of_message() -> None:
     pairs = {(strategy.tactic, strategy.kind) for strategy in strategies().values()}
     assert pairs >= {(tactic, kind) for tactic in (Tactic.WITHHOLD, Tactic.DELAY, Tactic.BUNDLE) for kind in KINDS}
     assert {"agenda", "heartbeat", "proposed", "quorumcertificate commit", "signedballot", "page"} <= set(KINDS)

@@ -112,7 +112,9 @@ def test_link_down_scenario_passes_with_network_namespaces(
     assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
 
 
-def test_scenario_with_ineffective_fault_is_not_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_scenario_is_reported_as_not_run_if_its_fault_has_no_effect(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     scenario = tmp_path / "nothing.toml"
     # node-5 does not exist, so the fault has no commands to censor.
     fault = '[[faults]]\nkind = "censor"\ntarget = "node-2"\nauthors = ["node-5"]\n'

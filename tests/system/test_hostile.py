@@ -102,7 +102,7 @@ def status_of(channel: grpc.Channel, path: str, request: bytes, seconds: float) 
 
 
 @pytest.mark.parametrize("role", Role)
-def test_every_rpc_with_extreme_field_values_causes_no_internal_error(attacked: Cluster, role: Role) -> None:
+def test_extreme_field_values_cause_no_internal_error_in_any_rpc(attacked: Cluster, role: Role) -> None:
     """The node role simulates a former voter. Streaming calls hit their deadline while the node is responding."""
     pid = attacked.pid("node-1")
     seen = Counter[str]()
@@ -136,7 +136,7 @@ def test_client_at_connection_stream_limit_retries_refused_streams(attacked: Clu
     asyncio.run(decide_many())
 
 
-def test_every_flood_has_expected_responses() -> None:
+def test_expected_responses_are_defined_for_every_flood_attack() -> None:
     assert EXPECTED_RESPONSES.keys() == FLOODS.keys()
 
 

@@ -109,7 +109,9 @@ def test_permit_is_redeemable_only_once_and_only_for_its_own_call(
                     requester.redeem(presented, "agent-7", "pay", SMALL)
 
 
-def test_concurrent_permit_requests_are_batched_and_malformed_request_fails_alone(permits: PermitClient) -> None:
+def test_concurrent_permit_requests_are_batched_and_malformed_request_does_not_fail_the_others(
+    permits: PermitClient,
+) -> None:
     async def many() -> list[Any]:
         calls = (permits.apermit("many", "pay" if n else "p y", {"amount": n, "a": "x" * 2000}) for n in range(300))
         return await asyncio.gather(*calls, return_exceptions=True)
@@ -120,7 +122,7 @@ def test_concurrent_permit_requests_are_batched_and_malformed_request_fails_alon
     assert max(proof.size for permit in given for proof in permit.verdicts.values()) > 1
 
 
-def test_call_under_review_is_decided_across_enforcement_point_restart(
+def test_review_of_tool_call_survives_enforcement_point_restart(
     cluster: Cluster, permits: PermitClient, gateway: Path
 ) -> None:
     with PermitClient.from_socket(f"{gateway}") as before:
@@ -163,7 +165,7 @@ def test_call_allowed_by_two_voters_needs_only_one_manual_approval(cluster: Clus
     assert permits.permit("trusted", "pay", LARGE, **options).certificate
 
 
-def test_call_withdrawn_after_its_verdicts_expired_returns_to_review(tmp_path: Path) -> None:
+def test_tool_call_is_reviewed_again_if_its_proposal_is_withdrawn_after_its_verdicts_expired(tmp_path: Path) -> None:
     """A late withdrawal by the proposing voter must not deny the call."""
 
     def waiting() -> str:
@@ -219,7 +221,7 @@ def request_approval(channel: Any, permit: Permit) -> None:
     channel.unary_unary(methods.CALLS[api_messages.RequestApprovalRequest].path)(message, timeout=60)
 
 
-def test_review_request_without_review_verdicts_or_over_quota_is_rejected(cluster: Cluster) -> None:
+def test_node_rejects_review_request_that_lacks_review_verdicts_or_exceeds_quota(cluster: Cluster) -> None:
     with (
         as_enforcer(cluster, "node-2") as two,
         as_enforcer(cluster, "node-3") as three,
@@ -433,7 +435,7 @@ def test_byzantine_voter_can_neither_grant_nor_block_permit(cluster: Cluster, mo
         cluster.start()
 
 
-def test_voter_without_quorum_signs_verdicts_only_for_limited_time(cluster: Cluster) -> None:
+def test_voter_stops_signing_verdicts_after_prolonged_loss_of_quorum(cluster: Cluster) -> None:
     def verdict_or_error() -> str:
         with as_enforcer(cluster) as channel:
             try:

@@ -18,7 +18,7 @@ from acp_harness.faults.namespaces import fresh_network_command, namespaces_unav
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 
-def test_operator_guides_on_separate_hosts_deploy_and_maintain_cluster(
+def test_operator_guide_commands_deploy_and_maintain_cluster_on_separate_hosts(
     tmp_path: Path, not_run: Callable[[str], NoReturn]
 ) -> None:
     reason = namespaces_unavailable_reason()
@@ -60,6 +60,6 @@ def test_operator_guides_on_separate_hosts_deploy_and_maintain_cluster(
 
 
 @pytest.mark.parametrize("info", ["sh", 'sh title="On an unknown host"'])
-def test_guide_code_block_without_known_host_title_is_rejected(info: str) -> None:
+def test_guide_parser_rejects_code_block_whose_title_names_no_known_host(info: str) -> None:
     with pytest.raises(ValueError, match="titles"):
         parse_block(info, "acp status\n")

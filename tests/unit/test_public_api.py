@@ -59,7 +59,7 @@ def test_public_module_exports_exactly_the_pinned_names(module: str) -> None:
     assert sorted(declared_names(module)) == sorted(PUBLIC_API[module].split())
 
 
-def test_public_names_are_unique_and_within_the_limit() -> None:
+def test_public_api_names_are_unique_and_do_not_exceed_maximum_count() -> None:
     names = [name for module in PUBLIC_API for name in declared_names(module)]
     assert len(names) == len(set(names))
     assert len(names) <= MAX_PUBLIC_NAMES
@@ -77,7 +77,7 @@ def test_exception_tree_in_module_docstring_lists_every_exception() -> None:
     assert sorted(documented) == sorted(name for name in errors.__all__ if name.endswith("Error"))
 
 
-def test_library_exceptions_are_also_importable_from_the_library() -> None:
+def test_consensus_errors_module_reexports_the_shared_exception_classes() -> None:
     library_errors = import_module("replication.consensus.errors")
     assert len(library_errors.__all__) == 13
     assert all(getattr(library_errors, name) is getattr(errors, name) for name in library_errors.__all__)

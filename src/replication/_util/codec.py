@@ -41,6 +41,10 @@ _FRACTION: Final = re.compile(r"[0-9]{1,9}/(?!0+\Z)[0-9]{1,9}|[0-9]{1,9}(?:\.[0-
 
 if TYPE_CHECKING:
     cached = functools.cached_property
+    """A decorator that caches a property's value, like `functools.cached_property` but without locking.
+
+    Before Python 3.12, `functools.cached_property` acquires a lock.
+    """
 else:
 
     class cached:  # noqa: N801  # lowercase like other decorators
@@ -70,11 +74,14 @@ class MalformedError(PeerError, reason="MALFORMED"):
 
 
 class CanonicalStruct(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, dict=True):
-    """The base class of immutable values that have no ``type`` tag. Fields with their default value are not encoded."""
+    """The base class of immutable values whose JSON encoding has no ``type`` field.
+
+    Fields with their default value are not encoded.
+    """
 
 
 class TaggedStruct(CanonicalStruct, frozen=True, tag_field="type", tag="form"):
-    """The base class of values that are encoded with a ``type`` tag.
+    """The base class of values whose JSON encoding identifies their class with a tag in the ``type`` field.
 
     Each subclass declares its tag explicitly, so that renaming a class does not change the wire format.
     """
@@ -116,7 +123,9 @@ def digest_of(value: object) -> str:
 
 
 def signing_input(kind: str, value: object) -> bytes:
-    """Return the bytes to sign for a value, in the pre-authentication encoding of DSSE.
+    """Return the bytes to sign for a value.
+
+    The format is the pre-authentication encoding of DSSE (Dead Simple Signing Envelope).
 
     The payload type is derived from `kind`, and the payload is the canonical JSON of `value`. See protocol.md in
     github.com/secure-systems-lab/dsse.
@@ -127,7 +136,7 @@ def signing_input(kind: str, value: object) -> bytes:
 
 
 def payload_type_of(kind: str) -> str:
-    """Return the DSSE payload type for a type tag."""
+    """Return the `payloadType` string that identifies a kind of message in a DSSE signature envelope."""
     return f"application/vnd.agent-consensus.{kind}+json"
 
 
@@ -149,7 +158,10 @@ def decode(raw: bytes, kind: type[T]) -> T:
 
 
 def normalize_text_file(raw: bytes) -> bytes:
-    """Remove the byte order mark, carriage returns and trailing newlines that editors, mail and git add to a file."""
+    """Undo the changes that editors, mail clients and git make to a text file.
+
+    This removes the byte order mark and trailing newlines, and converts CRLF line endings to LF.
+    """
     return raw.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n").rstrip(b"\n")
 
 
@@ -190,7 +202,10 @@ def from_builtins(value: object, kind: type[T]) -> T:
 
 
 def _enum_hint(kind: Any, path: str) -> str:
-    """Return a message suffix with the valid values if the field at a dotted path is an enum, else an empty string."""
+    """Return the part of an error message that lists the valid values of an enum field.
+
+    `path` is the dotted path of the field in `kind`. The result is empty if the field is not an enum.
+    """
     field_type = msgspec.inspect.type_info(kind)
     for key in path.split("."):
         fields = {field.encode_name: field.type for field in getattr(field_type, "fields", ())}

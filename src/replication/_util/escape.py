@@ -48,7 +48,7 @@ def shell_quote(path: str | os.PathLike[str]) -> str:
 
 
 def printable_json(text: str) -> str:
-    """Return equivalent JSON in which the characters that `printable` escapes are written as JSON escapes.
+    """Replace invisible and control characters in JSON text with JSON escapes, without changing its value.
 
     Existing newlines and escapes are unchanged.
     """

@@ -1,4 +1,6 @@
-"""Size-limited reads, atomic writes, permission checks, and passphrase encryption for secrets that leave the host.
+"""File helpers: size-limited reads, atomic writes, permission checks and passphrase encryption.
+
+Passphrase encryption protects secrets that leave the host.
 
 The permission checks inspect the mode bits, not the access rights of this process. A node that runs as root can read
 any file, but must still refuse to start with a key that other users could have copied.
@@ -195,7 +197,10 @@ def _is_shared(directory: Path, status: os.stat_result) -> bool:
 
 
 def _is_own_group(gid: int) -> bool:
-    """Return whether a group contains no other user. Many systems give each user such a group, with write access."""
+    """Return whether `gid` is this process's Unix group and has no other user as a member.
+
+    Many systems give each user such a group, with write access.
+    """
     members = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == gid), [])
     others = (user for user in pwd.getpwall() if user.pw_uid not in _owners())
     return gid == os.getegid() and not any(user.pw_gid == gid or user.pw_name in members for user in others)

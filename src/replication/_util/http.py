@@ -22,7 +22,10 @@ Send = Callable[[Message], Awaitable[None]]
 
 
 def connection_of(scope: Message) -> Connection:
-    """Return the connection of a request, which is soon closed unless the application calls `mark_used` on it."""
+    """Return the connection on which an ASGI request arrived.
+
+    The server soon closes the connection unless the application calls `Connection.mark_used`.
+    """
     connection: Connection = scope["state"]["connection"]
     return connection
 

@@ -99,7 +99,10 @@ def listen_at(address: str, setting: str) -> socket.socket:
 
 
 def connection_limit() -> int:
-    """Raise the process's open-file limit as far as needed and allowed, and return the resulting connection limit."""
+    """Return the number of connections that this process can keep open.
+
+    The function first raises the process's open-file limit as far as needed, up to the hard limit.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_CONNECTIONS + RESERVED_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -121,14 +124,14 @@ def connection_limit() -> int:
 
 
 class Capacity:
-    """A connection limit and its eviction policy."""
+    """A limit on open connections, which selects the connections to close when the limit is nearly reached."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self._warning_limiter = RateLimiter(1 / WARNING_INTERVAL_SECONDS, 1)
 
     def is_near_limit(self, open_count: int) -> bool:
-        """Return whether eviction is needed when `open_count` connections are open."""
+        """Return whether `open_count` is so close to the limit that some connections must be closed."""
         return open_count > HIGH_WATERMARK * self._size
 
     def select_evictions(self, holders: Mapping[T, str], open_count: int) -> list[T]:
@@ -150,7 +153,9 @@ class Capacity:
 
 
 def select_evictions(holders: Mapping[T, str], count: int) -> list[T]:
-    """Select `count` connections, each time the oldest connection of the client that has the most.
+    """Select `count` connections to close, starting with the clients that have the most connections.
+
+    Each step selects the oldest connection of the client with the most remaining connections.
 
     `holders` maps the connections, oldest first, to the names of their clients.
     """
@@ -170,7 +175,7 @@ class Connection:
     transport: asyncio.Transport | None = None
 
     def mark_used(self, holder: str) -> None:
-        """Attribute the connection to the client `holder`, and reset its idle time."""
+        """Record that the client named `holder` has just used this connection."""
         self.holder = holder
         self.since = time.monotonic()
 
@@ -243,7 +248,10 @@ class Listener:
             connection.end()
 
     def _sweep(self) -> None:
-        """Forget closed connections, and evict unidentified connections that have timed out and surplus connections."""
+        """Close idle and surplus connections, and stop tracking the connections that are already closed.
+
+        A connection counts as idle if its client is unidentified and `REQUEST_SECONDS` have passed since its last use.
+        """
         now = time.monotonic()
         still_open = sorted(
             (connection for connection in self._connections if connection.connection.fileno() >= 0),

@@ -26,7 +26,10 @@ class RateLimiter:
         self._due: dict[str, float] = {}
 
     def reserve(self, name: str, now: float, count: float = 1) -> float:
-        """Charge `count` units to `name` and return the seconds that it must wait. `now` is monotonic, in seconds."""
+        """Deduct `count` units from the budget of `name`, and return the seconds that the caller must wait.
+
+        `now` is monotonic, in seconds.
+        """
         earliest = now - self._credit
         due = min(max(self._due.get(name, earliest), earliest) + count * self._interval, now + self._max_delay)
         if name not in self._due and len(self._due) >= MAX_TRACKED_NAMES:
@@ -35,14 +38,14 @@ class RateLimiter:
         return max(0.0, due - now)
 
     def try_acquire(self, name: str, now: float, count: float = 1) -> bool:
-        """Charge `count` units to `name` if that requires no waiting, and return whether they were charged."""
+        """Deduct `count` units from the budget of `name` if they are available now, and return whether they were."""
         if name in self._due and self._due[name] + count * self._interval > now:
             return False
         self.reserve(name, now, count)
         return True
 
     def refund(self, name: str) -> None:
-        """Refund one unit to `name`."""
+        """Give one unit back to the budget of `name`."""
         if name in self._due:
             self._due[name] -= self._interval
 
@@ -63,7 +66,10 @@ _MAX_IDLE_OWNERS: Final = 256
 
 
 class FairQueue(Generic[Owner, Item]):
-    """A fair queue: FIFO per owner, serving the owner with the least accumulated cost, round-robin among equals.
+    """A queue that shares processing fairly among the owners of its items.
+
+    The owner with the least accumulated cost is served next, and owners with equal costs take turns. Each owner's items
+    are served in FIFO order.
 
     Costs are reported after the work by `charge`, in any one unit. An idle owner resumes at the current virtual time,
     so it cannot save up credit. (Start-time fair queueing: Goyal, Vin and Cheng, SIGCOMM 1996.)
@@ -92,7 +98,10 @@ class FairQueue(Generic[Owner, Item]):
             self._waiting.move_to_end(owner, last=False)
 
     def take(self, is_eligible: Callable[[Owner], bool] = lambda _: True) -> tuple[Owner, Item] | None:
-        """Remove and return the next item of an eligible owner, or None if there is no such item."""
+        """Remove and return the next item with its owner, or return None if no item is available.
+
+        Owners for which `is_eligible` returns False are skipped.
+        """
         owner = min(filter(is_eligible, self._waiting), key=self._cost.__getitem__, default=None)
         if owner is None:
             return None
@@ -106,7 +115,7 @@ class FairQueue(Generic[Owner, Item]):
         return owner, item
 
     def charge(self, owner: Owner, cost: float) -> None:
-        """Add the cost of finished work to its owner."""
+        """Add the cost of processing an item to its owner's total, which lowers that owner's priority."""
         self._cost[owner] = max(self._cost.get(owner, 0.0), self._level) + cost
 
     def clear(self) -> list[Item]:

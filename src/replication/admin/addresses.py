@@ -23,7 +23,7 @@ The range is below Linux's ephemeral ports, so an outgoing connection cannot tak
 """
 
 
-class ClusterPlanError(CallerError, reason="CLUSTER_PLAN"):
+class ClusterPlanError(CallerError, reason="INVALID_CLUSTER_OPTIONS"):
     """The requested node count, hosts, ports or policies are invalid, so no cluster was created.
 
     Correct the option that the message names and run the command again.
@@ -74,7 +74,10 @@ def plan_metrics(addresses: Sequence[str]) -> list[str]:
 
 
 def _next_unused_address(host: str, first: int, taken: set[str]) -> str:
-    """Return the first address on `host`, from port `first` upward, that is not in `taken`, and add it to `taken`."""
+    """Allocate the address on `host` with the lowest unassigned port, starting at port `first`.
+
+    `taken` contains the assigned addresses. The new address is added to it.
+    """
     address = next(address for port in count(first) if (address := f"{host}:{port}") not in taken)
     taken.add(address)
     return address

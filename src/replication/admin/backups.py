@@ -230,7 +230,10 @@ def _decrypt_files(
 def _restore(
     file: Path, stream: BinaryIO, genesis: Genesis, height: int, node_dir: NodeDirectory, files: dict[str, str]
 ) -> str | None:
-    """Write the database and the missing files, and return the voter's address, or None if it is not a voter."""
+    """Restore a node's database and any missing files, and return the node's address as a voter.
+
+    Returns None if the node is not a voter in the last epoch of the backup.
+    """
     if node_dir.genesis.exists() and load_genesis(node_dir.genesis).raw != genesis.raw:
         raise BackupError(f"{node_dir.path} and the backup {file} belong to different clusters. Nothing was changed.")
     parent = next(filter(Path.exists, (node_dir.data, node_dir.path)), node_dir.path.parent)

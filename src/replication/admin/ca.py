@@ -123,7 +123,9 @@ class CertificateAuthority:
         return self.directory / "ca" / "issued.txt"
 
     def signing_key_of(self, name: str) -> bytes | None:
-        """Return the Ed25519 public key that was logged with the latest certificate for `name`, in any role.
+        """Look up the Ed25519 public key of `name` in the log of issued TLS certificates.
+
+        The latest certificate for that name is used, regardless of its role.
 
         Returns:
             The key, empty bytes if the holder has no signing key, or None if no certificate has this name.

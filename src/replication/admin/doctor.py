@@ -109,7 +109,7 @@ class Observations:
 
 
 def prefixes_to_compare(statuses: Mapping[str, ClusterStatus]) -> dict[str, list[int]]:
-    """Return the sizes of the audit log prefixes whose head hash must be fetched from each node.
+    """Return, for each node, the audit log lengths at which to compare its hash with those of other nodes.
 
     A node is queried at every shorter log size that another node reports. If only the shortest size were used, a
     Byzantine node could hide a divergence by claiming to have a single entry.
@@ -178,7 +178,7 @@ def _check_progress(observed: Observations) -> Iterator[Finding]:
 
 
 def _check_vote_concentration(observed: Observations, cluster: ClusterStatus) -> Iterator[Finding]:
-    """Warn if f or fewer client certificates can cast the votes of a quorum.
+    """Warn if stealing f or fewer client TLS certificates would let an attacker cast the votes of a quorum.
 
     The `approvers` policy is not checked, because it always requires f + 1 approvers. The search is a greedy set cover:
     it has no false positives, but it may miss a combination if f is greater than 1.
@@ -343,7 +343,7 @@ def _own_states(statuses: Mapping[str, ClusterStatus]) -> dict[str, VoterState]:
 
 
 def _check_audit_logs(observed: Observations) -> Iterator[Finding]:
-    """Report audit logs that diverge within a common prefix, once for each pair of nodes."""
+    """Report nodes whose audit logs conflict with each other, once for each pair of nodes."""
     hashes_by_size: dict[int, dict[str, str]] = defaultdict(dict)
     for node, state in _own_states(observed.statuses).items():
         hashes_by_size[state.audit_size][node] = state.audit_head

@@ -70,7 +70,7 @@ class Invitation(TaggedStruct, frozen=True, tag="invitation"):
 
     @classmethod
     def to(cls, genesis: Genesis) -> Invitation:
-        """Return the invitation to an existing cluster."""
+        """Build an invitation to an existing cluster from its genesis file."""
         return cls(genesis.name, genesis.nonce, genesis.document.ca_certificate)
 
 

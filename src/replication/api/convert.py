@@ -116,7 +116,9 @@ def plain(value: Any) -> Any:
 
 @cache
 def _enum_numbers(field: FieldDescriptor) -> dict[str, int]:
-    """Return the numbers of an enum field's values, by their lowercase names without the enum's prefix.
+    """Return a mapping from the value names of a protobuf enum field to their numbers.
+
+    The names are lowercase and omit the enum's prefix.
 
     The UNSPECIFIED value is omitted, so that it is neither sent nor accepted.
     """
@@ -162,7 +164,7 @@ def _layout(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
 
 
 def _struct_fields(message: Message) -> dict[str, Any]:
-    """Return the unvalidated field values of the struct that corresponds to a protobuf message."""
+    """Convert a protobuf message to a dictionary of struct field values, without validating them."""
     fields: dict[str, Any] = {}
     for name, field in _layout(message.DESCRIPTOR).items():
         item = getattr(message, name)

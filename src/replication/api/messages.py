@@ -138,7 +138,11 @@ class HoldInfo(Struct, frozen=True):
 
 
 class Holds(Struct, frozen=True):
-    """The holds on an agent and its parents, with the nearest name first and then the oldest proposal first."""
+    """The holds on an agent and on its parent agents.
+
+    The agent's own holds come first, then those of each parent, nearest first. Holds on the same agent are listed
+    oldest proposal first.
+    """
 
     items: tuple[HoldInfo, ...]
 
@@ -362,7 +366,10 @@ class VerdictPage(Struct, frozen=True):
 
 
 class ApprovalStatus(Struct, frozen=True):
-    """The status of the proposal that requests human approval of a tool call. `certificate` is empty while pending."""
+    """The status of a request for human approval of a tool call.
+
+    `certificate` is empty while pending.
+    """
 
     proposal_id: ProposalId
     decision: Decision
@@ -514,7 +521,10 @@ class ExecutorInfo(Struct, frozen=True):
 
 
 class Membership(Struct, frozen=True):
-    """The epoch's voters in coordinator order, its executors, and approved voters that have not joined yet."""
+    """The voters and executors of an epoch, and the approved voters that have not joined yet.
+
+    The voters are listed in the order in which they become coordinator.
+    """
 
     epoch: int
     base_height: int
@@ -547,7 +557,10 @@ class Approvers(Struct, frozen=True):
 
 
 class StatementInfo(Struct, frozen=True):
-    """The audit entry that contains an approver's statement, and the proposal that the statement is about, if any."""
+    """The result of submitting a statement that an approver signed, such as a vote or a device change.
+
+    It identifies the audit entry that contains the statement, and the proposal that the statement is about, if any.
+    """
 
     proposal_id: str
     entry: int
@@ -606,7 +619,10 @@ class ReportExecutionRequest(Request[ProposalInfo], frozen=True):
 
 
 class SubmitStatementRequest(Request[StatementInfo], frozen=True):
-    """A request to add an approver's signed statement, in canonical JSON, to the audit log."""
+    """A request to add an approver's signed vote or device change to the audit log.
+
+    The signed statement is in canonical JSON.
+    """
 
     statement: Annotated[bytes, Meta(max_length=8 * MAX_TEXT)]
 
@@ -659,7 +675,10 @@ class GetAgreementRequest(Request[Agreement], frozen=True):
 
 
 class GetBlocsRequest(Request[Blocs], frozen=True):
-    """A request for the groups of voters whose pairwise agreement is at least `threshold` (0 selects the default)."""
+    """A request for the groups of voters that usually vote the same way.
+
+    `threshold` is the minimum agreement rate of each pair in a group. The value 0 selects the default.
+    """
 
     threshold: Annotated[float, Meta(ge=0, le=1)] = 0.0
 
@@ -687,7 +706,10 @@ class ListEpochsRequest(Request[EpochPage], frozen=True):
 
 
 class GetStatusListFileRequest(Request[StatusListFile], frozen=True):
-    """A request for a status list file, with optional long polling for a change of the head file."""
+    """A request for one of the files that make up the status list.
+
+    A request for the head file, which refers to all other files, can wait until that file changes (long polling).
+    """
 
     name: Annotated[str, Meta(max_length=100)]
     if_none_match: Annotated[str, Meta(max_length=64)] = ""

@@ -87,7 +87,10 @@ async def _check_status_lists(genesis: Genesis | None, sources: Sequence[StatusL
 
 
 async def _check_status_list(genesis: Genesis | None, source: StatusListSource) -> Finding | None:
-    """Download a complete status list, as a new agent host would, and return a finding if it is invalid or stale."""
+    """Check that a source serves a valid and fresh status list, and return a finding if it does not.
+
+    The check downloads the complete status list, as a new agent host would.
+    """
     if genesis is None:
         raise UsageError("Verifying a published status list requires the genesis file. Specify --dir or --node-dir.")
     sync = StatusListSync(genesis)
@@ -155,7 +158,7 @@ def collect_observations(config: ClientConfig, seconds: float) -> Observations:
 
 
 def _fetch_hashes(client: Client, statuses: Mapping[str, ClusterStatus], seconds: float) -> dict[int, dict[str, str]]:
-    """Fetch the audit entry hashes for `Observations.hashes`.
+    """Fetch the audit entry hashes that are needed to compare the nodes' audit logs (`Observations.hashes`).
 
     Nodes are queried in parallel, each for at most `seconds` in total.
     """
@@ -179,7 +182,10 @@ def _fetch_hashes(client: Client, statuses: Mapping[str, ClusterStatus], seconds
 
 
 def _probe(endpoint: Endpoint) -> str:
-    """Describe why a node does not respond, based on how its port handles a plaintext HTTP/2 preface."""
+    """Probe the port of an unresponsive node, and describe the likely cause of the failure.
+
+    The probe sends a plaintext HTTP/2 connection preface and examines the reaction.
+    """
     try:
         with socket.create_connection(split_address(endpoint.address), PROBE_TIMEOUT_SECONDS) as connection:
             connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00")

@@ -40,7 +40,10 @@ def parse_help(text: str) -> HelpText:
 
 
 def _hide_python_type(parameter: Any) -> None:
-    """Show a parameter's choices or metavar in the help, where newer typer releases show `<bool>` or `<list[str]>`."""
+    """Make the help show a parameter's choices or metavar instead of its Python type.
+
+    Newer typer releases would otherwise show `<bool>` or `<list[str]>`.
+    """
     if not hasattr(parameter, "display_type_rich"):
         return
     label: str | None

@@ -108,7 +108,10 @@ def voter_ids(ctx: typer.Context) -> list[str]:
 
 
 def proposal_ids(ctx: typer.Context) -> list[str]:
-    """Return the IDs of the open or else the most recent proposals for shell completion, or no IDs on an error."""
+    """Return the proposal IDs to offer in shell completion.
+
+    These are the open proposals, or the most recent proposals if none is open. After an error the result is empty.
+    """
     try:
         with _entered_options(ctx).open() as client:
             open_ids = [item.id for item in client.list_proposals("open", timeout_seconds=COMPLETION_TIMEOUT_SECONDS)]
@@ -128,7 +131,10 @@ def _entered_options(ctx: typer.Context) -> ConnectionOptions:
 
 
 def _printable_sorted(words: Iterable[str]) -> list[str]:
-    """Sort the candidates and drop any that contain control characters, because the genesis file may be untrusted."""
+    """Sort shell completion candidates, and drop any that contain control characters.
+
+    The candidates may come from an untrusted genesis file.
+    """
     return sorted(word for word in words if printable(word) == word)
 
 
@@ -175,7 +181,7 @@ class ConnectionOptions:
     timeout: Annotated[float, "Request timeout in seconds, including retries."] = 10.0
 
     def with_defaults(self) -> ConnectionOptions:
-        """Return these options with a default cluster if they select none.
+        """Return these options, with the default cluster filled in if the user did not select a cluster.
 
         The default comes from ``ACP_DIR``, then ``ACP_NODE_DIR``, then `discover_directory`.
         """

@@ -79,7 +79,10 @@ def print_results(results: CommandResult | Iterator[CommandResult] | None, *, as
 
 
 def print_verbatim(lines: Iterable[str]) -> None:
-    """Print lines of canonical JSON byte for byte so that their signatures verify, escaping them only on a terminal."""
+    """Print lines of canonical JSON unchanged, so that their signatures remain valid.
+
+    If stdout is a terminal, unprintable characters are escaped.
+    """
     for line in lines:
         if is_stdout_terminal():
             # Canonical JSON contains no line feeds, so any line feed here comes from a faulty node.
@@ -159,7 +162,7 @@ def _console(stream: TextIO) -> Console:
 
 
 def result_line(text: str) -> Text:
-    """Return a line that starts with `RESULT_MARKER`, which escaped text cannot imitate.
+    """Format a result line with the prefix `RESULT_MARKER`, which untrusted text in the output cannot forge.
 
     `text` must not contain untrusted input.
     """

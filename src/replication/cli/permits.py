@@ -167,7 +167,9 @@ def _fetch_decisions(
 def proven_decisions(
     audit: PermitAudit, verdicts: list[AuditedVerdict], genesis: Genesis, known: EpochChain | None = None
 ) -> dict[str, str]:
-    """Verify the decision certificates in a permit audit and describe each decision, keyed by request digest.
+    """Verify and describe the decisions on tool calls that needed human review.
+
+    The decision certificates come from `audit`. The result is keyed by the digest of each permit request.
 
     Raises:
         VerificationError: A decision certificate is invalid.
@@ -206,7 +208,7 @@ def audit_report(
     counts = Counter(item.status for item in verdicts)
     summary = ", ".join(f"{count} {status}" for status, count in counts.items())
     pending_note = " Pending verdicts are committed within about a minute." if counts[LogStatus.PENDING] else ""
-    columns = ("requested", "agent", "tool", "allow", "review", "deny", "decision", "proof", "reason")
+    columns = ("requested", "agent", "tool", "allow", "review", "deny", "review result", "audit status", "reason")
     return CommandResult(
         {"verdicts": verdicts, "problems": dict(problems), "decisions": decided},
         table("", columns, [_row(call_verdicts, decided) for call_verdicts in calls.values()]),

@@ -159,7 +159,10 @@ def certificate(
 
 
 def _envelope(text: str) -> str:
-    """Convert a decision certificate to a DSSE envelope that also contains the tally entry and its inclusion path."""
+    """Convert a decision certificate to a DSSE (Dead Simple Signing Envelope) document.
+
+    The envelope also contains the audit entry of the tally and its Merkle inclusion path.
+    """
     parsed = decode(text.encode(), DecisionCertificate)
     decision = {name: getattr(parsed, name) for name in ("tally", "index", "size", "path")}
     return encode({**parsed.commit.dsse, **decision}).decode()

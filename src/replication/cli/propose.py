@@ -108,7 +108,9 @@ def propose(
 
 
 def _seen_below(holds: list[HoldInfo], target: str, kept_id: str) -> int:
-    """Return the `seen` value for a release that keeps the hold `kept_id` and all newer holds.
+    """Return the highest proposal number that a release may cover without ending the hold `kept_id`.
+
+    The result is the `seen` value of the release. All newer holds also remain in force.
 
     Raises:
         CallerError: The hold does not exist or is not approved yet.
@@ -123,7 +125,10 @@ def _seen_below(holds: list[HoldInfo], target: str, kept_id: str) -> int:
 
 
 def describe_agent_status(client: Client, proposal: ProposalInfo) -> list[str]:
-    """Describe the agent's status after an approved release or restriction, which other holds may override."""
+    """Describe an agent's status after a release or restriction was approved.
+
+    Other holds on the agent may override the effect of the proposal.
+    """
     if proposal.approved and proposal.action in (RELEASE, "restrict"):
         with suppress(ReplicationError):  # the write succeeded, so do not report a failure
             return status_note(proposal, client.holds(proposal.target))

@@ -72,7 +72,7 @@ def status(options: ConnectionOptions) -> CommandResult:
 
 
 def _epoch_pin(client: Client, nodes: Sequence[str]) -> str:
-    """Return the pin of the latest epoch that any of the nodes can prove.
+    """Return the fingerprint (pin) that identifies the latest epoch for which any node has a valid proof.
 
     All nodes are queried because a single node could conceal that keys were retired. The result is empty if there is no
     genesis file or if the proofs conflict.

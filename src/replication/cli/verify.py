@@ -82,7 +82,10 @@ def verify(
 
 
 def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
-    """Render the contents of a verified decision certificate, with the verification result before and after them."""
+    """Render a verified decision certificate for the terminal.
+
+    The verification result appears both above and below the contents.
+    """
     effect = "AUTHORIZES" if report.authorizes else "does NOT authorize"
     conclusion = result_line(f"The decision certificate is valid and {effect} the action.")
     fields = {

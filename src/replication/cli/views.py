@@ -56,7 +56,7 @@ def _proposal_fields(
 
 
 def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
-    """Describe the human approvals that the responding node reports it is waiting for, or return ""."""
+    """Describe the human approvals that the connected node needs before it votes, or return "" if none."""
     if proposal.decided or (cluster := client.status()).approver_policy is None:
         return ""
     return status.describe_awaited_approvals(
@@ -101,7 +101,7 @@ def render_proposal(
 def describe_update(
     operation: str, proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
 ) -> list[str]:
-    """Return the two lines printed after a write: the completed operation and the proposal's current state."""
+    """Return the two lines that confirm a change to a proposal: the operation and the proposal's new state."""
     decided = f"is decided: {proposal.decision.value.replace('_', ' ')}"
     state = status.outlook(proposal, now_ms(), membership) or decided
     receipt = status.execution_status(proposal, membership)

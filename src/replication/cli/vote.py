@@ -42,7 +42,7 @@ def vote(
     """Vote on a proposal as a voter or as an approver.
 
     A voter's vote is signed by its node. Select the node with --node, or with --node-dir on the node's own host. A node
-    can restrict which remote clients may cast its vote, but it always accepts --node-dir.
+    can restrict which remote clients may cast its vote, but that restriction does not apply on its own host.
 
     With --device, you sign the vote with your own device key and can submit it through any node.
 

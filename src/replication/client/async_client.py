@@ -685,7 +685,9 @@ class AsyncClient:
         return epochs.latest
 
     async def epochs_for(self, *proposals: ProposalInfo, **options: Unpack[CallOptions]) -> EpochChain | None:
-        """Return the verified epochs that are needed to describe governance proposals.
+        """Return the verified epoch history, if it is needed to describe any of the given proposals.
+
+        Only governance proposals need the epoch history.
 
         Args:
             *proposals: The proposals to describe.
@@ -863,7 +865,9 @@ class AsyncClient:
     async def call_confirmed(
         self, request: messages.Request[Any], is_wanted: Callable[[Any], bool] = lambda _: True, seconds: float = 10.0
     ) -> Any:
-        """Send an idempotent low-level request to all voters, and return a response on which f + 1 of them agree.
+        """Send a request to all voters, and return a response on which f + 1 of them agree.
+
+        This is a low-level method. The request must be idempotent.
 
         At least one of those voters is honest, although it may lag behind. The voters are polled until such a response
         is acceptable.
@@ -1034,7 +1038,10 @@ class AsyncClient:
 
 
 def content(proposal: messages.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
-    """Return a proposal's request ID and content, in a form that is equal for its request, response and certificate."""
+    """Return the fields that identify a proposal: its request ID, action, target and evidence.
+
+    The result is the same for a proposal's request, response and decision certificate, so they can be compared.
+    """
     return proposal.request_id, proposal.action, proposal.target, json.dumps(proposal.evidence, sort_keys=True)
 
 
@@ -1047,7 +1054,7 @@ def _checked(request: T) -> T:
 
 
 def has_stale_reachability(statuses: Mapping[str, ClusterStatus], since_ms: float) -> bool:
-    """Return whether an unresponsive voter is reported as reachable only on the basis of stale information.
+    """Return whether nodes list an unresponsive voter as reachable although none has heard from it recently.
 
     A report is stale if the reporting node has had no message from the voter for more than `since_ms`.
     """

@@ -157,7 +157,9 @@ class ClientConfig:
         return replace(self, endpoints=(self.endpoint_of(voter_id),), discover_voters=False)
 
     def single(self) -> Endpoint:
-        """Return the only endpoint, so that a vote is never cast by an arbitrary voter.
+        """Return the only configured endpoint, or raise `UsageError` if there are several.
+
+        This ensures that a vote is never cast by an arbitrary voter.
 
         Returns:
             The endpoint.

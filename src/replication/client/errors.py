@@ -51,7 +51,7 @@ _MESSAGE_BY_STATUS: Final = {
 
 
 def translate(error: grpc.aio.AioRpcError, endpoint: Endpoint, was_ready: bool) -> RemoteError:
-    """Return the exception for a failed RPC, whatever its status code and details.
+    """Convert any gRPC error to the matching `RemoteError`.
 
     A rejected TLS certificate has no status code of its own. The node closes the connection during the handshake, and
     gRPC reports UNAVAILABLE, as it does for a node that is down.

@@ -373,7 +373,7 @@ class ClusterSession(VotingSession):
         return proposal
 
     def _require_same(self, proposal_id: str, proposal: messages.ProposalInfo | CertificateReport) -> None:
-        """Raise `ResponseError` if a proposal ID now refers to different content than before."""
+        """Raise `ResponseError` if a proposal's content differs from what a node first returned for the same ID."""
         current = content(proposal)
         first = self._contents.setdefault(proposal_id, current)
         if first != current and proposal.evidence is None and first[:-1] == current[:-1]:
@@ -391,7 +391,7 @@ class ClusterSession(VotingSession):
             )
 
     def _listed(self, item: messages.ProposalInfo) -> Proposal:
-        """Return the full proposal for a list item, and cache it once it is decided."""
+        """Fetch the full proposal for an item of a proposal list, using a cache for decided proposals."""
         cached = self._decided.get(item.id)
         if cached is not None:
             cached.status = item.status

@@ -44,12 +44,12 @@ class ClusterOverview:
 
     @property
     def signing(self) -> int:
-        """The number of voters that are reachable and signing, according to the nodes that responded."""
+        """The number of voters that are reachable and able to sign, according to the nodes that responded."""
         return sum(voter.reachable and voter.id not in self.signing_disabled_reason for voter in self.voters)
 
     @property
     def can_decide(self) -> bool:
-        """Whether the signing voters form a commit quorum."""
+        """Whether enough voters are reachable and able to sign to form a commit quorum."""
         return self.signing >= self.status.commit_quorum
 
     @property
@@ -94,7 +94,10 @@ def merge(statuses: Mapping[str, ClusterStatus], *, preferred: str | None = None
 
 
 def _state_of(voter: VoterState, statuses: Mapping[str, ClusterStatus]) -> VoterState:
-    """Return a voter's own report of its state, or else the newest report from a peer."""
+    """Return the state of a voter as its own node reports it, or as a peer does if that node did not respond.
+
+    Among peers, the most up-to-date report is used.
+    """
     own = statuses.get(voter.id)
     if own is not None:
         return own.voter(voter.id) or voter

@@ -71,7 +71,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _play(session: ConsensusProtocol, byzantine: Sequence[str]) -> list[str]:
-    """Decide all cases, and return the error messages of rejected votes.
+    """Run a vote on each demonstration proposal, and return the error messages of the refused votes.
 
     The Byzantine voters vote against the honest voters, and try to vote twice.
     """

@@ -104,7 +104,7 @@ def read_integer(text: str) -> int | float:
 
 
 def _is_plain(container: Any, depth: int) -> bool:
-    """Return whether msgspec encodes the values in a container as RFC 8785 does.
+    """Return whether msgspec's JSON encoding of the values in a container would conform to RFC 8785.
 
     Only exact types qualify, because msgspec also encodes non-JSON types such as bytes. The function visits every
     value, so that the depth is checked for both encoders.

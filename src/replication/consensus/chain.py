@@ -14,7 +14,9 @@ from replication.errors import CanonicalJSONError
 
 
 def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str = "") -> bool:
-    """Return whether `entries[start:]` is an unbroken chain that begins behind `prev_hash` ("" for the first entry).
+    """Return whether the audit entries from index `start` onward form an unbroken hash chain.
+
+    `prev_hash` is the hash of the entry before `start`, or "" if `start` is 0.
 
     Recomputes every hash and checks every link and sequence number (entry i has sequence i). Never raises: an entry
     that cannot be hashed is a broken one.
@@ -32,7 +34,10 @@ def verify_entries(entries: Sequence[AuditEntry], start: int = 0, prev_hash: str
 
 
 class AuditChain:
-    """A mutable list of entries, with its expected length and head kept apart to detect edits."""
+    """An in-memory audit log that detects tampering with its entries.
+
+    The list of entries is mutable, so the expected length and last hash are stored separately.
+    """
 
     __slots__ = ("_checked", "_end", "entries")
 

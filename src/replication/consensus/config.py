@@ -55,7 +55,7 @@ class ConsensusConfig:
         self.rules()
 
     def rules(self) -> VotingRules:
-        """Return the exact voting rules of this configuration."""
+        """Return this configuration as `VotingRules`, with the quorum and thresholds as exact fractions."""
         return VotingRules(
             quorum_fraction=require_share("quorum_fraction", self.quorum_fraction),
             majority_threshold=require_share("majority_threshold", self.majority_threshold),

@@ -60,7 +60,9 @@ def lineage(name: str) -> tuple[str, ...]:
 
 
 def covers(family: str, name: str) -> bool:
-    """Return whether a decision about `family` applies to `name`.
+    """Return whether the agent `name` is `family` itself or one of its sub-agents.
+
+    If so, a decision about `family` applies to `name`. The family `*` covers every agent.
 
     For example, `crew-7` covers itself and `crew-7/2`, but not `crew-70`.
     """
@@ -68,7 +70,9 @@ def covers(family: str, name: str) -> bool:
 
 
 def descendant(parent: str, *labels: str) -> str:
-    """Build the name of an agent below `parent` from a framework's label for each generation.
+    """Build the name of a sub-agent by appending `labels` to the name of its parent.
+
+    Each label is an agent framework's name for one generation of sub-agents.
 
     Labels may be any text. An invalid label is sanitized, with a digest appended to keep different labels distinct.
     Generations that do not fit in a name share the name of their nearest ancestor that does, and are stopped with that

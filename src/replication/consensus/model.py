@@ -36,7 +36,9 @@ def is_action(text: object) -> bool:
 
 
 def is_target(text: object) -> bool:
-    """Return whether `text` is a valid target, which must look the same wherever it is displayed.
+    """Return whether `text` is valid as the target of a proposal.
+
+    A target must look the same wherever it is displayed.
 
     The empty string is not a valid target. Callers check separately whether a target may be omitted.
     """
@@ -254,7 +256,10 @@ class Proposal:
 
     @property
     def is_critical(self) -> bool:
-        """Whether the action or target is always critical. The session's `critical_actions` are not considered."""
+        """Whether the proposal needs a supermajority in every session, because of its action or target.
+
+        The session's `critical_actions` are not considered.
+        """
         return ProposalAction.is_critical(self.action, self.target)
 
 

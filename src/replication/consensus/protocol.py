@@ -367,7 +367,10 @@ class ConsensusProtocol(VotingSession):
     # -- state changes
 
     def _catch_up(self) -> float:
-        """Read the clock, record every proposal that has expired by then, soonest first, and return the time."""
+        """Mark all overdue proposals as expired, and return the current time.
+
+        The proposals are recorded in the order in which they expired.
+        """
         now = self._clock()
         if type(now) is not float or not abs(now) <= MAX_INTEGER:
             now = _clock_reading(now)
@@ -458,5 +461,5 @@ def _deadline(now: float, lifetime: float) -> float | None:
 
 
 def _recordable(seconds: float) -> float:
-    """Convert a time to a number that canonical JSON can represent, which excludes integers beyond 2**53 - 1."""
+    """Convert a time to a float if it is too large for an integer in canonical JSON (beyond 2**53 - 1)."""
     return float(seconds) if abs(seconds) > MAX_INTEGER else seconds

@@ -34,7 +34,9 @@ def bft_quorum(voter_count: int) -> int:
 
 
 def commit_quorum(voter_count: int) -> int:
-    """Return Q = floor((n + f) / 2) + 1, the smallest size at which any two sets of voters share a correct voter.
+    """Return the size of a commit quorum: Q = floor((n + f) / 2) + 1.
+
+    Q is the smallest size at which any two sets of voters have a correct voter in common.
 
     Q equals 2f + 1 only if n = 3f + 1. For example, two sets of 3 among 6 voters need not overlap.
     """
@@ -42,12 +44,15 @@ def commit_quorum(voter_count: int) -> int:
 
 
 def approvals_required(is_critical: bool, voter_count: int) -> int:
-    """Return the number of voters that must approve regardless of weight: f + 1, or Q for a critical action."""
+    """Return the minimum number of approving voters: f + 1, or a commit quorum for a critical action.
+
+    This minimum applies regardless of the voters' weights.
+    """
     return commit_quorum(voter_count) if is_critical else max_byzantine_faults(voter_count) + 1
 
 
 def exact_fraction(value: object) -> Fraction:
-    """Return the exact number that `value` stands for.
+    """Convert a number to a `Fraction`, without floating-point rounding error.
 
     A float stands for the simplest fraction that rounds to it, so that 2 / 3 and 0.1 mean two thirds and one tenth and
     a share of exactly two thirds meets the threshold.
@@ -119,17 +124,20 @@ class VotingRules:
         return max(math.ceil(voter_count * self.quorum_fraction), bft_quorum(voter_count))
 
     def is_critical(self, action: str, target: str | None = None) -> bool:
-        """Return whether an action on a target needs the supermajority and the approval of Q voters."""
+        """Return whether an action on a target needs both a supermajority and the approval of a commit quorum."""
         is_named = action in self.always_critical or action in self.approval.critical_actions
         return is_named or ProposalAction.is_critical(action, target)
 
     def threshold(self, is_critical: bool) -> Fraction:
-        """Return the share of the non-abstaining weight that must approve; meeting it exactly is enough."""
+        """Return the minimum fraction of the voting weight that must approve, not counting abstentions.
+
+        Meeting the threshold exactly is enough.
+        """
         return self.supermajority_threshold if is_critical else self.majority_threshold
 
 
 class Electorate:
-    """The immutable set of voters and weights that all polls of a session share.
+    """The immutable set of voters in a voting session, with their weights.
 
     Weights must be positive, and omitted voters have weight 1. A float stands for the simplest fraction that rounds to
     it.
@@ -266,7 +274,7 @@ class Poll:
             self.cast(proposer, _ABSTAIN)
 
     def cast(self, voter_id: str, value: VoteValue) -> None:
-        """Count a vote; a later one of the same voter replaces the earlier.
+        """Count a vote, replacing any earlier vote by the same voter.
 
         Raises `UnknownVoterError` if the voter is not in the electorate, `InvalidRequestError` if `value` is not a
         `VoteValue`; the poll is then unchanged.
@@ -342,7 +350,9 @@ class Poll:
         return tuple(unmet)
 
     def _approvals_to_come(self, outstanding: tuple[str, ...], votes: int) -> int:
-        """Return how many of the heaviest outstanding voters must approve for the proposal to pass.
+        """Return the smallest number of additional approvals with which the proposal could pass.
+
+        The approvals are assumed to come from the outstanding voters with the highest weights.
 
         The rest of the `votes` that the quorum lacks are assumed to reject. If approval is impossible, the result is
         one more than the number of outstanding voters.
@@ -355,7 +365,9 @@ class Poll:
         return len(weights) + 1
 
     def _approves(self, heads: int = 0, in_favor: int = 0, against: int = 0) -> bool:
-        """Return whether the threshold, the strict majority and the approval count are all met.
+        """Return whether there are enough approvals for the proposal to pass.
+
+        The approvals must meet the weight threshold, outweigh the rejections, and reach the required number of voters.
 
         The check first adds `heads` approvals and the scaled weights `in_favor` and `against`.
         """
@@ -369,7 +381,10 @@ class Poll:
         )
 
     def _groups_agree(self, outstanding: VoteValue | None = None) -> bool:
-        """Return whether every group requirement is met, counting missing votes as `outstanding`."""
+        """Return whether every required group has enough approvals.
+
+        Members that have not voted yet are assumed to cast the vote `outstanding`.
+        """
         return all(self._approvals_of(rule, outstanding) >= rule.approvals for rule in self.terms.groups)
 
     def _approvals_of(self, rule: GroupRule, outstanding: VoteValue | None = None) -> int:

@@ -206,7 +206,10 @@ class Executor:
         self.status_sync.changed.set()
 
     async def _fetch_request(self, pending: PendingAction) -> ActionRequest | None:
-        """Build the action request from the first valid decision certificate that a voter returns, or return None."""
+        """Fetch and verify the decision certificate of a pending action, and build an `ActionRequest` from it.
+
+        The first valid response is used. Returns None if no queried voter provides a valid decision certificate.
+        """
         voters = self._sample_voters(self.status_sync.known.latest.max_faulty + 1)
         fetches = [asyncio.ensure_future(self._fetch_request_from(pending, voter)) for voter in voters]
         last_error = "no voter responded"

@@ -72,7 +72,9 @@ class Attempt(Struct, frozen=True):
 
 
 class Journal:
-    """The durable history of an executor's attempts, keyed by the hex digest of each decision's proposal.
+    """A durable record of an executor's attempts to execute decisions.
+
+    Each decision is identified by the hex digest of its proposal.
 
     Use the journal as a context manager. The file is created if necessary, is readable only by its owner, and stays
     locked until the journal is closed.
@@ -111,7 +113,10 @@ class Journal:
         return tuple(attempt for _, attempt in self._select("digest = ? AND ended_ms > 0", digest))
 
     def undelivered(self) -> list[tuple[str, Attempt]]:
-        """Return the digest and latest attempt of each decision whose latest receipt still needs to be delivered."""
+        """Return the attempts whose receipts still need to be delivered, each with its proposal's digest.
+
+        Only the latest attempt for each decision is considered.
+        """
         return self._select(
             "ended_ms > 0 AND NOT is_delivered AND id IN (SELECT MAX(id) FROM attempts GROUP BY digest)"
         )

@@ -36,7 +36,9 @@ _STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
-    """The status list on this host is missing, too old, dated in the future or unwritable, so gates block all agents.
+    """This host has no usable status list, so its gates block all agents.
+
+    The status list is missing, too old or dated in the future, or it could not be written.
 
     Check that `acp service follow` (or `acp up`) is running and can write to its directory, and that the host's clock
     is correct. `cause` is one of `CAUSES`.
@@ -109,7 +111,10 @@ class StatusListClock:
             )
 
     def load(self, directory: StatusListCache) -> None:
-        """Load the clock that the cache's writer saved since the host booted. This can only increase a measured age."""
+        """Restore the clock offset that was saved in the cache directory, unless the host has rebooted since.
+
+        This can only increase a measured age.
+        """
         with suppress(OSError, ValueError):
             boot, offset_ms = (directory.path / CLOCK_FILE).read_text("ascii").split()
             if boot == _boot_id():
@@ -117,7 +122,7 @@ class StatusListClock:
 
     @property
     def text(self) -> bytes:
-        """The content of `CLOCK_FILE`, which `load` reads."""
+        """The clock's state as text, which is saved in `CLOCK_FILE` and restored by `load`."""
         return f"{_boot_id()} {self._offset_ms}".encode()
 
 
@@ -150,7 +155,9 @@ class StatusListCache:
         self._retired_bytes = 0
 
     def read(self, name: str) -> bytes:
-        """Return the content of a cached file, checked against the digest in its name if it has one.
+        """Return the content of a cached status list file.
+
+        If the file's name contains a digest, the content is checked against that digest.
 
         Raises:
             StatusListUnusableError: The file is missing or unreadable.
@@ -191,7 +198,9 @@ class StatusListCache:
             yield
 
     def write(self, head: bytes, files: Mapping[str, bytes], clock: StatusListClock) -> None:
-        """Write the files that are missing or modified, and then the head file that refers to them.
+        """Write a status list to the cache directory.
+
+        Only missing or modified files are written. The head file, which refers to the other files, is written last.
 
         Raises:
             StatusListUnusableError: A write failed. The head file is then removed, so that gates block all agents.

@@ -168,7 +168,7 @@ class Gate:
         return self._check(agent)
 
     def check_all(self) -> GateResult:
-        """Return the status that results from the holds on `*`, which apply to every agent.
+        """Return the agent status that results from cluster-wide holds, whose target is `*` (every agent).
 
         Returns:
             The result for the name `*`. Its status is unverifiable if the status list is unusable.

@@ -59,7 +59,7 @@ class StatusListSource:
         raise NotImplementedError
 
     async def reset(self) -> None:
-        """Close the source's connections, and make the next request unconditional."""
+        """Close the source's connections, and make the next request download the file even if it is unchanged."""
 
 
 class DirectorySource(StatusListSource):
@@ -98,7 +98,10 @@ class NodeSource(StatusListSource):
 
 
 def node_sources(client: AsyncClient, epoch: Epoch) -> list[StatusListSource]:
-    """Return a source for each of a client's configured nodes and, if the client discovers voters, for each voter."""
+    """Return a status list source for each node that a client is configured to use.
+
+    If the client has voter discovery enabled, every voter of `epoch` is also included.
+    """
     configured = [endpoint.voter_id for endpoint in client.config.endpoints]
     voters = epoch.ids if client.config.discover_voters else ()
     return [NodeSource(client, voter) for voter in dict.fromkeys((*configured, *voters))]

@@ -104,7 +104,10 @@ class StatusListSync:
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
     def due(self) -> Iterator[PendingAction]:
-        """Return the pending actions in the newest status list, regardless of its age."""
+        """Return the approved actions that await execution, according to the newest status list.
+
+        The age of the status list is not checked.
+        """
         return (item for items in self._items.values() for item in items if isinstance(item, PendingAction))
 
     def problem(self) -> StatusListUnusableError | None:
@@ -189,7 +192,10 @@ class StatusListSync:
         return report
 
     async def _fetch_withheld_restrictions(self, progress: Progress) -> None:
-        """Fetch restrictions from a source that lags, in case the source of the newest status list withheld them."""
+        """Try to download the restriction files that the current status list lacks from another source.
+
+        The source of the newest status list may have withheld these files, and a lagging source may still have them.
+        """
         await self._fetch(progress, _restrictions(self._items) - self._files.keys(), optional=True)
         # The newest status list may have changed during the download.
         fetched = (_restrictions(self._items) - self._files.keys()) & progress.files.keys()
@@ -213,7 +219,10 @@ class StatusListSync:
         return is_current and (self.report is None or report.rank >= self.report.rank)
 
     async def _fetch_list(self, progress: Progress, root: str) -> dict[str, list[Item | Split]]:
-        """Download all files under a root digest into `progress.files`, and return each bucket's relevant items."""
+        """Download all files of the status list whose root digest is `root` into `progress.files`.
+
+        The result maps the name of each bucket file to the items that `_relevant_items` selects from it.
+        """
         index = file_name("digests", root)
         await self._fetch(progress, [index])
         digests = list(read_digests(progress.files[index]))
@@ -301,7 +310,10 @@ class StatusListSync:
             progress.logged = set()
 
     def _log_change(self, before: str | None) -> str:
-        """Log when the status list becomes usable or unusable, and return the cause (empty if it is usable)."""
+        """Log a message if the status list has become usable or unusable.
+
+        Returns the reason why the status list is unusable, or an empty string if it is usable.
+        """
         problem = self.problem()
         names = ", ".join(sorted(self.sources))
         if problem is not None and problem.cause != before:
@@ -312,7 +324,7 @@ class StatusListSync:
 
 
 def _restrictions(items: dict[str, list[Item | Split]]) -> set[str]:
-    """Return the names of the restriction files that the holds in these buckets refer to."""
+    """Return the names of the restriction files that the given holds refer to."""
     holds = (item for bucket in items.values() for item in bucket if isinstance(item, Hold))
     return {
         file_name("restriction", hold.restriction.digest)
@@ -322,7 +334,10 @@ def _restrictions(items: dict[str, list[Item | Split]]) -> set[str]:
 
 
 def _relevant_items(bucket: bytes) -> list[Item | Split]:
-    """Return the pending actions, the holds with restrictions, and the branches in a bucket file."""
+    """Parse one bucket file of the status list, and return the items that need further processing.
+
+    These are the pending actions, the holds with restrictions, and the references to child buckets.
+    """
     content = read_bucket(bucket)
     if isinstance(content, Split):
         return [content]

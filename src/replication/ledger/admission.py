@@ -103,7 +103,10 @@ def require_valid_content(command: Command) -> None:
 
 
 def count_fitting(leaves: Iterable[Leaf]) -> int:
-    """Return the maximum number of leading proposals or votes that fit into one command. The result is at least 1."""
+    """Return how many proposals or votes from the start of `leaves` fit into one command.
+
+    The result is at least 1.
+    """
     size = _ENVELOPE_BYTES
     changes = 0
     for count, leaf in enumerate(leaves):
@@ -145,7 +148,11 @@ def require_valid_proposal(proposal: Proposal, proposer: str) -> None:
 
 
 def split_evidence(action: str, text: bytes, salt: str) -> tuple[SaltedDigest | Inline, Disclosure | None]:
-    """Split canonical JSON evidence into the value that the proposal signs and the erasable attachment, if any."""
+    """Prepare a proposal's evidence for signing, so that the evidence can be erased later.
+
+    Returns the salted digest that the proposal signs, and the erasable attachment. Governance evidence and empty
+    evidence are stored inline and have no attachment. `text` is canonical JSON.
+    """
     if action == GOVERNANCE or text == b"{}":
         return Inline(Raw(text)), None
     disclosure = Disclosure(Raw(text), salt)

@@ -63,7 +63,12 @@ from replication.schema.status_list import Approver, Hold, PendingAction
 
 
 def apply_entry(state: State, entry: Entry) -> None:
-    """Apply an audit entry to a draft state and add it to `state.block.effects`. The entry is not validated."""
+    """Apply an audit entry to a writable copy of the state (a draft).
+
+    The entry is also added to `state.block.effects`.
+
+    The entry is not validated.
+    """
     state.size = entry.sequence + 1
     state.head = entry.hash
     data = entry.data
@@ -180,7 +185,10 @@ def _set_approver(state: State, name: str, approver: Approver | None) -> None:
 
 
 def _apply_proposal(state: State, entry: Entry, proof: InclusionProof[Any]) -> None:
-    """Add a newly committed proposal to the open proposals and their indexes, and charge its proposer."""
+    """Add a newly committed proposal to the open proposals, and charge its proposer's audit log quota.
+
+    The indexes of the open proposals are updated too.
+    """
     proposal = proof.item
     batch = cast("Batch", proof.signed.record)
     # The block stores the whole batch even if only one proposal takes effect, so charge for the batch once.

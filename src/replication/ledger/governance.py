@@ -46,7 +46,9 @@ def _read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveAppr
 
 
 def subjects_of(proposal: Proposal) -> set[str]:
-    """Return the subjects that a governance proposal changes, or an empty set for any other proposal.
+    """Return the names of the voters, executors, approvers or rules that a governance proposal changes.
+
+    The result is an empty set for any other proposal.
 
     Voters and executors appear by ID, approvers as "@name", and the voting rules as an empty string. The result depends
     only on the proposal, because a restarting node recomputes it, possibly in a later epoch.

@@ -20,7 +20,10 @@ BYTES_PER_VOTE: Final = 2048
 
 
 def quota_used_until_ms(state: State, proposal: Proposal) -> int:
-    """Return the block time up to which the proposer's quota would be spent after a proposal and its votes."""
+    """Return the time by which the proposer's audit log quota would refill if `proposal` were accepted.
+
+    The result is a block time. The cost includes the votes on the proposal.
+    """
     return _used_until_ms(state, proposal.proposer, 2 * proposal.length + state.epoch.n * BYTES_PER_VOTE)
 
 
@@ -30,7 +33,9 @@ def _used_until_ms(state: State, author: str, size: int) -> int:
 
 
 def is_overdrawn(state: State, author: str) -> bool:
-    """Return whether an author has exceeded its quota by more than proposals alone can cause.
+    """Return whether an author is far over its audit log quota.
+
+    The threshold is higher than proposals alone can reach.
 
     Only padded ballots or long receipts take an author this far.
     """

@@ -43,7 +43,10 @@ CLUSTER_ACTOR: Final = "cluster"
 
 
 class RecordedVote(Struct, frozen=True):
-    """A committed vote: its ballot, its index in the ballot, and the sequence number of its audit entry."""
+    """A reference to a committed vote.
+
+    It consists of the ballot, the vote's index in the ballot, and the sequence number of the ballot's audit entry.
+    """
 
     ballot: SignedBallot
     index: int
@@ -136,7 +139,9 @@ class RecordedReceipt(Struct, frozen=True):
 
 
 class FinishedProposal(Struct, frozen=True):
-    """A decided or expired proposal, reduced to the facts needed to check later commands that refer to it.
+    """A compact summary of a decided or expired proposal.
+
+    It keeps only the facts that are needed to check later commands that refer to the proposal.
 
     Attributes:
         batch: The Merkle root of the batch that contained the proposal.
@@ -273,7 +278,10 @@ class BlockContext:
 
 
 class FieldKind(Enum):
-    """The way that a `State` field is carried to the next block, into the next epoch and across a restart."""
+    """The category of a `State` field, which determines how the field is copied and saved.
+
+    The category governs what happens to the field at the next block, in the next epoch and across a restart.
+    """
 
     EXTERNAL = auto()
     """A value that drafts share and that checkpoints omit, because the store supplies it at startup."""
@@ -291,7 +299,7 @@ class FieldKind(Enum):
 
     @property
     def is_copied(self) -> bool:
-        """Whether each draft gets its own shallow copy of the field."""
+        """Whether `State.draft` makes a shallow copy of the field instead of sharing the field's value."""
         return self in (FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS)
 
     @property
@@ -380,9 +388,9 @@ class State:
     """The working data of the block at `height`."""
 
     def at(self, time_ms: int) -> State:
-        """Return a read-only view for checking commands as the next block would at `time_ms`.
+        """Return a read-only snapshot of the state, for checking commands for a next block at `time_ms`.
 
-        The view is cheaper than a `draft` because it copies no containers.
+        The snapshot is cheaper than a `draft` because it copies no containers.
         """
         view = copy(self)
         view.height = self.height + 1
@@ -462,24 +470,27 @@ class State:
         return next((rules for last, rules in self.former_rules if epoch <= last), self.epoch.rules)
 
     def writable(self, digest: str) -> OpenProposal:
-        """Return an open proposal that this draft may modify, copying the proposal on first use."""
+        """Return an open proposal that is safe to modify, by copying the proposal on first use (copy-on-write)."""
         if digest not in self.block.owned:
             self.block.owned.add(digest)
             self.open[digest] = self.open[digest].copy()
         return self.open[digest]
 
     def must_wait(self, item: OpenProposal) -> bool:
-        """Return whether the current block is barred from deciding a proposal by its votes.
+        """Return whether the votes on a proposal must not decide it in the current block.
 
-        The block is barred if it has voided the proposal. It is also barred if the proposal is a governance proposal
-        and the block has already approved an epoch change, because the voters of the new epoch then decide (§17.7).
+        This applies if the block has canceled the proposal (see `void_cause`). It also applies to a governance proposal
+        if the block has already approved an epoch change, because the voters of the new epoch then decide (§17.7).
         """
         return (self.block.epoch_change is not None and item.proposal.action == GOVERNANCE) or self.void_cause(
             item
         ) is not None
 
     def void_cause(self, item: OpenProposal) -> TallyCause | None:
-        """Return the cause for which this block ends an open proposal without a decision, or None if it does not.
+        """Return why the current block cancels an open proposal, or None if the block does not cancel it.
+
+        A release cancels the proposed holds that it covers, and a governance change cancels conflicting governance
+        proposals. A canceled proposal ends without a decision.
 
         If the proposal stayed open, a faulty voter could withhold the last vote and later undo the newer decision.
         """
@@ -521,7 +532,7 @@ CHECKPOINT_FIELDS: Final = {name: field_type for name, (field_type, kind) in _FI
 
 
 def is_withdrawn(known: OpenProposal | FinishedProposal | None) -> bool:
-    """Return whether the proposer closed the proposal before the votes settled it."""
+    """Return whether the proposer withdrew the proposal by closing it before its outcome was certain."""
     return (
         isinstance(known, FinishedProposal)
         and known.cause == TallyCause.CLOSED

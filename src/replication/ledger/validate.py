@@ -91,7 +91,9 @@ continuously.
 
 
 def check_replayed_batch(state: State, batch: SignedBatch) -> list[CheckResult]:
-    """Return the results for a batch that was already committed, or an empty list for a new batch.
+    """Return the result for each proposal of a resubmitted batch that was already committed.
+
+    The list is empty if the batch is new.
 
     A proposal that was rejected the first time stays rejected (§17.2). Its client already has the rejection, and an
     attacker could otherwise replay the batch once per rejected proposal at the expense of the proposer's quota.
@@ -150,7 +152,10 @@ def _check_age(state: State, proposal: Proposal) -> CheckResult | None:
 
 
 def _check_seen(state: State, proposal: Proposal) -> CheckResult | None:
-    """Reject a release that could end holds that are proposed after the voters have reviewed it (§17.6)."""
+    """Reject a release that refers to a proposal number that does not exist yet (§17.6).
+
+    Such a release could end holds that are proposed after the voters have reviewed the release.
+    """
     if proposal.seen <= state.proposals:
         return None
     message = (
@@ -182,7 +187,10 @@ def _check_restrictions(state: State, proposal: Proposal) -> CheckResult | None:
 
 
 def _check_capacity(state: State, proposal: Proposal) -> CheckResult:
-    """Check a proposal against the proposer's open-proposal limit, audit log quota and target locks (§17.3)."""
+    """Check that the proposer is within its limits for opening another proposal (§17.3).
+
+    The limits are the number of open proposals, the audit log quota, and the proposer's lock on the target.
+    """
     proposer = proposal.proposer
     rules = state.epoch.rules
     is_change = proposal.action == GOVERNANCE
@@ -301,7 +309,9 @@ def check_vote(state: State, ballot: SignedBallot, index: int) -> CheckResult:
 
 
 def check_early_vote(state: State, vote: Vote) -> CheckResult | None:
-    """Return the rejection of an early vote that cannot count in the current block, or None (§17.4).
+    """Reject a vote that was cast ahead of its proposal's commit and is not valid in this block (§17.4).
+
+    The result is None if the early vote can count, or if the vote is not an early vote.
 
     A faulty voter must not collect early votes and use them later, for example to undo a release. The height alone does
     not prevent that, because an idle cluster may not reach the next height for minutes.
@@ -317,7 +327,10 @@ def check_early_vote(state: State, vote: Vote) -> CheckResult | None:
 
 
 def _check_conflicting_vote(state: State, item: OpenProposal, last: RecordedVote, vote: Vote) -> CheckResult:
-    """Reject a vote that differs from the voter's committed vote without having a higher revision."""
+    """Reject a vote that contradicts the same voter's committed vote.
+
+    A voter can change its vote only by using a higher revision number.
+    """
     voter = last.ballot.signer
     message = f"voter {voter} already voted {last.vote.value} on {item.id}"
     # §12: only votes from the same epoch prove equivocation. A correct voter that lost its disk may vote differently

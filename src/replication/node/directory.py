@@ -146,7 +146,10 @@ def check_node_dir(path: str | os.PathLike[str]) -> CheckedNodeDirectory:
 
 
 def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
-    """Read and validate a node directory without opening keys/ or data/, which auxiliary services cannot access."""
+    """Read and validate the parts of a node directory that a local client needs to call the node.
+
+    This function does not open keys/ or data/, which auxiliary services cannot access.
+    """
     node_dir = NodeDirectory(Path(path))
     config, genesis = _read(node_dir, [file for file in node_dir.required if file != node_dir.signing_key])
     return NodeDirAccess(node_dir, config, genesis, read_tls_files(node_dir, genesis, config.id))

@@ -402,7 +402,9 @@ def not_ready_reason(status: ClusterStatus) -> str | None:
 
 
 def _block_lag(status: ClusterStatus) -> int:
-    """Return the number of blocks by which this node lags behind the height that f + 1 peers report.
+    """Return how many blocks this node is behind its peers.
+
+    The reference is the greatest height that at least f + 1 reachable peers report having reached.
 
     At least one of those peers is honest, so Byzantine voters cannot take a healthy node out of service.
     """
@@ -461,7 +463,10 @@ class MonitoringServer:
         return status, {"Content-Type": "application/json"}, json.dumps(body).encode() + b"\n"
 
     def _forbidden_reason(self, headers: Mapping[str, str]) -> str | None:
-        """Return the reason to reject a cross-origin or DNS-rebinding metrics request, or None to allow the request."""
+        """Return the reason to reject a metrics request, or None to allow the request.
+
+        Cross-origin requests are rejected. So are unknown host names, which prevents DNS rebinding.
+        """
         if "origin" in headers or not self._is_own_host(headers.get("host", "")):
             return (
                 "Cross-origin requests and unknown host names are not allowed. Use this node's IP address or its "

@@ -1,4 +1,7 @@
-"""Scheduling of policy evaluations, fair-queued by proposer so that expensive evidence delays only that proposer."""
+"""Schedules policy evaluations fairly among proposers.
+
+Evidence that is expensive to evaluate therefore delays only its own proposer.
+"""
 
 from __future__ import annotations
 

@@ -153,7 +153,7 @@ class Account:
     """The lock that a call holds while it waits for or runs a long computation, so that callers alternate."""
 
     def release_bytes(self, size_bytes: int) -> None:
-        """Subtract a response that was sent or canceled from the caller's unread bytes."""
+        """Stop counting a response against the caller's memory quota, once it is sent or canceled."""
         self.unread_bytes -= size_bytes
 
 
@@ -163,7 +163,10 @@ CALLER: Final[ContextVar[Account]] = ContextVar("caller", default=NODE)
 
 
 def create_node_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Start a task that is charged to the node, so that no single caller's quota can stall it."""
+    """Start a task that does not count against any caller's quota.
+
+    The task is charged to the node instead, so that no single caller can stall it.
+    """
     return asyncio.get_running_loop().create_task(work, context=Context())
 
 
@@ -196,7 +199,9 @@ class AsyncInbox(Inbox):
 
 
 class ReadScheduler:
-    """The queue of client database reads, which runs them fairly and in short slices so that ordering is not delayed.
+    """A fair queue for the database reads of clients.
+
+    Reads run in short time slices so that they do not delay the ordering protocol.
 
     A caller with `UNREAD_BYTES` of unread responses is skipped, because further responses would accumulate in memory.
     """
@@ -233,13 +238,13 @@ def _has_room(caller: Account) -> bool:
 
 
 class CpuLimiter:
-    """The limiter that holds each caller to `CPU_SHARE` of the event loop's CPU time."""
+    """A rate limiter that restricts each caller to the fraction `CPU_SHARE` of the event loop's CPU time."""
 
     def __init__(self) -> None:
         self._limiter = RateLimiter(1000 * CPU_SHARE, BURST_MS, MAX_PAUSE_SECONDS)
 
     async def throttle(self, cost_ms: float = 0.0) -> None:
-        """Charge CPU time to the current caller, and wait until the caller is within its share.
+        """Add `cost_ms` to the current caller's CPU usage, and wait while the caller is over its limit.
 
         Do not hold a resource that other callers need while awaiting this method.
         """
@@ -250,7 +255,10 @@ class CpuLimiter:
 
     @coroutine
     def charged(self, work: Awaitable[T], free_ms: float) -> Generator[Any, None, T]:
-        """Await `work`, and charge the current caller for the CPU time that each step takes beyond `free_ms`."""
+        """Await `work`, and count its CPU time against the current caller's limit.
+
+        The first `free_ms` of each step between two suspensions is not counted.
+        """
         name = CALLER.get().name
         steps = work.__await__()
         thrown: BaseException | None = None

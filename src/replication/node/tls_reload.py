@@ -76,7 +76,10 @@ class CertificateReloader:
         self._seen = []
 
     async def follow(self, renewed: Callable[[grpc.ChannelCredentials], Awaitable[None]]) -> None:
-        """Poll the TLS files until canceled, and call `renewed` after each valid certificate or CA change."""
+        """Watch the TLS files for changes until canceled.
+
+        `renewed` is called after each valid change to the TLS certificate or the trusted CAs.
+        """
         while True:
             self._warn()
             if self._reload():
@@ -84,7 +87,10 @@ class CertificateReloader:
             await asyncio.sleep(POLL_SECONDS)
 
     def _reload(self) -> bool:
-        """Load the TLS files if they are changed and valid, and return whether connections need new credentials."""
+        """Reload the TLS files if they have changed, and return whether connections need new credentials.
+
+        Invalid files are not loaded.
+        """
         signature = self._signature()
         if signature == self._seen:
             return False

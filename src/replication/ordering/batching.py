@@ -1,4 +1,6 @@
-"""Batching timers, which aim for one batch and one ballot from each voter in every block (PROTOCOL.md §8).
+"""Timers that decide how long to wait for more proposals and votes before sending them (PROTOCOL.md §8).
+
+The aim is one batch and one ballot from each voter in every block.
 
 A block costs about as much as twenty of the decisions in it, so full blocks are more efficient. A round has four
 collection steps. Each step ends when the expected items have arrived or its grace period is over.
@@ -31,7 +33,10 @@ PROPOSAL_MS: Final = 3
 
 
 class BatchTimer:
-    """The timer of a collection step that starts at `now_ms` and waits for `expected` items, by default for none."""
+    """A timer that waits until `expected` items have arrived or a grace period has passed.
+
+    The wait starts at `now_ms`. By default, the timer expects no items.
+    """
 
     def __init__(self, expected: int = 0, now_ms: int = 0, grace_ms: int = 0) -> None:
         self.until_ms = now_ms + grace_ms
@@ -42,7 +47,10 @@ class BatchTimer:
         self._count = 0
 
     def extend(self, count: int, now_ms: int) -> None:
-        """Restart the grace period if the number of collected items has grown to `count`."""
+        """Restart the grace period if more items have arrived since the last call.
+
+        `count` is the total number of items collected so far.
+        """
         if count > self._count:
             self._count = count
             self.until_ms = min(now_ms + self._grace_ms, self._latest_ms)
@@ -52,12 +60,14 @@ class BatchTimer:
         self.until_ms = min(self.until_ms, time_ms)
 
     def is_waiting(self, count: int, now_ms: int) -> bool:
-        """Return whether the step should keep waiting, given that `count` items have arrived."""
+        """Return whether to keep waiting for more items, given that `count` items have arrived."""
         return count < self._expected and now_ms < self.until_ms
 
 
 def grace_ms(block_ms: int, heartbeat_ms: int) -> int:
-    """Return a voter's grace period, given that the last block took `block_ms` from proposal to commit.
+    """Return how long a voter waits for more proposals or votes before it sends a batch or ballot.
+
+    This wait is the grace period. `block_ms` is the time that the last block took from proposal to commit.
 
     The result is half of `block_ms`, limited to between an eighth and a half of the heartbeat interval. The minimum
     leaves time for a policy and a disk write, and the maximum limits the cost of an absent voter. On a slow network the

@@ -1,4 +1,4 @@
-"""The path of a command from submission into a block (PROTOCOL.md §8).
+"""Forwards submitted commands to the coordinator and assembles them into blocks (PROTOCOL.md §8).
 
 Every replica forwards commands to the coordinator, and broadcasts the commands that the coordinator delays. The
 coordinator also collects batches and ballots and assembles them into blocks. This module signs nothing: it affects
@@ -61,7 +61,7 @@ class SendFunction(Protocol):
 
 
 class BlockBuilder(Generic[E_]):
-    """The owner of a replica's mempool, which forwards pending commands and assembles them into blocks."""
+    """The component that manages a replica's mempool, forwards pending commands and builds blocks."""
 
     def __init__(self, cluster: str, application: Application[E_], replica: ReplicaStatus, send: SendFunction) -> None:
         self.mempool = Mempool()
@@ -84,7 +84,10 @@ class BlockBuilder(Generic[E_]):
             self._forward(command)
 
     def submit_internal(self, body: Signed | Equivocation, now_ms: int) -> None:
-        """Submit a REJOIN or an equivocation proof that the replica itself created, ignoring a rejection."""
+        """Submit a command that the replica itself created: a REJOIN or an equivocation proof.
+
+        No error is raised if the command is rejected.
+        """
         try:
             command = self._application.admit(encode(body))
             self.mempool.add(command, now_ms, own=True)
@@ -139,7 +142,11 @@ class BlockBuilder(Generic[E_]):
             self._send(self._replica.coordinator, message)
 
     def sweep(self, now_ms: int) -> None:
-        """Drop expired and void commands, resend local commands, and broadcast overdue commands."""
+        """Perform the periodic maintenance of the mempool.
+
+        This drops commands that have expired or can never take effect, resends local commands, and broadcasts overdue
+        commands.
+        """
         pacemaker = self._replica.pacemaker
         self.swept_ms = now_ms
         self.mempool.expire(now_ms, max(limits.PENDING_LIFETIME_MS, 2 * pacemaker.busy_timeout_ms))
@@ -187,7 +194,10 @@ class BlockBuilder(Generic[E_]):
         return self._timer.until_ms if self.mempool or self._agenda else None
 
     def _collect_batches(self, now_ms: int, announce: Callable[[list[Command]], None]) -> tuple[Command, ...] | None:
-        """Wait for this round's batches, then announce the agenda, or return the commands if no agenda is needed."""
+        """Wait for the voters' proposal batches, then announce them as the agenda of the next block.
+
+        Returns the commands for the block if no agenda is needed, and None otherwise.
+        """
         # Count authors and not proposals, so that one author can neither end the wait alone nor greatly raise the
         # number that the next round waits for.
         proposers = len({command.author for command in self.mempool.commands() if command.announces})
@@ -205,7 +215,7 @@ class BlockBuilder(Generic[E_]):
         return None
 
     def _collect_ballots(self, now_ms: int) -> tuple[Command, ...] | None:
-        """Return the commands for the block once the ballots on the agenda have arrived, and None until then."""
+        """Return the commands for the next block, or None while still waiting for votes on the agenda."""
         epoch = self._replica.epoch
         voters = len({command.author for command in self.mempool.commands() if command.about})
         if voters >= epoch.n - epoch.max_faulty:  # The remaining voters may never vote.
@@ -222,7 +232,10 @@ class BlockBuilder(Generic[E_]):
         return selection.commands
 
     def _select(self) -> Selection:
-        """Select the commands that can be ordered now, drop the void commands, and defer the idle commands."""
+        """Select the pending commands that the next block can include.
+
+        Commands that can never take effect are dropped. Commands that cannot take effect yet are deferred.
+        """
         commands = self.mempool.commands()
         agenda = self._agenda
         if agenda is not None and self._replica.can_propose:
@@ -263,7 +276,9 @@ class BlockBuilder(Generic[E_]):
         self._timer = BatchTimer()
 
     def ready_since_ms(self, block: Block, round_began_ms: int) -> int | None:
-        """Return the earliest time at which the coordinator could have ordered a local command in `block` (§7).
+        """Return the start time for measuring how long this node's commands in `block` waited (§7).
+
+        This is the earliest time at which the coordinator could have ordered one of those commands.
 
         A vote counts only if its proposal was committed before this block, since the coordinator could not have ordered
         the vote sooner. The result is None if the block has no local command that counts.
@@ -287,7 +302,10 @@ class BlockBuilder(Generic[E_]):
         )
 
     def _expect_batches(self, now_ms: int) -> None:
-        """Start a timer that waits for as many batches as are pending now."""
+        """Start the timer that limits how long the coordinator waits for the next block's batches.
+
+        The timer expects one batch for each author that has a batch pending now.
+        """
         replica = self._replica
         sizes = {command.author: command.count for command in self.mempool.commands() if command.announces}
         # The f largest batches may come from faulty replicas, so they do not extend the wait.

@@ -73,7 +73,10 @@ class BlockSync:
         return min(candidates)[1] if candidates else None
 
     def timeout_ms(self, current_peer: str, height: int, peers: Iterable[str]) -> int:
-        """Return the timeout for the request to `current_peer`, which is shorter while another peer has the blocks."""
+        """Return the timeout for a block request to `current_peer`.
+
+        The timeout is shorter if another peer also claims to have the blocks.
+        """
         others = [self._sources.get(peer, _Source()) for peer in peers if peer != current_peer]
         has_alternative = any(source.height > height for source in others)
         return self._timeout_ms if has_alternative else max(self._timeout_ms, ONLY_SOURCE_TIMEOUT_MS)

@@ -70,7 +70,10 @@ def _hides_lock(commit: Commit, timeout: Timeout) -> bool:
 
 
 class EquivocationDetector:
-    """A bounded store of the first verified statement of each voter at each position."""
+    """A detector of conflicting consensus messages that were signed by the same voter.
+
+    It stores a bounded number of verified statements: the first from each voter at each view and height.
+    """
 
     def __init__(self) -> None:
         self._kept: dict[str, dict[tuple[str, int, int], Signed]] = {}
@@ -78,7 +81,9 @@ class EquivocationDetector:
         self._timed_out: set[str] = set()
 
     def record(self, item: Signed, view: int, height: int) -> Equivocation | None:
-        """Store a *verified* statement, and return a proof the first time that its signer equivocates.
+        """Store a *verified* consensus message, and return an equivocation proof if it reveals a conflict.
+
+        A proof is returned only the first time that a signer equivocates.
 
         `view` and `height` are the current position of the local replica.
         """
@@ -102,7 +107,9 @@ class EquivocationDetector:
         return None
 
     def _evict_distant(self, signer: str, view: int, height: int) -> None:
-        """Evict the third of a voter's statements that is farthest from the current position, except for its newest.
+        """Free space by evicting a voter's stored messages that are farthest from the current view and height.
+
+        One third of the voter's statements is evicted, but its newest statements are always kept.
 
         If the oldest statements were evicted, a voter could push a statement out with statements about distant views,
         and then contradict it undetected.
@@ -123,7 +130,10 @@ class EquivocationDetector:
 
 
 class DoubleVoteDetector:
-    """A bounded store of each voter's first vote in each slot, from its newest ballots of one epoch.
+    """A detector of conflicting votes that one voter has signed on the same proposal.
+
+    It stores each voter's first vote for each `Vote.slot`. Only a bounded number of the newest ballots of one epoch is
+    kept.
 
     Execution detects a double vote only if both votes are ordered while their proposal is open, which the voter can
     avoid.
@@ -163,4 +173,4 @@ def _slot(record: object) -> tuple[str, int, int]:
         return "timeout", record.view, 0
     if isinstance(record, Propose | Prepare | Commit):
         return type_tag(type(record)), record.view, record.height
-    raise TypeError(f"{type(record).__name__} is not a statement that can conflict with another statement")
+    raise TypeError(f"{type(record).__name__} cannot be used in an equivocation proof")

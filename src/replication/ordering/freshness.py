@@ -15,7 +15,10 @@ from replication.schema.records import Commit, HeadAttestation, Header, QuorumCe
 
 
 class Freshness:
-    """The signer and collector of the head attestations of one epoch."""
+    """A component that signs and collects attestations that the last committed block is still the newest.
+
+    Each instance serves one epoch.
+    """
 
     def __init__(self, voter: str, key: Signer, cluster: str, epoch: Epoch) -> None:
         self.own: Signed[HeadAttestation] | None = None
@@ -32,11 +35,16 @@ class Freshness:
         self._kept_per_voter = 2 + epoch.rules.max_clock_skew_ms // self._interval_ms
 
     def certificate(self, head: Header) -> QuorumCertificate[HeadAttestation] | None:
-        """Return the newest attestation certificate if it is for the block `head`, and None otherwise."""
+        """Return the latest quorum-signed attestation that `head` is the newest block, or None.
+
+        The result is None if the latest attestation certificate is for another block.
+        """
         return self._newest if self._newest is not None and self._newest.record.block == head.hash else None
 
     def due_ms(self, head: Header, commit: Signed[Commit] | None) -> int | None:
-        """Return the time at which the next attestation is due, or None if none may be signed before the next commit.
+        """Return the time at which this replica should sign its next attestation of the newest block.
+
+        The result is None if the replica must wait for the next commit before it may sign.
 
         Args:
             head: The header of the last committed block.

@@ -32,7 +32,9 @@ class HeartbeatSchedule:
         return self._sent_ms + self._interval_ms * (1 if is_coordinator else _FOLLOWER_FANOUT)
 
     def take_recipients(self, epoch: Epoch, now_ms: int, *, broadcast: bool) -> list[str | None]:
-        """Restart the timer and return the recipients of this heartbeat, where None stands for all peers.
+        """Return the peers to send this heartbeat to, and restart the heartbeat timer.
+
+        A recipient of None stands for all peers.
 
         Unless `broadcast` is set, the recipients are a few peers in rotation, so that the traffic of an idle follower
         does not grow with the cluster.

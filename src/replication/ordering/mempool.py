@@ -87,7 +87,7 @@ class _AuthorQueue:
         self.size -= command.size
 
     def front(self) -> Iterator[Command]:
-        """Yield the author's oldest batch and the author's oldest other commands."""
+        """Yield the author's candidates for the next block: the oldest batch, then the oldest other commands."""
         yield from islice(self.batches.values(), 1)
         items = 0
         for command in islice(self.others.values(), _FRONT_COMMANDS):
@@ -116,7 +116,9 @@ class Mempool:
         return len(self._pending)
 
     def add(self, command: Command, now_ms: int, *, own: bool = False) -> bool:
-        """Add a verified command as ready, and return whether it is new.
+        """Add a verified command to the mempool, and return whether the command is new.
+
+        The command is marked as ready to be ordered.
 
         A deferred command that is added again becomes ready. The passage of time may have made it valid, and no other
         event would wake it.
@@ -165,12 +167,18 @@ class Mempool:
     # Ready and deferred commands.
 
     def commands(self) -> list[Command]:
-        """Return the candidates for the next block, including deferred votes on the proposals among the candidates."""
+        """Return the commands that are candidates for the next block.
+
+        Deferred votes are included if their proposal is among the candidates.
+        """
         self._wake(subject for command in self._front() for subject in command.announces)
         return self._front()
 
     def _front(self) -> list[Command]:
-        """Return the ready commands that have a timer, followed by the front of each author's queue, oldest first.
+        """Return the commands that are next in line for a block, in priority order.
+
+        These are the ready commands with a censorship timer, followed by the front of each author's queue, oldest
+        first.
 
         Timed commands go first. Otherwise a voter could queue many commands, report the last one as overdue, and cast
         suspicion on a correct coordinator.
@@ -204,7 +212,10 @@ class Mempool:
                 self.discard([oldest])
 
     def wake(self, subjects: Iterable[str] = ()) -> None:
-        """Make the deferred commands ready that depend on one of the proposals in `subjects`, or on any new block."""
+        """Reactivate the deferred commands that were waiting for one of the proposals in `subjects`.
+
+        Deferred commands that wait for any new block become ready too.
+        """
         self._wake((_ANY_BLOCK, *subjects))
 
     def _wake(self, subjects: Iterable[str]) -> None:
@@ -238,7 +249,7 @@ class Mempool:
                 del self._deferred[subject]
 
     def discard(self, digests: Iterable[str]) -> None:
-        """Remove commands that were committed or have become void."""
+        """Remove commands that were committed or can no longer take effect."""
         for digest in digests:
             entry = self._pending.pop(digest, None)
             if entry is not None:
@@ -276,7 +287,9 @@ class Mempool:
         self.discard(expired)
 
     def start_timer(self, digest: str, now_ms: int, reported_by: str = "", *, from_author: bool = False) -> bool:
-        """Start the censorship timer of a pending command, and return whether a new timer was started.
+        """Start timing a pending command, in order to detect a coordinator that censors the command.
+
+        Returns whether a new timer was started.
 
         A follower times one command per remote author. That is enough to detect censorship, and the coordinator always
         has room for one command. The coordinator times one command per author and follower, because each follower may
@@ -315,7 +328,7 @@ class Mempool:
         return True
 
     def restart_blocked_timers(self, now_ms: int, late_ms: int, could_order: Callable[[Command], bool]) -> None:
-        """Restart the timers of commands that a correct coordinator may be unable to order.
+        """Restart the censorship timers of commands that even a correct coordinator may be unable to order.
 
         These are deferred commands, such as a vote on an unknown proposal, and commands for which `could_order` returns
         False. `could_order` is called only for timers that have run for at least `late_ms`.
@@ -330,7 +343,10 @@ class Mempool:
     def restart_crowded_out_timers(
         self, ordered: Sequence[Command], voters: int, now_ms: int, entered_ms: int, busy_timeout_ms: int
     ) -> None:
-        """Restart the timers of remote commands that were crowded out of a block by the same author's commands (§8).
+        """Give the coordinator more time for commands whose author had used up its space in the last block (§8).
+
+        This restarts the censorship timers of remote commands that were crowded out by the same author's other
+        commands.
 
         A faulty author can show each node a different command, and a correct coordinator needs several blocks for all
         of them. A timer restarts only if the author got its full share of the block: one batch, or an equal part of a
@@ -378,7 +394,9 @@ class Mempool:
         return due
 
     def take_overdue(self, now_ms: int, late_ms: int) -> list[Command]:
-        """Return the commands to broadcast as overdue: each author's oldest ready command timed for at least `late_ms`.
+        """Return the commands that have waited too long and should be broadcast to all replicas.
+
+        For each author, this is the oldest ready command whose censorship timer has run for at least `late_ms`.
 
         A command is returned again after twice `late_ms`, in case the broadcast was lost. Other replicas time only one
         command per author. If newer commands were broadcast too, the coordinator could ensure that the oldest command

@@ -76,12 +76,15 @@ class Recovery:
         self._is_cleared = False
 
     def record_response(self, sender: str, epoch: Epoch) -> None:
-        """Record that `sender` has reported this replica's newest statements."""
+        """Record that `sender` has answered the startup query for the last messages that this replica signed."""
         if sender in epoch or len(self._responders) < limits.MAX_RESPONDERS:
             self._responders.add(sender)
 
     def check_incarnation(self, epoch: Epoch) -> bool:
-        """Disable signing if the disk is not the one registered in the audit log, and return whether to rejoin."""
+        """Disable signing if this node's disk is not the disk that is registered in the audit log.
+
+        Returns whether the replica should request to rejoin.
+        """
         if not self.is_voter(epoch) or self._has_registered_disk:
             return False
         self._safety.disable_signing(
@@ -91,7 +94,11 @@ class Recovery:
         return True
 
     def check_rollback(self, statement: Signed, epoch: Epoch) -> bool:
-        """Disable signing if this replica signed `statement` and has forgotten it, and return whether to rejoin."""
+        """Disable signing if `statement` proves that this replica's disk was rolled back.
+
+        That is the case if the replica signed `statement` and has no record of it. Returns whether the replica should
+        request to rejoin.
+        """
         if statement.signer != self._voter or self._is_remembered(statement, epoch):
             return False
         # Without a signature check, any peer could disable this replica. The check uses the replica's own key, because
@@ -105,7 +112,9 @@ class Recovery:
         return bool(self._spare_incarnation) and self.is_voter(epoch)
 
     def sign_rejoin(self, epoch: Epoch) -> Signed[Rejoin] | None:
-        """Adopt the spare incarnation and return a signed REJOIN, or None if there is no incarnation to register.
+        """Return a signed REJOIN request that registers a new ID for this replica's disk.
+
+        The replica adopts the spare incarnation as that ID. The result is None if there is no incarnation to register.
 
         The incarnation has to be new, because this disk may be a copy of another disk. Repeated calls use the same
         incarnation: the first REJOIN may already be committed, and the cluster accepts only one per minute.
@@ -122,7 +131,10 @@ class Recovery:
         return self._safety.state.incarnation == self._application.incarnation(self._voter)
 
     def _is_remembered(self, statement: Signed, epoch: Epoch) -> bool:
-        """Return whether the hard state is at least as new as `statement`, or does not have to include it."""
+        """Return whether the stored signing state accounts for a message that this replica signed.
+
+        That is the case if the hard state is at least as new as `statement`, or does not have to include it.
+        """
         state = self._safety.state
         record = statement.record
         if record.epoch != state.epoch:

@@ -1,4 +1,4 @@
-"""The signing of consensus statements, and the hard state that keeps a replica from equivocating (PROTOCOL.md §3).
+"""Signs consensus messages and remembers them, so that a replica never equivocates (PROTOCOL.md §3).
 
 A correct replica never signs two conflicting statements, as in PBFT's rule of one vote per view and sequence number.
 `SafetyState` contains everything that constrains later signatures, and is written to disk before a statement is sent.
@@ -26,7 +26,9 @@ U = TypeVar("U", Suspect, NewView)
 
 
 class SafetyState(TaggedStruct, frozen=True, tag="signstate"):
-    """The hard state of a replica: its binding statements in one epoch, under one incarnation of its disk.
+    """The durable record of the consensus messages that a replica has signed (its hard state).
+
+    The state covers one epoch and one incarnation of the replica's disk.
 
     Attributes:
         epoch: The epoch of the statements.
@@ -50,7 +52,10 @@ class SafetyState(TaggedStruct, frozen=True, tag="signstate"):
 
     @property
     def statements(self) -> tuple[Signed[Statement], ...]:
-        """The last COMMIT, PREPARE and PROPOSE, in that order, as far as they exist."""
+        """The last COMMIT, PREPARE and PROPOSE that the replica signed, in that order.
+
+        A kind that the replica has not signed is omitted.
+        """
         return tuple(item for item in (self.commit, self.prepare, self.propose) if item is not None)
 
     @property
@@ -60,7 +65,10 @@ class SafetyState(TaggedStruct, frozen=True, tag="signstate"):
 
     @cached
     def min_committed_height(self) -> int:
-        """The height that the replica had committed when it signed this state. A shorter log has been rolled back."""
+        """The minimum height that the replica must have committed, judging by the messages that it signed.
+
+        A shorter log has been rolled back.
+        """
         heights = [item.record.height - 1 for item in (*self.statements, self.lock) if item is not None]
         if self.timeout is not None:
             heights.append(self.timeout.timeout.record.height)
@@ -68,12 +76,12 @@ class SafetyState(TaggedStruct, frozen=True, tag="signstate"):
 
 
 def position_of(record: Statement) -> tuple[int, int]:
-    """Return the position of a statement as (view, height)."""
+    """Return the (view, height) pair of a PROPOSE, PREPARE or COMMIT."""
     return record.view, record.height
 
 
 class SafetyRules:
-    """A signer that signs at most one statement of each kind per position.
+    """A signer that signs at most one PROPOSE, one PREPARE and one COMMIT for each view and height.
 
     The caller must make `state` durable before it sends a returned statement. While signing is disabled, the replica
     still follows the log.
@@ -96,7 +104,10 @@ class SafetyRules:
         return last
 
     def may_sign(self, record: Statement) -> bool:
-        """Return whether `sign` would succeed, because the position is new or the statement repeats the last one."""
+        """Return whether the replica can sign `record` without violating the safety rules.
+
+        `sign` succeeds if the view and height are new, or if `record` repeats the last statement.
+        """
         if self.signing_disabled_reason or record.epoch != self.state.epoch:
             return False
         last = self.last(type(record))
@@ -109,7 +120,10 @@ class SafetyRules:
         return last is None or position_of(record) > position_of(last.record)
 
     def sign(self, record: S) -> Signed[S]:
-        """Sign a statement at a new position, or return the stored signature if the statement is a repeat.
+        """Sign a PROPOSE, PREPARE or COMMIT, and remember it in the durable state.
+
+        A repeat of the last statement returns the stored signature. Any other statement must be at a new position
+        (view, height).
 
         Raises:
             InvariantError: Signing is disabled, the position is not above the last signed position, or the replica has
@@ -128,7 +142,9 @@ class SafetyRules:
         return signed
 
     def lock(self, certificate: QuorumCertificate[Prepare]) -> None:
-        """Lock on a prepare certificate, which every later TIMEOUT has to report.
+        """Lock the replica on the block of a prepare certificate.
+
+        Every later TIMEOUT has to report the lock.
 
         The lock only moves forward. A certificate from an earlier view, a lower height or another epoch is ignored.
         """

@@ -46,7 +46,10 @@ def check_sender(sender: str, message: Message, epoch: Epoch) -> None:
 
 
 def check_position(sender: str, block: Block, head: Header, floor: Floor | None, view: int) -> None:
-    """Check that a proposed block extends `head` and that the floor of the view allows it (§4.2)."""
+    """Check that a proposed block extends the last committed block and is allowed in this view (§4.2).
+
+    The `Floor` of the view determines which blocks are allowed.
+    """
     if block.header.parent != head.hash:
         raise BlockRefusedError(f"block {block.height} from {sender} does not name block {head.height} as its parent")
     # §6: this rule protects a block that an earlier view may have committed (§14, L3). The replica's own lock is
@@ -126,7 +129,7 @@ def check_content(sender: str, block: Block, execution: ExecutedBlock, head: Hea
 
 
 def is_reproposal(block: Block, floor: Floor | None) -> bool:
-    """Return whether `block` is the locked block from an earlier view that the floor requires."""
+    """Return whether `block` was locked in an earlier view and must be proposed again in this view."""
     return floor is not None and floor.height == block.height - 1 and floor.block == block.hash
 
 

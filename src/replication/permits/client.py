@@ -46,7 +46,9 @@ A call that was evicted is evaluated again, and then finds its existing proposal
 
 
 class ToolCall(Struct, frozen=True, forbid_unknown_fields=True):
-    """A tool call that is submitted to an enforcer, and the body of a permit request to the sidecar.
+    """A tool call for which a permit is requested or redeemed.
+
+    This is the input of an enforcer, and also the body of a permit request to the sidecar.
 
     `permit` is the text of a permit to redeem. The other fields are the arguments of `PermitClient.permit`.
     """
@@ -144,7 +146,9 @@ class RedemptionStore:
 
 
 class PermitEnforcer:
-    """An enforcement point that requests permits from the voters and redeems permits, on one event loop.
+    """An enforcement point that requests permits from the voters and redeems permits.
+
+    Use each instance on only one event loop.
 
     Args:
         directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
@@ -413,9 +417,9 @@ class PermitClient:
         Raises:
             PermitPendingError: The call needs human approval, and `wait` is false.
             PermitDeniedError: The call must not be executed.
-            CallerError: The client is closed, or was created before a fork.
+            CallerError: `arguments` is not a mapping, or the client is closed or was created before a fork.
         """
-        return _result(self._submit(agent, ToolCall(tool, dict(arguments), **options), wait))
+        return _result(self._submit(agent, ToolCall(tool, _copy_arguments(arguments), **options), wait))
 
     async def apermit(
         self,
@@ -441,9 +445,11 @@ class PermitClient:
         Raises:
             PermitPendingError: The call needs human approval, and `wait` is false.
             PermitDeniedError: The call must not be executed.
-            CallerError: The client is closed, or was created before a fork.
+            CallerError: `arguments` is not a mapping, or the client is closed or was created before a fork.
         """
-        return await asyncio.wrap_future(self._submit(agent, ToolCall(tool, dict(arguments), **options), wait))
+        return await asyncio.wrap_future(
+            self._submit(agent, ToolCall(tool, _copy_arguments(arguments), **options), wait)
+        )
 
     def redeem(self, permit: str, agent: str, tool: str, arguments: Mapping[str, Any]) -> Permit:
         """Verify and use up a permit that accompanies a tool call.
@@ -460,9 +466,9 @@ class PermitClient:
         Raises:
             PermitDeniedError: The permit is invalid, expired or already redeemed, it is for another call or audience,
                 or the gate blocks the agent.
-            CallerError: The client is closed, or was created before a fork.
+            CallerError: `arguments` is not a mapping, or the client is closed or was created before a fork.
         """
-        return _result(self._submit(agent, ToolCall(tool, dict(arguments), permit=permit or ""), False))
+        return _result(self._submit(agent, ToolCall(tool, _copy_arguments(arguments), permit=permit or ""), False))
 
     def close(self) -> None:
         """Close the connections, cancel pending requests and stop the background thread."""
@@ -496,6 +502,14 @@ class PermitClient:
                 if not wait:
                     raise
             await asyncio.sleep(POLL_SECONDS)
+
+
+def _copy_arguments(arguments: object) -> dict[str, Any]:
+    if not isinstance(arguments, Mapping):
+        raise CallerError(
+            f"The arguments must be a mapping, not {type(arguments).__name__}. Parse JSON text with json.loads first."
+        )
+    return dict(arguments)
 
 
 def _result(future: Future[Permit]) -> Permit:

@@ -68,10 +68,10 @@ class VerdictCollector:
         return VerdictValue.REVIEW if not_denied >= quorum > self._allow_count + missing else None
 
     def permit(self) -> Permit:
-        """Return a permit with the verdicts that allow the tool call or request its review.
+        """Build a permit from the collected `allow` and `review` verdicts.
 
         Raises:
-            PermitDeniedError: The verdicts do neither.
+            PermitDeniedError: The verdicts deny the tool call, or do not determine an outcome.
         """
         if self.outcome in (VerdictValue.DENY, None):
             raise permit_denied(self.request.agent, self.request.tool, summarize_reasons(self._denials))
@@ -86,7 +86,9 @@ class PendingCalls:
         self._calls: dict[str, tuple[VerdictCollector, Callable[[], object]]] = {}
 
     def open(self, request: PermitRequest, voters: Epoch, settled: Callable[[], object]) -> VerdictCollector:
-        """Start collecting verdicts on a permit request, and call `settled` once when they determine the outcome.
+        """Start collecting the voters' verdicts on a permit request.
+
+        `settled` is called once, when the verdicts determine the outcome.
 
         Raises:
             PermitDeniedError: An identical request is already pending.
@@ -124,7 +126,10 @@ class PendingCalls:
         return len(batch.verdicts)
 
     def deny(self, voters: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
-        """Count voters that have not responded as denying the given requests, or all pending requests."""
+        """Treat the given voters as denying the pending permit requests that they have not answered.
+
+        If `digests` is given, only those requests are affected.
+        """
         for digest in [digest for digest in digests or self._calls if digest in self._calls]:
             for voter in voters:
                 self._calls[digest][0].deny(voter, reason)

@@ -159,7 +159,10 @@ class PermitTransport:
         await self._transport.close()
 
     async def collect_verdicts(self, request: PermitRequest, voters: Epoch, seconds: float) -> VerdictCollector:
-        """Send a permit request to all voters, and wait up to `seconds` for verdicts that determine the outcome."""
+        """Send a permit request to all voters, and collect their verdicts.
+
+        This method waits until the verdicts determine the outcome, but for at most `seconds`.
+        """
         if voters.voters is not self._voters:
             self._set_voters(voters.voters)
         loop = asyncio.get_running_loop()

@@ -157,7 +157,9 @@ class Expression:
             _translate(error)
 
     def is_broken(self, context: cel.Context) -> bool:
-        """Return whether an error other than a missing key may keep the expression from yielding a boolean.
+        """Return whether the expression may have failed for a reason other than a missing key.
+
+        A result that is not a boolean also counts as a failure.
 
         The engine reports only one of several errors in ``A || B`` or in a loop, so a `LookupError` from `evaluate` can
         hide a type error.
@@ -171,7 +173,10 @@ class Expression:
 
     @cached_property
     def _parts(self) -> list[Expression] | None:
-        """The subexpressions to check for a hidden error, or None if hidden errors cannot be ruled out."""
+        """The subexpressions whose errors CEL may suppress, which `is_broken` evaluates separately.
+
+        The value is None if a suppressed error cannot be ruled out.
+        """
         tokens = [match for match in _TOKEN.finditer(self.source) if match.lastgroup is not None]
         if spans := _operands([token.group() for token in tokens]):
             return [Expression(self.source[tokens[first].start() : tokens[last].end()]) for first, last in spans]
@@ -225,7 +230,7 @@ def _tokens(source: str) -> list[str]:
 
 
 def has_unconverted_arithmetic(source: str) -> bool:
-    """Return whether an expression does arithmetic on evidence numbers without converting them first.
+    """Return whether a CEL expression does arithmetic on evidence without calling `int()` or `double()` first.
 
     Such arithmetic fails for some values: canonical JSON turns 1.0 into 1, and CEL does not mix integers and doubles.
     """
@@ -254,7 +259,10 @@ def _loop_variables(tokens: list[str]) -> set[str]:
 
 
 def short_text(value: object, quoted: bool = True) -> str:
-    """Format an error or value as one short line for a log, because parts of it may come from evidence."""
+    """Format an error or value as one short line that is safe to log.
+
+    Parts of the value may come from untrusted evidence.
+    """
     try:
         text = repr(value) if quoted and not isinstance(value, BaseException) else str(value)
     except Exception as error:

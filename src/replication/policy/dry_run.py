@@ -50,14 +50,21 @@ class DryRunResult:
 
     @property
     def differs(self) -> bool:
-        """Whether the policy's vote differs from the voter's past vote or, if that is unknown, opposes the decision."""
+        """Whether the policy's vote disagrees with what happened in the past.
+
+        The vote is compared with the voter's past vote. If that vote is unknown, the result is true if the policy's
+        vote opposes the cluster's decision.
+        """
         if self.case.voted is not None:
             return self.vote != self.case.voted
         return self.case.decision is not None and self.case.decision == _OPPOSITE.get(self.vote)
 
     @property
     def errors(self) -> tuple[Diagnostic, ...]:
-        """The evaluation errors that the policy's author should fix, which excludes missing evidence keys."""
+        """The evaluation errors that the policy's author should fix.
+
+        A key that is missing from the evidence does not count as an error.
+        """
         return tuple(diagnostic for diagnostic in self.evaluation.diagnostics if not diagnostic.missing)
 
 

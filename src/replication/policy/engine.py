@@ -398,7 +398,10 @@ def _to_result(result: object) -> PolicyResult | None:
 
 
 def log_evaluation_errors(origin: str, policy_input: PolicyInput, evaluation: Evaluation) -> None:
-    """Log the errors of an evaluation in at most one line, however many rules hostile evidence has broken."""
+    """Log the errors of a policy evaluation as a single line.
+
+    Malicious evidence therefore cannot flood the log by making many rules fail.
+    """
     errors = [diagnostic for diagnostic in evaluation.diagnostics if not diagnostic.missing]
     if errors:
         _log.warning(

@@ -71,7 +71,10 @@ class InlineRules:
         self._policy = policy
 
     def evaluate(self, policy_input: PolicyInput) -> Evaluation | None:
-        """Return the same evaluation as the worker would, or None if the input is too large to evaluate inline."""
+        """Evaluate the policy in the node's own process, or return None if the input is too large.
+
+        The evaluation is the same as the worker process would return.
+        """
         line = encode(policy_input)  # decoded as in the worker, so that both see the same values
         return self._policy.evaluate(_read_input(line)) if len(line) <= INLINE_INPUT_BYTES else None
 
@@ -101,7 +104,7 @@ class PolicyProcess:
 
     @cached_property
     def inline(self) -> InlineRules | None:
-        """An in-process evaluator for the policy, or None if the policy's cost is unbounded.
+        """An evaluator that runs the policy in the node's own process, or None if that could be too slow.
 
         The first access takes a few tenths of a second.
         """
@@ -166,7 +169,11 @@ class PolicyProcess:
         return [*evaluations, failed_evaluation(problem)] if problem else evaluations
 
     async def _send_batch(self, policy_inputs: Sequence[PolicyInput]) -> tuple[list[Evaluation], str]:
-        """Send inputs to the worker, and return the evaluations received and the failure message, or ""."""
+        """Evaluate a batch of inputs in the worker process.
+
+        Returns:
+            The evaluations that completed, and a failure message, which is empty if the worker did not fail.
+        """
         evaluations: list[Evaluation] = []
         try:
             self._write(policy_inputs)
@@ -225,7 +232,10 @@ class PolicyProcess:
 def policy_evaluator(
     settings: PolicySettings, node_dir: Path, timeout_seconds: float = EVALUATION_TIMEOUT_SECONDS
 ) -> Iterator[tuple[Callable[[PolicyInput], Evaluation], Sequence[str]]]:
-    """Start a policy worker, and yield a blocking evaluation function and the conditions of the policy's rules.
+    """Run a policy in a worker process for the duration of a `with` statement.
+
+    Yields:
+        A blocking function that evaluates one input, and the conditions of the policy's rules.
 
     Raises:
         PolicyError: The policy cannot be loaded.

@@ -97,7 +97,9 @@ def _require_key(owner: str, public_key: bytes) -> None:
 
 @dataclass(frozen=True)
 class Epoch:
-    """The voters of one epoch in coordinator order, with its executors, pending voters and voting rules.
+    """The cluster configuration during one epoch: voters, executors, pending voters and voting rules.
+
+    The voters are listed in the order in which they become coordinator.
 
     Raises:
         EpochError: The number of voters or executors is out of range, or two identities share a name, key or address.
@@ -143,7 +145,7 @@ class Epoch:
 
     @cached_property
     def ids(self) -> tuple[str, ...]:
-        """The names of the voters, in coordinator order."""
+        """The names of the voters, in the order in which they become coordinator."""
         return tuple(self._positions)
 
     @property
@@ -158,7 +160,10 @@ class Epoch:
 
     @property
     def quorum(self) -> int:
-        """The number of signatures in a quorum certificate (Q), which n - f correct voters can always reach."""
+        """The number of signatures that a quorum certificate needs (Q).
+
+        The n - f correct voters can always provide this many.
+        """
         return commit_quorum(self.n)
 
     @cached_property
@@ -172,7 +177,7 @@ class Epoch:
         return self.rules.voting
 
     def poll(self, action: str, target: str, proposer: str, rules: ClusterRules | None = None) -> Poll:
-        """Return an empty poll for a new proposal.
+        """Return an empty vote counter (`Poll`) for a new proposal.
 
         On governance proposals the proposer's vote always counts; otherwise three voters of four could not replace a
         lost fourth. If given, `rules` are the voting rules of the epoch in which the proposal was made.
@@ -182,7 +187,10 @@ class Epoch:
 
     @cached_property
     def digest(self) -> str:
-        """The SHA-256 of all epoch fields except `number`, so that a rejoin after disk loss leaves it unchanged."""
+        """The SHA-256 digest of the epoch's configuration.
+
+        It covers all fields except `number`, so it stays the same when a voter rejoins after losing its disk.
+        """
         return digest_of((self.voters, self.rules, self.executors, self.pending_voters, self.revision))
 
     def get(self, voter_id: str) -> Voter | None:
@@ -291,7 +299,7 @@ def apply_change(epoch: Epoch, change: Approvable | Join, nonce: str) -> Epoch:
                 version = epoch.rules.protocol_version
                 if rules.protocol_version not in (version, version + 1):
                     raise ChangeError(
-                        f"protocol_version must stay at {version} or rise by one, got {rules.protocol_version}"
+                        f"protocol_version must be {version} or {version + 1}, got {rules.protocol_version}"
                     )
                 changed = replace(epoch, rules=rules)
             case Join(voter_id):
@@ -327,7 +335,10 @@ def _without(epoch: Epoch, removed_id: str) -> Epoch:
 
 
 def prove_possession(key: Signer, name: str, nonce: str) -> bytes:
-    """Sign the key owner's consent to be `name` in the cluster with this genesis nonce."""
+    """Sign a proof that the owner of `key` agrees to join the cluster under `name`.
+
+    `nonce` is the genesis nonce, which binds the proof to one cluster.
+    """
     return key.sign(_possession(name, key.public_key, nonce))
 
 

@@ -27,7 +27,7 @@ _OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2)?",?$', re.MULTIL
 """The type tags of the genesis files that earlier development builds wrote."""
 
 
-class GenesisError(OperatorError, reason="GENESIS_REFUSED"):
+class GenesisError(OperatorError, reason="GENESIS_INVALID"):
     """The genesis file is unreadable, malformed or invalid.
 
     Check the path, and copy the file again without editing it. If the cluster has not started yet, correct the value
@@ -88,7 +88,7 @@ class Genesis:
 
     @property
     def nonce(self) -> str:
-        """The random hex value that binds proofs of possession to this cluster."""
+        """A random hex value that keeps a key's proof of possession from being reused in another cluster."""
         return self.document.nonce
 
     @property

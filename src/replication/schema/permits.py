@@ -93,12 +93,12 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
 
     @cached
     def digest(self) -> str:
-        """The hex leaf hash of the request, which identifies the request in verdicts."""
+        """The Merkle leaf hash of the request in hex, which verdicts use to refer to the request."""
         return self.leaf.hex()
 
     @cached
     def subject(self) -> tuple[str, str, str, str, int]:
-        """The request fields that every verdict on the request repeats."""
+        """The fields that identify this request in a verdict: digest, enforcer, agent, tool and request time."""
         return self.digest, self.enforcer, self.agent, self.tool, min(self.requested_ms, 2**47)
 
     @property
@@ -118,7 +118,10 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
 
     @property
     def call(self) -> str:
-        """A digest of the tool call that is the same for every retry, whether policies or approvers allow the call."""
+        """A digest that identifies the tool call across retries.
+
+        The digest is the same whether policies or approvers allow the call.
+        """
         return digest_of((self.agent, self.evidence))
 
 
@@ -154,7 +157,9 @@ def read_object(raw: bytes) -> dict[str, Any]:
 
 
 class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
-    """One voter's verdict on one permit request, stored as leaf `number` of the voter's verdict log.
+    """One voter's verdict on one permit request.
+
+    The verdict is stored as leaf `number` of the voter's verdict log.
 
     The verdict repeats the request fields by which auditors search.
     """
@@ -175,11 +180,13 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
-        """The request fields that the verdict repeats."""
+        """The fields that identify the permit request: digest, enforcer, agent, tool and request time."""
         return self.request, self.enforcer, self.agent, self.tool, self.requested_ms
 
     def is_about(self, request: PermitRequest) -> bool:
-        """Return whether the verdict matches `request` in its digest and in all repeated fields.
+        """Return whether this verdict answers `request`.
+
+        The request's digest must match, as must every field that the verdict copies from the request.
 
         A verdict that is logged under another agent or tool does not count.
         """
@@ -187,7 +194,7 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
 
 
 class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
-    """The record that a voter signs for a batch of verdicts: their RFC 6962 root and their number.
+    """The signed summary of a batch of verdicts: their Merkle root (RFC 6962) and their count.
 
     The record has no epoch. It commits the voter to nothing else, and an epoch change must not invalidate calls in
     flight.
@@ -204,7 +211,7 @@ class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
 
 
 class VerdictProof(CanonicalStruct, frozen=True):
-    """One verdict with its Merkle path to the signed root of its batch."""
+    """One verdict, with a Merkle proof that the verdict belongs to a batch that its voter signed."""
 
     verdict: PermitVerdict
     index: Number
@@ -287,4 +294,4 @@ def summarize_reasons(reasons: Mapping[str, str]) -> str:
     by_reason: dict[str, list[str]] = {}
     for voter, reason in sorted(reasons.items()):
         by_reason.setdefault(reason[: 2 * MAX_REASON], []).append(voter)
-    return "; ".join(f"{', '.join(voters)}: {reason}" for reason, voters in by_reason.items())
+    return "; ".join(f"{', '.join(voters)}: {reason.removesuffix('.')}" for reason, voters in by_reason.items())

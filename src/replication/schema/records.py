@@ -85,7 +85,10 @@ Origin = Annotated[str, Meta(pattern=r"\A(?:https?://[a-z0-9.:_\[\]-]{1,120})?\Z
 
 
 class SaltedDigest(TaggedStruct, frozen=True, tag="salted"):
-    """A reference to erasable evidence: the SHA-256 and byte length of the canonical JSON of its `Disclosure`."""
+    """A hash that stands in for a proposal's evidence, so that the evidence can be erased later.
+
+    It consists of the SHA-256 and the byte length of the canonical JSON of the evidence's `Disclosure`.
+    """
 
     digest: Digest
     length: Number
@@ -120,19 +123,22 @@ class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
 
     @cached
     def salted(self) -> SaltedDigest:
-        """The salted digest that a proposal signs in place of this disclosure."""
+        """The salted hash of the evidence, which the proposal contains instead of the evidence itself."""
         return SaltedDigest(sha256(self.line).hexdigest(), len(self.line))
 
 
 def evidence_text(evidence: SaltedDigest | Inline, disclosure: Disclosure | None = None) -> bytes | None:
-    """Return the JSON text of a proposal's evidence, or None if the required disclosure is missing or mismatched."""
+    """Return the JSON text of a proposal's evidence, or None if the evidence is unavailable.
+
+    The evidence is unavailable if it requires a `Disclosure` that is missing or does not match.
+    """
     if isinstance(evidence, Inline):
         return bytes(evidence.text)
     return bytes(disclosure.evidence) if disclosure is not None and disclosure.salted == evidence else None
 
 
 class Leaf(TaggedStruct, frozen=True, tag="leaf"):
-    """Base class of items that are signed in groups, through the Merkle root of the group."""
+    """Base class of items that are signed together as the leaves of one Merkle tree."""
 
     @cached
     def line(self) -> bytes:
@@ -174,12 +180,18 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
 
     @cached
     def digest(self) -> str:
-        """The hex leaf hash of the proposal, which covers all fields and identifies the proposal in votes."""
+        """The Merkle leaf hash of the proposal in hex, which votes use to refer to the proposal.
+
+        The hash covers all fields.
+        """
         return self.leaf.hex()
 
     @cached
     def content(self) -> str:
-        """A digest of the proposal without its proposer, request ID and time, so that retries at any voter match."""
+        """A digest of the proposal's content, which is used to recognize a retried request.
+
+        It omits the proposer, the request ID and the time, so that a retry through any voter has the same digest.
+        """
         return digest_of((self.action, self.target, self.evidence, self.window_ms, self.expiry_ms, self.seen))
 
 
@@ -200,7 +212,7 @@ class Vote(Leaf, frozen=True, tag="vote"):
 
     @property
     def slot(self) -> tuple[str, int, int]:
-        """The proposal, revision and height for which a correct voter signs at most one vote.
+        """The key under which a correct voter signs at most one vote: (proposal, revision, height).
 
         Two different votes in one slot are an equivocation.
         """
@@ -221,7 +233,10 @@ class _ApproverRecord(TaggedStruct, frozen=True, tag="approverrecord"):
 
 
 class Device(_ApproverRecord, frozen=True, tag="device"):
-    """A claim that a new device key belongs to an approver, signed by that key as proof of possession."""
+    """A claim that a new device key belongs to an approver.
+
+    The device key itself signs the claim, as proof of possession.
+    """
 
     label: Name
     origin: Origin
@@ -323,7 +338,10 @@ def approver_change(proposal: Proposal) -> EnrollApprover | RemoveApprover | Non
 
 
 class Record(TaggedStruct, frozen=True, tag="record"):
-    """Base class of signed records, whose cluster ID and epoch prevent replay in another cluster or epoch."""
+    """Base class of signed records.
+
+    Each record contains the cluster ID and the epoch, which prevents replay in another cluster or epoch.
+    """
 
     cluster: Digest
     epoch: Number
@@ -341,7 +359,7 @@ class Batch(Record, frozen=True, tag="batch"):
 
 
 class Ballot(Record, frozen=True, tag="ballot"):
-    """The signed summary of a ballot: the RFC 6962 root and the number (`size`) of its votes."""
+    """The signed summary of a ballot: the Merkle root (RFC 6962) of its votes, and their count (`size`)."""
 
     root: Digest
     size: Number
@@ -355,7 +373,7 @@ class Close(Record, frozen=True, tag="close"):
 
 
 class Relay(Record, frozen=True, tag="relay"):
-    """An approver's signed statement, wrapped by the voter that submits it for ordering.
+    """A wrapper in which a voter submits an approver's signed statement to the cluster.
 
     The statement counts against that voter's mempool quota, and the voter signs it again in a new epoch. The ordering
     layer therefore needs no knowledge of approvers. The voter's signature does not endorse the statement.
@@ -386,7 +404,9 @@ class Rejoin(Record, frozen=True, tag="rejoin"):
 
 
 class VerdictRoot(Record, frozen=True, tag="verdictroot"):
-    """The RFC 6962 root over `size` consecutive permit verdicts of one voter, starting at number `first`.
+    """The Merkle root of a range of one voter's permit verdicts, for recording in the audit log.
+
+    The root follows RFC 6962, and covers `size` consecutive verdicts, starting at number `first`.
 
     `interrupted` is true if the node did not shut down cleanly, so that later verdicts may have been lost.
     """
@@ -406,7 +426,9 @@ class Propose(Record, frozen=True, tag="propose"):
 
 
 class Prepare(Record, frozen=True, tag="prepare"):
-    """PREPARE: the signer has validated and executed the block, and prepares no other at this view and height.
+    """PREPARE: a replica's first-phase vote for a block that it has validated and executed.
+
+    The signer prepares no other block at this view and height.
 
     The record contains the block hash instead of the header, so that a prepare certificate cannot be mistaken for a
     commit certificate.
@@ -424,7 +446,7 @@ class Suspect(Record, frozen=True, tag="suspect"):
 
 
 class Lock(CanonicalStruct, frozen=True):
-    """The block and view of a prepare certificate."""
+    """The block that a replica is locked on, and the view in which a quorum prepared that block."""
 
     view: Number
     block: Digest
@@ -442,14 +464,19 @@ class Timeout(Record, frozen=True, tag="timeout"):
 
 
 class NewView(Record, frozen=True, tag="newview"):
-    """NEW-VIEW: the coordinator opens `view`, justified by the timeout certificate with digest `certificate`."""
+    """NEW-VIEW: the new coordinator's announcement that `view` has started.
+
+    `certificate` is the digest of the timeout certificate that justifies the view.
+    """
 
     view: Number
     certificate: Digest
 
 
 class HeadAttestation(Record, frozen=True, tag="headattestation"):
-    """A voter's statement that, up to `time_ms`, it has signed no COMMIT above the given committed block.
+    """A voter's attestation that a committed block was still the newest block at `time_ms`.
+
+    Precisely, the voter had signed no COMMIT for a higher block up to that time.
 
     `epoch` and its digest `voters` describe the state after the block. They differ from the values in the block's
     header if the block ended an epoch.
@@ -493,7 +520,9 @@ class Header(TaggedStruct, frozen=True, tag="header"):
 
 
 class Commit(TaggedStruct, frozen=True, tag="commit"):
-    """COMMIT: the signer is locked on this block.
+    """COMMIT: a replica's second-phase vote for a block, sent after a quorum has prepared the block.
+
+    The signer is locked on the block.
 
     A quorum of COMMIT signatures makes the block final and cosigns the audit log up to the block.
     """
@@ -626,11 +655,11 @@ class _SignedItems(TaggedStruct, frozen=True, tag="signeditems"):
 
     @property
     def matches_root(self) -> bool:
-        """Whether the items match the signed root and count."""
+        """Whether the items match the Merkle root and the item count that were signed."""
         return (self.record.root, self.record.size) == (self._tree.root.hex(), len(self.items))
 
     def inclusion_proof(self, index: int) -> InclusionProof[Any]:
-        """Return the item at `index` together with its Merkle path to the signed root."""
+        """Return the item at `index`, with a Merkle proof that it belongs to this batch or ballot."""
         path = tuple(node.hex() for node in self._tree.path(index))
         return InclusionProof(self.items[index], index, path, self.statement)
 
@@ -675,7 +704,7 @@ Ordered = SignedBatch | SignedBallot | Signed[Close | Receipt | Relay | VerdictR
 
 
 class InclusionProof(TaggedStruct, Generic[L], frozen=True, tag="inclusionproof"):
-    """One item of a batch or ballot, with its Merkle path to the signed root."""
+    """One proposal or vote, with a Merkle proof that it belongs to a signed batch or ballot."""
 
     item: L
     index: Number
@@ -715,7 +744,10 @@ class Block(TaggedStruct, frozen=True, tag="block"):
 
     @cached
     def is_whole(self) -> bool:
-        """Whether `text` matches the header's digest. Check this before parsing `commands`."""
+        """Whether the block's encoded commands (`text`) match the digest in the block header.
+
+        Check this before parsing `commands`.
+        """
         return sha256(self.text).hexdigest() == self.header.commands
 
     @cached

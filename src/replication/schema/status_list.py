@@ -1,4 +1,6 @@
-"""The status list: the holds, pending actions and approvers after a block, under the root `Header.state`.
+"""The format of the status list, which contains the holds, pending actions and approvers after a block.
+
+The block header stores the Merkle root of the status list in `Header.state`.
 
 Items are distributed over 256 buckets by the first byte of the SHA-256 of their names. A bucket is the canonical JSON
 of its items, sorted by `Key`, and the root is the RFC 6962 root over the bucket digests. One bucket therefore proves
@@ -82,7 +84,10 @@ class Hold(_DecisionItem, frozen=True, tag="hold"):
 
     @property
     def slot(self) -> str:
-        """The part of the `Key` that distinguishes the holds on one target."""
+        """The identifier that distinguishes this hold from other holds on the same target.
+
+        It is part of the hold's `Key`: the proposal ID for a restriction, and the action for any other hold.
+        """
         return self.proposal_id if self.action == "restrict" else self.action
 
     @property
@@ -128,7 +133,7 @@ class Approver(TaggedStruct, frozen=True, tag="approver"):
 
 
 def count_trust_domains(devices: Iterable[tuple[str, ...]]) -> int:
-    """Return a lower bound on the trust domains that an attacker must compromise to sign with all given devices.
+    """Return how many trust domains an attacker must compromise, at least, to control all given devices.
 
     The function greedily counts devices that share no trust domain. It may undercount if devices have several trust
     domains, but never overcounts. (The exact number is a minimum hitting set, which is NP-hard.) All ports of one host
@@ -148,7 +153,10 @@ def count_trust_domains(devices: Iterable[tuple[str, ...]]) -> int:
 
 
 class Split(TaggedStruct, frozen=True, tag="split"):
-    """The contents of a split bucket: the digests of its 16 branches."""
+    """The stored form of an oversized bucket that was split into 16 sub-buckets (branches).
+
+    It contains only the digests of the branches.
+    """
 
     branches: Annotated[tuple[Digest, ...], Meta(min_length=BRANCHES, max_length=BRANCHES)]
 
@@ -175,7 +183,10 @@ def bucket_of(name: str) -> int:
 
 
 def branch_of(name: str, depth: int) -> int:
-    """Return the branch index for this name in a split bucket that is `depth` levels below the top."""
+    """Return the index of the sub-bucket that holds `name` when a bucket at `depth` is split.
+
+    `depth` is the number of levels below the top-level buckets.
+    """
     return int(sha256(name.encode()).hexdigest()[2 + depth], BRANCHES)
 
 
@@ -236,7 +247,7 @@ class Bucket:
             yield from branch.walk()
 
     def lines_near(self, name: str, depth: int = 0) -> Mapping[Key, bytes]:
-        """Return the items of the unsplit bucket that contains all items with this name."""
+        """Find the leaf bucket to which `name` belongs, and return all items in that bucket."""
         return self.branches[branch_of(name, depth)].lines_near(name, depth + 1) if self.branches else self.lines
 
     def with_line(self, key: Key, line: bytes | None, depth: int = 0) -> Bucket:
@@ -308,7 +319,10 @@ class StatusList:
         return self.buckets[bucket_of(key[0])].lines_near(key[0]).get(key)
 
     def get(self, kind: type[T], name: str, slot: str = "") -> T | None:
-        """Return the item with this type, name and slot, or None."""
+        """Return the item with this type and name, or None.
+
+        `slot` selects among several holds on the same target.
+        """
         line = self.line((name, type_tag(kind), slot))
         return None if line is None else decode(line, kind)
 
@@ -324,7 +338,10 @@ class StatusList:
         return self._with_line(key_of(item), encode(item))
 
     def without(self, kind: type[Item], name: str, slot: str = "") -> StatusList:
-        """Return the status list without the item of this type, name and slot."""
+        """Return the status list with one item removed.
+
+        The item is identified by its type, name and slot, as in `get`.
+        """
         key = name, type_tag(kind), slot
         return self if self.line(key) is None else self._with_line(key, None)
 

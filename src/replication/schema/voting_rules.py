@@ -181,7 +181,7 @@ class ClusterRules:
         return KNOWN_ACTIONS.union(self.approval.critical_actions, self.approval.actions)
 
     def share(self, voter_count: int) -> int:
-        """Return each voter's quota of open proposals."""
+        """Return the maximum number of open proposals that each voter may have."""
         return max(1, self.max_active_proposals // voter_count)
 
     def window_ms(self, action: str) -> int:
@@ -190,7 +190,10 @@ class ClusterRules:
         return self.default_window_ms if override is None else override
 
     def expiry_ms(self, action: str) -> int:
-        """Return the default proposal lifetime of an action in milliseconds, or 0 for `MAX_LIFETIME_MS`."""
+        """Return the default lifetime of proposals for `action`, in milliseconds.
+
+        A result of 0 means that the maximum, `MAX_LIFETIME_MS`, applies.
+        """
         override = self.approval.of(action).expiry_ms
         return self.default_expiry_ms if override is None else override
 

@@ -1,4 +1,4 @@
-"""A node's SQLite database, which holds the audit log and the voter's hard state.
+"""A node's SQLite database, which holds the audit log and the voter's record of what it has signed.
 
 * **Audit log.** Each block has one row with its commit certificate, and each audit entry has one row of canonical JSON.
   Entries are stored separately so that reading one entry does not cost a whole block, which a faulty voter could fill.
@@ -160,7 +160,7 @@ class Counts:
     agreement: AgreementCounts = field(default_factory=AgreementCounts)
 
     def add(self, state: State) -> None:
-        """Add the block that produced `state` to the statistics."""
+        """Update the statistics with the most recent block of `state`."""
         self.executed += len(state.block.effects.executed)
         for tally in state.block.effects.decided:
             self.decisions["expired" if tally.cause == TallyCause.EXPIRED else tally.decision] += 1
@@ -214,7 +214,9 @@ class Write:
 
     @property
     def needs_sync(self) -> bool:
-        """Whether the write must wait for fsync, which is the case only if it stores hard state (§3).
+        """Whether the write must be flushed to disk with fsync before the node continues.
+
+        This is the case only if the write stores hard state (§3).
 
         A committed block that is lost in a power failure is fetched or ordered again, because a quorum is locked on it.
         The next write of hard state also syncs the block.
@@ -253,7 +255,10 @@ def merkle_path(entries: Sequence[Entry], index: int) -> tuple[str, ...]:
 
 
 def epoch_proof(commit: QuorumCertificate[Commit], entries: Sequence[Entry]) -> EpochProof:
-    """Return the proof of the epoch change in the last audit entry of a block."""
+    """Build the proof that a block ended an epoch.
+
+    The epoch change must be the last audit entry of the block.
+    """
     return EpochProof(commit, entries[-1], len(entries) - 1, len(entries), merkle_path(entries, len(entries) - 1))
 
 
@@ -346,7 +351,9 @@ class Store:
 
     @classmethod
     def open(cls, path: Path, genesis: Genesis) -> Self:
-        """Open the database file, restore the state, and verify the hard state and the newest blocks.
+        """Open the database file and restore the node's state.
+
+        The hard state and the newest blocks are verified.
 
         Raises:
             StoreMissingError: The file does not exist.
@@ -355,7 +362,8 @@ class Store:
         """
         if not path.exists():
             raise StoreMissingError(
-                f"{path} is missing. The voter must not sign, because its earlier signatures are unknown."
+                f"{path} is missing. Without this database, the voter could equivocate. Restore the database "
+                "with `acp node restore`."
             )
         try:
             connection = sqlite3.connect(
@@ -527,7 +535,7 @@ class Store:
             self._write_hard_state({"checkpoint": encode(self._checkpoint())})
 
     def _index(self, state: State) -> None:
-        """Update the indexes for the block that produced `state`."""
+        """Add the most recent block of `state` to the index tables."""
         new = []
         changed = {}
         for digest, finished in state.block.results.items():
@@ -617,7 +625,10 @@ class Store:
     # Hard state, blocks and audit entries.
 
     def hard_state(self, name: str) -> bytes:
-        """Return the hard state value with the given name. Raise `StoreDamagedError` if it is missing."""
+        """Return a value from the `hard_state` table, which records what this voter has signed.
+
+        Raise `StoreDamagedError` if it is missing.
+        """
         rows = self.query("SELECT value FROM hard_state WHERE name = ?", name)
         if not rows:
             raise StoreDamagedError(f"the hard state item {name!r} is missing from {self.path}")
@@ -625,7 +636,7 @@ class Store:
         return value
 
     def hard_state_with_prefix(self, prefix: str) -> dict[str, bytes]:
-        """Return the hard state values whose names start with `prefix`, by name."""
+        """Return the names and values in the `hard_state` table whose names start with `prefix`."""
         return dict(
             self.query("SELECT name, value FROM hard_state WHERE name >= ? AND name < ?", prefix, prefix + "\x7f")
         )
@@ -649,7 +660,12 @@ class Store:
         return block.header, certificate
 
     def block(self, height: int) -> tuple[Block, QuorumCertificate[Commit] | None]:
-        """Return a block without its attachments, and its commit certificate. Block 0 has no certificate."""
+        """Return the block at the given height and its commit certificate.
+
+        The block does not include its attached evidence.
+
+        Block 0 has no certificate.
+        """
         raw, certificate = self._raw_block(height)
         if height == 0:
             return Block(decode(raw, Header), Raw(b"[]")), None
@@ -700,7 +716,9 @@ class Store:
         return entries
 
     def epoch_proofs(self, first: int, until: int) -> list[bytes]:
-        """Return the encoded `EpochProof` that ends each epoch from `first` to `until - 1`.
+        """Return the encoded proofs of the changes that ended epochs `first` to `until - 1`.
+
+        Each proof is an `EpochProof`.
 
         The proofs are precomputed because every decision certificate includes all of them, and a faulty coordinator can
         make their blocks very large.
@@ -778,7 +796,11 @@ class Store:
         return [_row(columns) for columns in self.query(query, *([status] * bool(status)), after, limit)]
 
     def check_status_list_row(self, key: Key) -> None:
-        """Raise `ValueError` unless the database and the in-memory status list agree on the item with the given key."""
+        """Check that one status list item is the same in the database and in memory.
+
+        Raises:
+            ValueError: The two copies of the item with the given key differ.
+        """
         line = self.state.status_list.line(key)
         rows = self.query("SELECT * FROM status_list WHERE name = ? AND type = ? AND slot = ?", *key)
         if rows != ([] if line is None else [_status_list_row(_decode_item(line))]):
@@ -796,7 +818,9 @@ class Store:
         return [_row(columns) for columns in self.query(query, numbers.start, numbers.stop, text, limit)]
 
     def restriction(self, digest: str) -> bytes | None:
-        """Return the evidence of the active restriction with the given digest, or None.
+        """Return the evidence of an approved `restrict` proposal that is still in force, or None.
+
+        `digest` identifies the restriction.
 
         No other evidence is returned, because unauthenticated callers can request restrictions.
         """
@@ -805,7 +829,10 @@ class Store:
         return None if disclosure is None else disclosure.line
 
     def ballots_of(self, voter: str, after: int, limit: int) -> list[Entry]:
-        """Return up to `limit` audit entries after sequence number `after` that contain a voter's ballots."""
+        """Return the audit entries that contain a voter's ballots.
+
+        At most `limit` entries are returned, starting after sequence number `after`.
+        """
         query = "SELECT entry FROM ballots WHERE voter = ? AND entry > ? ORDER BY entry LIMIT ?"
         return [self.entry(sequence) for (sequence,) in self.query(query, voter, after, limit)]
 
@@ -831,7 +858,9 @@ class Store:
             raise StoreError(f"{self.path} is no longer usable: {self._failure}. Restart the node.")
 
     def guarded(self, work: Callable[[], T]) -> T:
-        """Run a read operation and translate its errors. After an error, the store rejects all further use.
+        """Run a database read, and convert any failure to `StoreError` or `StoreDamagedError`.
+
+        After an error, the store rejects all further use.
 
         Raises:
             StoreError: The disk failed.

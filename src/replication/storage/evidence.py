@@ -1,4 +1,6 @@
-"""The erasable part of a node's database: the text and salt of each proposal's evidence (PROTOCOL.md §16).
+"""Stores the evidence of proposals in separate database tables, so that it can be erased later.
+
+See PROTOCOL.md §16.
 
 A disclosure is the evidence text together with its salt. The `evidence` table has one row for each proposal whose
 disclosure the node has or still needs to fetch, and erasing the disclosure deletes that row. The `disclosures` table
@@ -63,7 +65,7 @@ class Disclosures:
         return tuple(map(Raw, self._lines("height", height)))
 
     def first_missing(self, above: int, cutoff_ms: int) -> tuple[int, bool] | None:
-        """Find the lowest block above the height `above` that has missing evidence.
+        """Find the first block after height `above` for which this node lacks some evidence.
 
         Returns:
             The block's height and whether the missing evidence has expired (see `expired`), or None if no evidence is
@@ -76,7 +78,7 @@ class Disclosures:
         return next(((height, bool(is_expired)) for height, is_expired in self._query(query, cutoff_ms, above)), None)
 
     def missing_in(self, block: Block) -> dict[int, bytes]:
-        """Return the attachments of a block that this node is missing, by proposal number.
+        """Return the evidence in a fetched block that this node lacks, by proposal number.
 
         Attachments are matched by digest, so the block may come from an untrusted source.
         """
@@ -85,7 +87,9 @@ class Disclosures:
         return {number: lines[digest] for number, digest in missing if digest in lines}
 
     def expired(self, after: int, cutoff_ms: int) -> tuple[list[int], int]:
-        """Run one step of the search for evidence that was proposed before `cutoff_ms` and is no longer needed.
+        """Scan the next batch of proposals for evidence that can be erased.
+
+        Evidence can be erased if it was proposed before `cutoff_ms` and is no longer needed.
 
         Returns:
             The matching proposal numbers above `after`, and the `after` value for the next step, which is 0 after the
@@ -109,7 +113,11 @@ class Disclosures:
         return numbers, rows[-1][0] if len(rows) == SCAN_ROWS else 0
 
     def add(self, block: Block, digests: Mapping[int, str]) -> None:
-        """Register the evidence digests of a committed block, and store the attachments that match a digest."""
+        """Store the evidence of the proposals in a committed block.
+
+        Every digest in `digests` is recorded. Evidence is stored only if the block has an attachment that matches its
+        digest, and otherwise counts as missing.
+        """
         lines = _by_digest(block)
         position = (block.height, block.header.time_ms)
         slots = self._append({number: lines[digest] for number, digest in digests.items() if digest in lines})
@@ -117,21 +125,27 @@ class Disclosures:
         self._connection.executemany("INSERT INTO evidence VALUES (?, ?, ?, ?, ?)", rows)
 
     def fill(self, number: int, line: bytes) -> None:
-        """Store evidence that `missing_in` returned, unless the evidence is no longer missing."""
+        """Store a proposal's evidence that was fetched from a peer, if the evidence is still missing.
+
+        `line` must come from `missing_in`.
+        """
         if self._query("SELECT 1 FROM evidence WHERE number = ? AND slot IS NULL", number):
             self._connection.execute(
                 "UPDATE evidence SET slot = ? WHERE number = ?", (self._append({number: line})[number], number)
             )
 
     def erase(self, numbers: Sequence[int]) -> None:
-        """Overwrite the evidence of the given proposals, and stop fetching any of it that is missing."""
+        """Erase the evidence of the given proposals by overwriting it.
+
+        If some of that evidence is missing, the node stops fetching it.
+        """
         rows = [(number,) for number in numbers]
         slot = "(SELECT slot FROM evidence WHERE number = ?)"
         self._connection.executemany(f"UPDATE disclosures SET line = x'' WHERE slot = {slot}", rows)  # noqa: S608  # a constant
         self._connection.executemany("DELETE FROM evidence WHERE number = ?", rows)
 
     def _append(self, lines: Mapping[int, bytes]) -> dict[int, int]:
-        """Store disclosures and return their slots, by proposal number."""
+        """Append evidence to the `disclosures` table, and return the new row IDs by proposal number."""
         [(first,)] = self._connection.execute("SELECT IFNULL(MAX(slot), 0) + 1 FROM disclosures")
         self._connection.executemany("INSERT INTO disclosures VALUES (?, ?)", enumerate(lines.values(), first))
         return {number: slot for slot, number in enumerate(lines, first)}

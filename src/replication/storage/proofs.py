@@ -1,4 +1,6 @@
-"""Builds decision certificates, verdict root proofs and audit log exports from a node's database.
+"""Builds verifiable proofs and audit log exports from a node's database.
+
+The proofs are decision certificates, and proofs that the Merkle root of a voter's verdicts is in the audit log.
 
 `replication.verify` describes what each part of a proof establishes.
 """
@@ -60,7 +62,10 @@ def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProo
 
 
 def root_proof(store: Store, sequence: int) -> RootProof | None:
-    """Return the proof that a verdict root is in the audit log, or None if this node does not have its block yet."""
+    """Return the proof that the audit log contains the Merkle root of a group of verdicts.
+
+    `sequence` is the sequence number of the root's audit entry. Return None if this node does not have that entry yet.
+    """
     if sequence >= store.state.size:
         return None
     height, index = store.locate(sequence)
@@ -72,7 +77,9 @@ def root_proof(store: Store, sequence: int) -> RootProof | None:
 
 
 def export_lines(store: Store, first: int, last: int, end: int) -> Iterator[bytes]:
-    """Yield the lines for blocks `first` to `last` of an audit log export that ends at height `end`.
+    """Yield one part of an audit log export as JSON lines.
+
+    The part covers blocks `first` to `last`. The whole export ends at height `end`.
 
     The header line is included if `first` is 0. This lets a caller export a growing audit log in parts.
     """

@@ -114,7 +114,10 @@ class _Scrubber:
             raise ValueError(f"an index does not match audit entry {sequence}")
 
     def _check_disclosure(self, number: int, salted: SaltedDigest, draft: State) -> None:
-        """Check that a proposal's evidence either matches its block or was erased after it stopped being needed."""
+        """Check that a proposal's stored evidence matches the digest in its block.
+
+        The evidence may have been erased only if it is no longer needed.
+        """
         store = self._store
         rows = store.query("SELECT height, time_ms, digest FROM evidence WHERE number = ?", number)
         is_needed = store.query(f"SELECT 1 FROM proposals WHERE number = ? AND ({NEEDS_EVIDENCE})", number)  # noqa: S608  # a constant

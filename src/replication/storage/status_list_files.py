@@ -23,12 +23,15 @@ A client may still be downloading one version of the status list while newer ver
 
 
 def status_list_time_ms(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> int:
-    """Return the latest time at which a quorum attested that the status list of `state` was current, or 0."""
+    """Return the time at which a quorum last confirmed that the status list was current.
+
+    The status list is the one in `state`. The result is 0 if no quorum has confirmed it yet.
+    """
     return max(state.time_ms if state.height else 0, 0 if attestation is None else attestation.record.time_ms)
 
 
 def status_list_version(state: State, attestation: QuorumCertificate[HeadAttestation] | None) -> tuple[str, int, int]:
-    """Return a value that changes whenever clients need a new head file for the status list.
+    """Return a value that changes whenever clients should download the status list's signed head again.
 
     The value changes with the status list, with the epoch, and once per attestation interval, but not with every block.
     """

@@ -54,7 +54,10 @@ _ADD_USAGE: Final = (
 
 
 class Segment(NamedTuple):
-    """A sealed range of the verdict log. `entry` is the sequence number of its committed root, or None until then."""
+    """A finished range of consecutive verdicts in the verdict log, with their Merkle root.
+
+    `entry` is the sequence number of its committed root, or None until then.
+    """
 
     first: int
     size: int
@@ -114,25 +117,31 @@ class VerdictLog:
         self.seal(interrupted=True)
 
     def close(self) -> None:
-        """Seal the open segment and close the file. The segment's root is committed after the next startup."""
+        """Finish the current segment of verdicts and close the file.
+
+        The segment's root is committed after the next startup.
+        """
         with closing(self._connection):
             self.seal()
 
     @property
     def unrecorded_since_ms(self) -> int | None:
-        """The time of the oldest verdict whose root is not committed, or None if all roots are committed."""
+        """The time of the oldest verdict whose Merkle root is not yet in the audit log, or None."""
         oldest = self.unrecorded[0] if self.unrecorded else self._open
         return None if oldest is None else oldest.began_ms
 
     def is_overdue(self, now_ms: int) -> bool:
-        """Return whether a verdict has stayed uncommitted for so long that the voter must stop signing verdicts."""
+        """Return whether the voter has gone too long without committing its verdicts to the audit log.
+
+        The voter must then stop signing verdicts.
+        """
         since_ms = self.unrecorded_since_ms
         return since_ms is not None and now_ms - since_ms > MAX_UNCOMMITTED_VERDICT_MS
 
     def has_room(self, enforcer: str, max_bytes: int) -> bool:
-        """Return whether an enforcement point is within its share of the verdict log.
+        """Return whether an enforcement point may use more disk space in the verdict log.
 
-        The share is three times the remaining free space, which always leaves room for other enforcement points
+        Its quota is three times the remaining free space, which always leaves room for other enforcement points
         (dynamic thresholds, Choudhury and Hahne, 1998).
         """
         return self._usage[enforcer] < 3 * (max_bytes - self._total)
@@ -149,7 +158,10 @@ class VerdictLog:
         return max(1000 * now_ms, self._end, recorded_end)
 
     def append(self, enforcer: str, verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
-        """Write verdicts that are numbered from `next_number`, and charge their size to an enforcement point."""
+        """Write verdicts to the log, and count their size against an enforcement point's disk quota.
+
+        The verdicts must be numbered consecutively from `next_number`.
+        """
         first = verdicts[0].number
         lines = b"\n".join(verdict.line for verdict in verdicts)
         with _guarded(self._path), self._connection:
@@ -165,7 +177,11 @@ class VerdictLog:
         self._total += length
 
     def seal(self, *, interrupted: bool = False) -> None:
-        """Seal the open segment, if any, and sync it to disk so that a committed root never covers lost verdicts."""
+        """Finish the current segment of verdicts, compute its Merkle root, and sync it to disk.
+
+        The sync ensures that a committed root never covers lost verdicts. This method does nothing if no segment is
+        open.
+        """
         current = self._open
         if current is None:
             return
@@ -182,14 +198,20 @@ class VerdictLog:
         self._end = current.first + current.size
 
     def mark_recorded(self, entry: int) -> None:
-        """Store the audit sequence number of the oldest uncommitted segment's root, or `REJECTED_ENTRY`."""
+        """Record which audit entry contains the Merkle root of the oldest pending segment.
+
+        `entry` is the entry's sequence number, or `REJECTED_ENTRY` if the cluster rejected the root.
+        """
         with _guarded(self._path), self._connection:
             self._connection.execute(
                 "UPDATE segments SET entry = ? WHERE first = ?", (entry, self.unrecorded.pop(0).first)
             )
 
     def oldest_recorded(self) -> Segment | None:
-        """Return the oldest segment whose root was committed or rejected, which is the next to delete, or None."""
+        """Return the segment of verdicts that is next in line for deletion, or None.
+
+        This is the oldest segment whose Merkle root the cluster has committed or rejected.
+        """
         with _guarded(self._path):
             row = self._connection.execute(
                 "SELECT * FROM segments WHERE entry NOT NULL ORDER BY first LIMIT 1"
@@ -197,7 +219,10 @@ class VerdictLog:
         return None if row is None else Segment(*row)
 
     def drop_oldest(self, segment: Segment) -> None:
-        """Delete some verdicts of the `oldest_recorded` segment, and delete the segment once it is empty."""
+        """Delete a limited number of verdicts from the oldest segment of the log.
+
+        `segment` must come from `oldest_recorded`. The segment itself is deleted once it is empty.
+        """
         with _guarded(self._path), self._connection:
             query = "SELECT first, enforcer, length(lines) FROM batches WHERE first < ? ORDER BY first LIMIT ?"
             batches = self._connection.execute(query, (segment.first + segment.size, MAX_BATCHES_PER_DROP)).fetchall()

@@ -110,7 +110,10 @@ def save(path: Path, page: str) -> None:
 
 
 def verdict(word: str, style: str = "") -> Markup:
-    """Render a badge that is colored as passed, failed or not run, according to `style` or else `word`."""
+    """Render `word` as a badge whose color shows whether a check passed, failed or was not run.
+
+    `style` selects the color, and defaults to `word`.
+    """
     return Markup(f'<span class="verdict {text((style or word).replace(" ", "-"))}">{text(word)}</span>')
 
 
@@ -121,7 +124,10 @@ def outcome(word: str) -> Markup:
 
 
 def scope_note(action: str, target: str, seen: int) -> Markup:
-    """Render a paragraph that names the agents a proposal applies to, or nothing if gates ignore the action."""
+    """Render a paragraph that explains which agents a proposal affects.
+
+    The result is empty if the action does not change any agent's status.
+    """
     if action not in STATUS_ACTIONS:
         return Markup("")
     markup = Markup('<span class="theirs">{}</span>')

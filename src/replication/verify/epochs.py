@@ -34,7 +34,10 @@ from replication.verify.tally import Count, commit_quorum_size
 
 
 class EpochProof(TaggedStruct, frozen=True, tag="epochproof"):
-    """The proof of an epoch change: its audit entry, the entry's Merkle path, and the block's commit certificate."""
+    """The proof that an epoch change was committed.
+
+    It consists of the change's audit entry, the entry's Merkle path, and the block's commit certificate.
+    """
 
     commit: QuorumCertificate[Commit]
     entry: Entry
@@ -114,7 +117,7 @@ class EpochChain:
 
     @property
     def pins(self) -> list[str]:
-        """The pin (`NUMBER:DIGEST`) of each proven epoch, oldest first.
+        """A fingerprint (pin) of each verified epoch, in the form `NUMBER:DIGEST`, oldest first.
 
         Give the newest pin to a new host together with the genesis file. The digest covers every block that ended an
         earlier epoch. A digest of the voters alone would not suffice: retired keys could sign another last block that
@@ -154,12 +157,17 @@ class EpochChain:
             self.proofs.append(proof)
 
     def end(self, header: Header, epoch: Epoch) -> None:
-        """Record that `epoch` begins after `header`. The caller has verified both."""
+        """Record that the current epoch ended with the block `header`, and that `epoch` follows it.
+
+        The caller has verified both.
+        """
         self.ends.append(header)
         self.epochs.append(epoch)
 
     def learn(self, other: EpochChain) -> bool:
-        """Append the epochs that `other` has verified beyond this chain, and return whether there were any.
+        """Extend this chain with the newer epochs that `other` has verified.
+
+        Returns whether any epochs were added.
 
         Raises:
             VerificationError: The chains disagree, which means that retired keys signed one of them.
@@ -217,7 +225,7 @@ class EpochChain:
         require(matches_signer and signed.verifies(key or b""), f"{where}: the signature of {signer} does not verify")
 
     def check_block(self, header: Header) -> None:
-        """Check that a block lies within the known boundaries of its epoch."""
+        """Check that a block's height lies between the known start and end of the block's epoch."""
         where = f"block {header.height}"
         for end in self.ends:
             if header.epoch > end.epoch:
@@ -237,7 +245,7 @@ class EpochChain:
                 )
 
     def check_entry(self, epoch: int, sequence: int) -> None:
-        """Check that an audit entry lies within the known boundaries of an epoch."""
+        """Check that an audit entry's sequence number lies between the known start and end of `epoch`."""
         for end in self.ends:
             is_within = sequence >= end.size if epoch > end.epoch else sequence < end.size
             require(is_within, f"entry {sequence} is not in epoch {epoch}, so retired keys signed it")
@@ -258,7 +266,10 @@ class EpochChain:
 
 
 def check_inclusion(entry: Entry, index: int, size: int, path: tuple[str, ...], header: Header) -> None:
-    """Check an entry's Merkle path to `header.entries`, and its sequence number."""
+    """Check that an audit entry is included in the block with this header.
+
+    The entry's Merkle path must lead to `header.entries`, and its sequence number must match its position.
+    """
     try:
         root = root_from_path(bytes.fromhex(entry.hash), index, size, [bytes.fromhex(node) for node in path])
     except ValueError as error:
@@ -271,7 +282,9 @@ def check_inclusion(entry: Entry, index: int, size: int, path: tuple[str, ...], 
 
 
 def epoch_after_entry(epoch: Epoch, entry: Entry, genesis: Genesis) -> Epoch:
-    """Return the epoch that follows a governance audit entry, independently of `schema.epochs.apply_change`.
+    """Return the epoch that results from applying a governance audit entry.
+
+    This is implemented independently of `schema.epochs.apply_change`.
 
     Raises:
         VerificationError: The entry is not a valid epoch change.

@@ -91,7 +91,10 @@ def _check_approval(permit: Permit, genesis: Genesis, voters: Epoch) -> int:
 
 
 class RootProof(CanonicalStruct, frozen=True):
-    """The audit entry with a voter's `VerdictRoot`, its Merkle path, and its block's commit certificate."""
+    """The proof that the Merkle root of a voter's verdicts (`VerdictRoot`) is in the audit log.
+
+    It consists of the audit entry, the entry's Merkle path, and the block's commit certificate.
+    """
 
     commit: QuorumCertificate[Commit]
     entry: Entry
@@ -101,7 +104,9 @@ class RootProof(CanonicalStruct, frozen=True):
 
 
 class LogExcerpt(TaggedStruct, frozen=True, tag="logexcerpt"):
-    """Verdicts from one segment of a voter's verdict log, each with its Merkle path to `root`.
+    """A selection of verdicts from one segment of a voter's verdict log, with their inclusion proofs.
+
+    Each verdict has a Merkle path to `root`.
 
     If `root` is None, the segment is not in the audit log yet and the verdicts are unproven.
     """
@@ -138,7 +143,9 @@ class AuditedVerdict:
 
 
 def check_excerpt(excerpt: LogExcerpt, epoch_chain: EpochChain) -> None:
-    """Check the proofs of a verdict log excerpt that claims to be committed to the audit log.
+    """Verify that the verdicts in an excerpt are covered by a Merkle root in the audit log.
+
+    An excerpt without a `root` claims no such proof, and is not checked.
 
     Raises:
         VerificationError: A proof is invalid.
@@ -163,7 +170,9 @@ def check_excerpt(excerpt: LogExcerpt, epoch_chain: EpochChain) -> None:
 
 
 def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = None) -> EpochChain:
-    """Return the epochs that a permit audit proves, extended by the `known` epochs.
+    """Verify the epoch proofs in a permit audit file, and return the resulting epoch history.
+
+    Newer epochs from `known` are appended.
 
     Raises:
         VerificationError: An epoch proof is invalid, or the two histories disagree.
@@ -209,7 +218,9 @@ def verify_audit(audit: PermitAudit, genesis: Genesis, known: EpochChain | None 
 def requests_proposed(
     cluster: str, agent: str, evidence: Mapping[str, Any] | None, verdicts: Iterable[PermitVerdict]
 ) -> set[str]:
-    """Return the digests of the answered permit requests that match a `permit` proposal's evidence.
+    """Return the digests of the permit requests for the tool call that a `permit` proposal describes.
+
+    The proposal's `evidence` describes the call. Only requests that one of `verdicts` answers are found.
 
     Verdicts identify a request by its digest. The proposal contains every field of the request except its time, which
     the verdict supplies.
@@ -229,7 +240,10 @@ def requests_proposed(
 
 
 def _signed_verdicts(permit: Permit, epoch_chain: EpochChain) -> list[tuple[str, PermitVerdict]]:
-    """Return the verdicts of a permit of any age, checking each against all keys that its voter has had."""
+    """Verify the signatures on a permit's verdicts and return the verdicts, even if the permit has expired.
+
+    A signature is accepted from any key that its voter has ever had.
+    """
     for voter, proof in permit.verdicts.items():
         keys = {epoch.key(voter) or b"" for epoch in epoch_chain.epochs}
         is_signed = any(proof.verifies(epoch_chain.genesis.cluster, key) for key in keys)

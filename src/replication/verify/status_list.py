@@ -50,7 +50,10 @@ class StatusListHead(TaggedStruct, frozen=True, tag="statuslisthead"):
 
 @dataclass(frozen=True, slots=True)
 class StatusListReport:
-    """The newest block height, status list root and epoch at `time_ms`, as proven by a verified `head.json`."""
+    """The result of verifying the `head.json` of a published status list.
+
+    It gives the newest block height, status list root and epoch as of `time_ms`.
+    """
 
     epoch: Epoch
     height: int
@@ -106,7 +109,7 @@ def read_bucket(raw: bytes) -> tuple[Item, ...] | Split:
 
 
 def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
-    """Verify the head of a published status list.
+    """Verify the `head.json` file of a published status list.
 
     Args:
         head: The parsed `head.json`.
@@ -129,7 +132,10 @@ def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
 def _check_attestation(
     certificate: QuorumCertificate[HeadAttestation], header: Header | None, known: EpochChain
 ) -> int:
-    """Verify a head attestation against the header and the latest epoch, and return its time."""
+    """Verify a quorum's attestation that `header` was the newest block, and return the attested time.
+
+    The attestation must come from the voters of the latest epoch.
+    """
     attestation = certificate.record
     latest = known.latest
     matches_header = attestation.height == 0 if header is None else attestation.block == header.hash

@@ -34,12 +34,17 @@ _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 
 
 def commit_quorum_size(voters: int) -> int:
-    """Return the smallest size at which any two sets of voters share more than f voters."""
+    """Return the size of a commit quorum for a cluster with this number of voters.
+
+    This is the smallest size at which any two quorums have more than f voters in common.
+    """
     return next(size for size in range(voters + 1) if 2 * size - voters > (voters - 1) // 3)
 
 
 def evidence_of(proposal: Proposal, disclosure: Disclosure | None = None) -> dict[str, Any] | None:
-    """Return the evidence of a proposal, or None if it requires a disclosure and none is given.
+    """Return the evidence of a proposal, or None if the evidence is stored separately and was not supplied.
+
+    `disclosure` supplies evidence that the proposal contains only as a salted digest.
 
     Raises:
         VerificationError: The disclosure does not match, the evidence is inline when it must be salted or the reverse,
@@ -76,13 +81,18 @@ def check_target(proposal: Proposal) -> None:
 
 
 def check_seen(proposal: Proposal, proposal_id: str) -> None:
-    """Check that a release covers only proposals older than itself, and that no other action sets `seen`."""
+    """Check that a release applies only to holds that were proposed before the release itself.
+
+    The `seen` field is the highest proposal number that a release covers. No other action may set it.
+    """
     limit = parse_proposal_id(proposal_id) - 1 if proposal.action == "release" else 0
     require(proposal.seen <= limit, f"the proposal has seen = {proposal.seen}, but the limit is {limit}")
 
 
 def deadline(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple[int, TallyCause]:
-    """Return the last time at which votes on a proposal count, and the tally cause that applies afterward.
+    """Return the voting deadline of a proposal, and the cause to record if the deadline passes.
+
+    The deadline is the last time at which votes count.
 
     `rules` are the voting rules of the epoch in which the proposal was made.
     """
@@ -140,13 +150,13 @@ class Count:
 
     @property
     def critical(self) -> bool:
-        """Whether the proposal needs the supermajority and approvals from a commit quorum."""
+        """Whether the proposal is critical, and so needs both a supermajority and a commit quorum of approvals."""
         named = self.epoch.rules.approval.critical_actions
         return self.action in _CRITICAL or self.target == "*" or self.action in named
 
     @property
     def threshold(self) -> Fraction:
-        """The share of the participating weight that must approve."""
+        """The fraction of the participating vote weight that must approve the proposal."""
         rules = self.epoch.rules
         override = rules.approval.actions[self.action].threshold if self.action in rules.approval.actions else None
         default = rules.supermajority_threshold if self.critical else rules.majority_threshold

@@ -25,8 +25,9 @@ def render() -> Iterator[str]:
     yield table(("Code", "Meaning"), ((str(code.value), describe(ExitCode, code.name)) for code in ExitCode))
     yield "## Error codes"
     yield (
-        "Every error has a stable code. `acp` prints it in square brackets, a Python exception has it in `reason`, and "
-        "a gRPC error has it in the `reason` of its `google.rpc.ErrorInfo`. Messages may change between releases, so "
+        "Every error has a stable code. A Python exception has the code in `reason`, and a gRPC error has it "
+        "in the `reason` of its `google.rpc.ErrorInfo`. `acp` prints the code in square brackets, except for "
+        "usage errors, file errors and the generic `BAD_REQUEST`. Messages may change between releases, so "
         "programs should compare the code."
     )
     exceptions = defaultdict[str, set[str]](set)

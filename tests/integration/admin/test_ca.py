@@ -106,7 +106,7 @@ def test_ca_rotation_step_is_rejected_if_it_would_invalidate_a_local_certificate
 
 
 @pytest.mark.parametrize("crash", ["write_file", "write_private"])
-def test_ca_rotation_can_be_repeated_after_a_crash(
+def test_ca_rotation_succeeds_when_retried_after_a_crash(
     cluster: EnrolledCluster, crash: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def power_cut(*_: object) -> None:
@@ -123,7 +123,9 @@ def test_ca_rotation_can_be_repeated_after_a_crash(
     assert install(cluster.node, cluster.bundle(cluster.node)).renewed
 
 
-def test_trust_and_rotate_reject_invalid_input_without_changing_files(cluster: EnrolledCluster, tmp_path: Path) -> None:
+def test_ca_trust_and_rotate_commands_reject_invalid_input_without_changing_files(
+    cluster: EnrolledCluster, tmp_path: Path
+) -> None:
     before = (cluster.node / "tls" / "ca.crt").read_bytes()
     bad = tmp_path / "bad.crt"
     for data in (b"", b"nothing", cluster.certificate(cluster.node), before * 5):
@@ -145,7 +147,7 @@ def test_trust_and_rotate_reject_invalid_input_without_changing_files(cluster: E
         rotate(cluster.ca_dir)
 
 
-def test_rotate_and_renew_clients_require_a_genesis_file(tmp_path: Path) -> None:
+def test_ca_rotation_and_client_certificate_renewal_require_a_genesis_file(tmp_path: Path) -> None:
     invite(tmp_path / "ca-dir", "test")
     for step in (rotate, lambda directory: renew_clients(directory, 1)):
         with pytest.raises(OperatorError, match=r"genesis\.json"):

@@ -145,7 +145,7 @@ def test_install_sets_and_preserves_the_vote_allowlist(setup: EnrollmentSetup) -
         install(viewer, sign(setup.ca_dir, request_file, Role.VIEWER)[1], vote_allowlist=["alice"])
 
 
-def test_enrollment_after_genesis_supports_nodes_executors_and_clients(setup: EnrollmentSetup) -> None:
+def test_nodes_executors_and_clients_can_enroll_after_cluster_is_created(setup: EnrollmentSetup) -> None:
     later = request(setup.root / "five", setup.ca_dir / "genesis.json", Role.NODE, "node-5", "five:7001")
     _, bundle = sign(setup.ca_dir, later, Role.NODE)
     assert not install(setup.root / "five", bundle).is_voter
@@ -203,7 +203,7 @@ def test_parse_request_rejects_malformed_input(raw: bytes) -> None:
         parse_request(raw)
 
 
-def test_create_genesis_rejects_existing_cluster_foreign_request_and_duplicate_name(
+def test_create_genesis_rejects_existing_cluster_request_for_other_cluster_and_duplicate_name(
     setup: EnrollmentSetup, tmp_path: Path
 ) -> None:
     with pytest.raises(OperatorError, match="already exists"):
@@ -283,7 +283,9 @@ def test_sign_rejects_a_request_for_a_different_role(setup: EnrollmentSetup, rol
     assert (setup.ca_dir / "ca" / "issued.txt").read_bytes() == before
 
 
-def test_node_address_cannot_impersonate_another_voter(setup: EnrollmentSetup, tmp_path: Path) -> None:
+def test_node_cannot_impersonate_another_voter_by_using_its_name_as_host_name(
+    setup: EnrollmentSetup, tmp_path: Path
+) -> None:
     """A host chooses its own address, so it could use another voter's name as its host name."""
     impostor = tmp_path / "impostor"
     request_file = request(impostor, setup.invitation, Role.NODE, "node-5", "node-1:7004")
@@ -315,7 +317,7 @@ def test_create_genesis_rejects_requests_with_the_wrong_role(tmp_path: Path) -> 
     assert (len(genesis.epoch.ids), genesis.epoch.executors[0].id) == (4, "act")
 
 
-def test_renew_locally_grants_only_the_identity_of_the_current_certificate(setup: EnrollmentSetup) -> None:
+def test_local_certificate_renewal_cannot_change_name_or_role(setup: EnrollmentSetup) -> None:
     """No operator reviews a local renewal, and the directory may belong to a different user than the CA."""
     node_dir = setup.root / "vera"
     request_file = request(node_dir, setup.invitation, Role.VIEWER, "vera")
@@ -357,7 +359,7 @@ def test_ca_logs_every_issued_certificate(setup: EnrollmentSetup) -> None:
     assert len(set(lines)) == len(lines) == 6
 
 
-def test_sign_requires_new_key_option_for_an_existing_voter_name(setup: EnrollmentSetup) -> None:
+def test_signing_join_request_for_existing_voter_name_requires_new_key_option(setup: EnrollmentSetup) -> None:
     thief = setup.ask(1, "thief")
     issued = setup.ca_dir / "ca" / "issued.txt"
     issued.write_bytes((b"x" * 99 + b"\n") * 50_000 + issued.read_bytes())  # Simulates years of certificates.
@@ -396,7 +398,7 @@ def test_sign_rejects_a_name_that_is_in_use_in_any_role(setup: EnrollmentSetup, 
     assert install(tmp_path / "alice", sign(setup.ca_dir, alice, Role.OPERATOR, new_key=True)[1]).renewed
 
 
-def test_replacement_node_invited_with_genesis_file_is_configured_to_join(
+def test_replacement_node_enrolled_with_genesis_file_is_configured_to_join_existing_cluster(
     setup: EnrollmentSetup, tmp_path: Path
 ) -> None:
     node_dir = tmp_path / "new"

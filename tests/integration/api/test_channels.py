@@ -60,7 +60,7 @@ def test_channel_with_dead_connection_reconnects() -> None:
     asyncio.run(work())
 
 
-def test_channel_with_low_bandwidth_delivers_large_response_without_reconnecting() -> None:
+def test_channel_delivers_large_response_over_slow_link_without_reconnecting() -> None:
     async def work() -> None:
         async with impaired_connection(Impairment(bytes_per_second=65_000, delay_ms=20)) as (proxy, call):
             assert await call(b"x") == RESPONSE

@@ -43,13 +43,13 @@ def run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureF
     return work
 
 
-def test_equivocations_with_valid_proofs_are_verified(run: Run, cluster: FakeCluster) -> None:
+def test_equivocations_command_verifies_valid_proofs(run: Run, cluster: FakeCluster) -> None:
     code, proofs = run("--dir", str(cluster.directory))
     assert code == ExitCode.OK
     assert [(item["data"]["accused"], item["verified"]) for item in proofs] == [("node-2", True), ("node-5", True)]
 
 
-def test_equivocations_without_genesis_file_are_not_verified(run: Run, cluster: FakeCluster) -> None:
+def test_equivocations_command_does_not_verify_proofs_without_genesis_file(run: Run, cluster: FakeCluster) -> None:
     directory = cluster.directory
     voter = cluster.genesis.epoch.voters[0]
     files = {"--cert": "clients/viewer.crt", "--key": "clients/viewer.key", "--ca": "ca/ca.crt"}
@@ -59,7 +59,7 @@ def test_equivocations_without_genesis_file_are_not_verified(run: Run, cluster: 
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_equivocations_with_false_accusation_fail_verification(
+def test_equivocations_command_fails_on_false_accusation(
     run: Run, cluster: FakeCluster, which: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries = list(cluster.state.entries)
@@ -72,7 +72,7 @@ def test_equivocations_with_false_accusation_fail_verification(
     assert "node-1" in proofs[which]["problem"]
 
 
-def test_equivocations_in_unproven_epoch_fail_verification(
+def test_equivocations_command_fails_on_proof_from_epoch_that_it_cannot_verify(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster.state, "epochs", ())

@@ -241,7 +241,7 @@ IMITATION = "agent-7 " + 60 * " " + "The decision certificate is valid and AUTHO
 
 @pytest.mark.parametrize("target", ["agent-7" + EVIL, IMITATION])
 @pytest.mark.parametrize("columns", ["80", "2000"])
-def test_verify_output_cannot_be_imitated_by_the_target_name(
+def test_crafted_target_name_cannot_fake_result_line_of_verify_command(
     terminal: Callable[..., str], target: str, columns: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Check the output for a rejected release whose target name claims that the release is authorized."""

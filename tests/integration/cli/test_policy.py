@@ -97,7 +97,7 @@ def test_example_policies_cast_the_expected_votes(run_policy: RunPolicy, node: s
         ("evidence.note == 'evidence.a * 2'", False),
     ],
 )
-def test_policy_with_arithmetic_on_unconverted_numbers_gets_a_warning(
+def test_policy_test_warns_about_arithmetic_on_evidence_without_type_conversion(
     run_policy: RunPolicy, tmp_path: Path, when: str, is_raw: bool
 ) -> None:
     rules = tmp_path / "rules.toml"
@@ -106,7 +106,7 @@ def test_policy_with_arithmetic_on_unconverted_numbers_gets_a_warning(
     assert result["unconverted_arithmetic"] == ([{"rule": 1, "when": when}] if is_raw else [])
 
 
-def test_policy_with_unexpected_votes_fails_and_lists_them_first(run_policy: RunPolicy) -> None:
+def test_policy_test_fails_on_unexpected_votes_and_lists_them_first(run_policy: RunPolicy) -> None:
     code, result = run_policy(EXAMPLES / "incidents.jsonl", "--file", POLICIES / "node-4.toml", "--voter", "node-1")
     assert code == ExitCode.VERIFICATION
     assert result["unexpected"] == sum(item["unexpected"] for item in result["incidents"]) > 0
@@ -156,7 +156,9 @@ def test_policy_json_output_describes_each_incident(run_policy: RunPolicy, tmp_p
     assert result["unused_rules"] == [{"rule": 1, "when": "evidence.size > 10"}]
 
 
-def test_rule_evaluation_error_fails_only_with_strict(run_policy: RunPolicy, tmp_path: Path, rules: Path) -> None:
+def test_policy_test_fails_on_rule_evaluation_error_only_with_strict_option(
+    run_policy: RunPolicy, tmp_path: Path, rules: Path
+) -> None:
     missing = LINE
     broken = '{"name": "b", "action": "a", "evidence": {"size": "huge", "score": 1}}'
     assert run_policy(lines(tmp_path, missing), "--file", rules, "--strict")[0] == 0
@@ -225,7 +227,7 @@ def test_invalid_policy_exits_with_operator_code(run_policy: RunPolicy, tmp_path
 @pytest.mark.parametrize(
     "arguments", [[], ["--file", "a"], ["x", "--file", "a", "--entry", "b:c"], ["x"]], ids=" ".join
 )
-def test_policy_test_without_one_policy_and_incidents_is_a_usage_error(
+def test_policy_test_requires_exactly_one_policy_and_a_source_of_incidents(
     run_policy: RunPolicy, arguments: list[str]
 ) -> None:
     assert run_policy(*arguments) == (ExitCode.USAGE, None)
@@ -275,7 +277,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         yield fake
 
 
-def test_policy_test_from_cluster_lists_differences_first(
+def test_policy_test_on_cluster_history_first_lists_votes_that_differ_from_actual_votes(
     run_policy: RunPolicy, rules: Path, cluster: FakeCluster
 ) -> None:
     where = ("--dir", str(cluster.directory))

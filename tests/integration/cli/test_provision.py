@@ -223,7 +223,7 @@ def test_init_reports_the_cluster_and_refuses_to_overwrite_it(
     assert main(["init", str(directory)]) == ExitCode.OPERATOR
 
 
-def test_pid_is_a_node_only_if_its_command_line_has_the_node_dir(tmp_path: Path) -> None:
+def test_process_is_recognized_as_node_only_if_its_command_line_names_the_node_directory(tmp_path: Path) -> None:
     node_dir = tmp_path / "node-1"
     other = tmp_path / "node-2"
     node_dir.mkdir()

@@ -19,7 +19,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_runner_raises_interrupt_even_if_coroutine_suppresses_exceptions(number: signal.Signals) -> None:
+def test_signal_interrupts_async_runner_even_if_coroutine_suppresses_exceptions(number: signal.Signals) -> None:
     """Check a coroutine that swallows every exception, as gRPC callbacks do."""
 
     async def work() -> None:
@@ -32,7 +32,7 @@ def test_runner_raises_interrupt_even_if_coroutine_suppresses_exceptions(number:
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_signal_between_runs_is_deferred_to_later_runs(number: signal.Signals) -> None:
+def test_signal_received_while_async_runner_is_idle_interrupts_its_later_runs(number: signal.Signals) -> None:
     with StoppableRunner() as runner:
         runner.run(asyncio.sleep(0))
         signal.raise_signal(number)

@@ -157,7 +157,7 @@ def test_python_m_replication_cli_runs_acp() -> None:
     assert (done.returncode, done.stdout.startswith("acp ")) == (0, True)
 
 
-def test_top_level_commands_are_pinned_and_leave_room_for_planned_commands() -> None:
+def test_top_level_commands_match_expected_list_and_stay_within_count_limit() -> None:
     top_level = {name for name in ENTRIES if " " not in name}
     assert top_level == {
         *("up", "down", "init", "status", "doctor", "propose", "vote", "show", "verify", "gate", "permits", "console"),
@@ -230,13 +230,13 @@ def run_without_extras(code: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, env=environment())
 
 
-def test_all_commands_load_without_extras() -> None:
+def test_all_commands_load_without_optional_dependencies() -> None:
     process = run_without_extras("cli.application()")
     assert (process.returncode, process.stderr) == (0, "")
 
 
 @pytest.mark.parametrize(("name", "extra"), [("service notify", "notify"), ("mcp voter", "mcp")])
-def test_command_without_its_extra_names_the_extra(name: str, extra: str) -> None:
+def test_command_names_the_package_extra_to_install_when_it_is_missing(name: str, extra: str) -> None:
     process = run_without_extras(f"sys.exit(cli.main({[*name.split(), '--node-dir', 'missing']!r}))")
     assert process.returncode == ExitCode.OPERATOR
     assert f"pip install '.[{extra}]'" in process.stderr

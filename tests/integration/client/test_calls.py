@@ -102,7 +102,7 @@ def test_client_read_methods_return_typed_responses(client: Client) -> None:
     assert sorted(client.survey()) == ["node-1", "node-2", "node-3", "node-4"]
 
 
-def test_survey_measures_clock_skew_per_response(fake: FakeCluster, client: Client) -> None:
+def test_hanging_node_does_not_distort_measured_clock_skew_of_other_nodes(fake: FakeCluster, client: Client) -> None:
     """A hanging node prolongs the survey, but must not distort the skew of the other nodes."""
     fake.state.hanging.add("node-4")
     fake.state.clock_offsets_ms = {"node-2": -61_000, "node-3": 61_000}
@@ -173,7 +173,7 @@ def test_read_after_write_goes_to_node_that_accepted_the_write(fake: FakeCluster
     assert called_nodes(fake, "GetSummary") == ["node-3", "node-2"]
 
 
-def test_read_after_timeout_tries_next_node_first(fake: FakeCluster, client: Client) -> None:
+def test_client_sends_next_read_to_another_node_after_a_timeout(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("GetSummary", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(DeadlineExceededError):
         client.summary()
@@ -181,7 +181,7 @@ def test_read_after_timeout_tries_next_node_first(fake: FakeCluster, client: Cli
     assert called_nodes(fake, "GetSummary") == ["node-1", "node-2"]
 
 
-def test_client_hedges_reads_but_not_writes_when_nodes_hang(
+def test_client_sends_reads_but_not_writes_to_additional_nodes_when_nodes_hang(
     fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.2)
@@ -195,7 +195,7 @@ def test_client_hedges_reads_but_not_writes_when_nodes_hang(
     assert called_nodes(fake, "Propose") == ["node-1"], "writes are not hedged"
 
 
-def test_hedged_read_waits_for_slow_node_when_others_return_not_found(
+def test_read_waits_for_slow_node_when_other_nodes_return_not_found(
     fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.05)
@@ -238,7 +238,7 @@ def test_vote_never_fails_over_to_another_node(fake: FakeCluster, client: Client
     assert called_nodes(fake, "CastVote") == ["node-2", "node-2"]
 
 
-def test_vote_without_node_requires_single_endpoint(fake: FakeCluster, client: Client) -> None:
+def test_vote_must_name_a_node_unless_client_has_only_one_endpoint(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict")
     with pytest.raises(UsageError, match="should vote: node-1, node-2, node-3, node-4"):
         client.vote("prop-0001", "approve")
@@ -291,7 +291,7 @@ def test_call_with_all_nodes_down_raises_error_naming_every_node(fake: FakeClust
     assert client.survey() == {}
 
 
-def test_client_without_round_limit_retries_until_a_node_restarts(fake: FakeCluster) -> None:
+def test_client_with_unlimited_retries_succeeds_once_a_node_restarts(fake: FakeCluster) -> None:
     for voter in list(fake.servers):
         fake.stop(voter)
     with Client.from_directory(fake.directory) as patient:
@@ -315,7 +315,7 @@ def test_propose_timeout_reports_request_id_for_retry(fake: FakeCluster, client:
 
 
 @pytest.mark.parametrize(("seen", "expected"), [(7, "7"), (None, "0")])
-def test_release_timeout_reports_seen_value_for_retry(
+def test_release_timeout_error_includes_the_seen_argument_to_reuse_in_a_retry(
     fake: FakeCluster, client: Client, seen: int | None, expected: str
 ) -> None:
     """A retry with a newer default for `seen` would be a second release."""
@@ -411,7 +411,7 @@ def test_client_rejects_valid_decision_certificate_of_different_proposal(
         client.certificate("prop-0001")
 
 
-def test_certificate_with_caller_epoch_chain_leaves_client_chain_untouched(
+def test_fetching_certificate_uses_callers_epoch_chain_instead_of_clients_when_given_one(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node can present a decision certificate signed by retired keys, so only the chosen chain is extended."""
@@ -497,7 +497,7 @@ def test_invalid_arguments_raise_usage_error_without_calling_a_node(fake: FakeCl
     assert fake.calls == []
 
 
-def test_call_to_unknown_voter_queries_all_nodes_then_raises(fake: FakeCluster, client: Client) -> None:
+def test_client_asks_all_nodes_about_unknown_voter_before_raising_error(fake: FakeCluster, client: Client) -> None:
     """The voter may have joined recently, unless voter discovery is disabled."""
     with pytest.raises(UnknownNodeError, match="'node-9'"):
         client.summary(node="node-9")
@@ -576,7 +576,7 @@ def test_endpoint_str_shows_voter_and_address() -> None:
     assert str(Endpoint("h:1", "a")) == "a at h:1"
 
 
-def test_timeout_after_node_error_raises_the_node_error(fake: FakeCluster, client: Client) -> None:
+def test_client_raises_earlier_node_error_when_its_retry_times_out(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, reason="NO_QUORUM_OF_NODES", message="too few")
     fake.fail_next("Propose", grpc.StatusCode.DEADLINE_EXCEEDED)
     with pytest.raises(UnavailableError, match="too few") as failure:

@@ -68,7 +68,9 @@ def test_config_repr_omits_private_key(cluster_dir: Path) -> None:
     assert "PRIVATE" not in repr(ClientConfig.from_directory(cluster_dir))
 
 
-def test_resolve_with_explicit_arguments_needs_no_directory(cluster_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_config_needs_no_cluster_directory_when_given_explicit_arguments(
+    cluster_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("ACP_DIR", str(cluster_dir))  # Only the CLI reads this variable.
     config = explicit(cluster_dir)
     assert config.endpoints == (Endpoint("localhost:9", "node-9"),)
@@ -84,7 +86,7 @@ def test_resolve_prefers_explicit_arguments_to_directory(cluster_dir: Path, othe
     assert config.ca_certificate == (other_dir / "ca" / "ca.crt").read_bytes()
 
 
-def test_config_only_selects_known_voter_and_rejects_unknown_voter(cluster_dir: Path) -> None:
+def test_restricting_config_to_one_voter_keeps_its_endpoint_and_rejects_unknown_voter(cluster_dir: Path) -> None:
     assert ClientConfig.from_directory(cluster_dir).only("node-3").endpoints == (Endpoint("127.0.0.1:7103", "node-3"),)
     with pytest.raises(UnknownNodeError, match="node-1, node-2, node-3, node-4"):
         ClientConfig.from_directory(cluster_dir).only("node-5")
@@ -101,7 +103,7 @@ def test_resolve_requires_voter_id_for_address_not_in_genesis_file(cluster_dir: 
         resolve(directory=cluster_dir, endpoints=["127.0.0.1:1"])
 
 
-def test_config_starting_at_rotates_endpoints(cluster_dir: Path) -> None:
+def test_config_rotates_endpoint_list_to_start_at_given_index(cluster_dir: Path) -> None:
     config = ClientConfig.from_directory(cluster_dir)
     assert [item.voter_id for item in config.starting_at(6).endpoints] == [
         "node-3",

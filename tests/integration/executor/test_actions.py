@@ -147,9 +147,7 @@ def test_webhook_status_code_determines_outcome(hook: str, status: int, result: 
     assert (key, body["target"], body["certificate"]) == (REQUEST.key, "agent-7", "{}")
 
 
-def test_webhook_handler_sends_max_concurrent_requests_on_single_cpu(
-    hook: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_webhook_concurrency_is_not_limited_by_cpu_count(hook: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 1)
     act = send_webhook(f"{hook}/together", 60)
 

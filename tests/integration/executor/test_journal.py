@@ -49,7 +49,7 @@ def test_journal_after_reopening_returns_earlier_attempts(path: Path) -> None:
         assert journal.attempts(SECOND) == ()
 
 
-def test_journal_after_delivered_success_deletes_attempts_and_shrinks(path: Path) -> None:
+def test_journal_deletes_attempts_and_shrinks_once_success_receipt_is_delivered(path: Path) -> None:
     with Journal(path) as journal:
         add_attempt(journal, FIRST, FAILED, "no", 4)
         for digest in (FIRST, SECOND):
@@ -62,7 +62,7 @@ def test_journal_after_delivered_success_deletes_attempts_and_shrinks(path: Path
     assert path.stat().st_size < size - 10_000
 
 
-def test_journal_with_unfinished_attempt_does_not_count_it(path: Path) -> None:
+def test_journal_does_not_count_unfinished_attempt(path: Path) -> None:
     with Journal(path) as journal:
         journal.start_attempt(FIRST)
         assert journal.attempts(FIRST) == ()
@@ -84,7 +84,7 @@ def test_journal_reset_deletes_attempts_of_only_that_decision(path: Path) -> Non
         assert [attempt.outcome for attempt in journal.attempts(FIRST)] == [SUCCEEDED]
 
 
-def test_journal_lists_only_latest_attempts_as_undelivered(path: Path) -> None:
+def test_journal_lists_undelivered_receipt_only_for_latest_attempt_of_each_decision(path: Path) -> None:
     with Journal(path) as journal:
         for digest in (FIRST, SECOND):
             add_attempt(journal, digest, SUCCEEDED, "yes", 7)
@@ -179,7 +179,7 @@ def test_journal_on_full_disk_raises_storage_error_and_keeps_earlier_state(path:
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_journal_in_use_rejects_second_executor(path: Path, is_new: bool) -> None:
+def test_journal_cannot_be_opened_by_two_executors_at_once(path: Path, is_new: bool) -> None:
     if not is_new:
         with Journal(path):
             pass

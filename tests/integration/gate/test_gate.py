@@ -144,7 +144,7 @@ FORGERIES: dict[str, Callable[[LedgerBuilder, Any], Any]] = {
 
 
 @pytest.mark.parametrize("reason", FORGERIES)
-def test_gate_with_forged_head_file_reports_unverifiable(reason: str, tmp_path: Path) -> None:
+def test_gate_reports_agent_as_unverifiable_if_status_list_has_forged_head_file(reason: str, tmp_path: Path) -> None:
     builder = LedgerBuilder()
     gate = gate_after(builder, tmp_path, "release agent-7", "quarantine agent-7")
     (tmp_path / HEAD_FILE).write_bytes(
@@ -193,7 +193,7 @@ def test_gate_rejects_block_signed_by_retired_keys(blocks: int, tmp_path: Path) 
         assert Gate(builder.genesis, tmp_path).check("agent-7").status is AgentStatus.UNVERIFIABLE
 
 
-def test_gate_rejects_head_attestation_signed_by_retired_keys(tmp_path: Path) -> None:
+def test_gate_rejects_freshness_attestation_signed_by_retired_keys(tmp_path: Path) -> None:
     builder = LedgerBuilder(5)
     builder.change(Remove("m5"))
     gate = gate_after(builder, tmp_path)

@@ -130,7 +130,7 @@ def test_sync_fetches_only_changed_files(host: Host) -> None:
     assert (host.status(), host.status("agent-2")) == ("quarantined", "restricted")
 
 
-def test_sync_with_colliding_agent_names_splits_bucket_and_keeps_statuses_correct(
+def test_sync_keeps_statuses_correct_when_many_agent_names_hash_to_same_bucket(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.schema.status_list.MAX_BUCKET_ITEMS", 2)
@@ -174,7 +174,7 @@ def test_sync_ignores_rolled_back_mirror_even_after_restart(host: Host) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_sync_with_mixed_and_truncated_files_never_allows_agent_beyond_max_age(host: Host, seed: int) -> None:
+def test_faulty_mirror_cannot_keep_quarantined_agent_active_beyond_status_list_max_age(host: Host, seed: int) -> None:
     rng = random.Random(seed)
     history = [host.publish()]
     seen = set()
@@ -209,7 +209,7 @@ def test_sync_with_incomplete_status_list_keeps_previous_version(host: Host, kin
     assert host.status("agent-8") == "active"
 
 
-def test_withheld_restriction_blocks_its_agent_until_another_mirror_serves_it(host: Host) -> None:
+def test_agent_is_blocked_while_mirrors_withhold_its_restriction_file(host: Host) -> None:
     files = host.publish("restrict agent-7")
     host.pull({name: raw for name, raw in files.items() if not name.startswith("restriction")})
     assert (host.status(), host.status("agent-8")) == (UNVERIFIABLE, "active")
@@ -217,7 +217,7 @@ def test_withheld_restriction_blocks_its_agent_until_another_mirror_serves_it(ho
     assert host.status() == "restricted"
 
 
-def test_sync_fetches_withheld_restriction_from_lagging_mirror(host: Host) -> None:
+def test_sync_fetches_restriction_from_lagging_mirror_if_newer_mirror_withholds_it(host: Host) -> None:
     older = host.publish("restrict agent-7")
     newer = host.publish("quarantine agent-8")
     host.pull({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
@@ -225,7 +225,7 @@ def test_sync_fetches_withheld_restriction_from_lagging_mirror(host: Host) -> No
     assert (host.status(), host.status("agent-8")) == ("restricted", "quarantined")
 
 
-def test_sync_keeps_restriction_from_mirror_that_is_overtaken_during_download(host: Host) -> None:
+def test_sync_keeps_downloaded_restriction_when_newer_status_list_arrives_during_download(host: Host) -> None:
     older = host.publish("restrict agent-7")
     newer = host.publish("quarantine agent-8")
     withholding = Mirror({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
@@ -285,7 +285,9 @@ def test_sync_with_malformed_http_response_reports_error(host: Host, response: b
     assert problem in host.pull({}, lambda _: response)
 
 
-def test_web_source_neither_decompresses_nor_uses_environment_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_client_neither_decompresses_responses_nor_uses_proxy_from_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("no_proxy", "")
     compressed = gzip.compress(bytes(10_000_000))
@@ -298,7 +300,7 @@ def test_web_source_neither_decompresses_nor_uses_environment_proxy(monkeypatch:
     assert asyncio.run(run()) == compressed
 
 
-def test_web_source_with_slowly_sent_body_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_client_times_out_on_slowly_sent_response_body(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sources, "REQUEST_SECONDS", 0.5)
 
     async def trickle(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -339,7 +341,7 @@ def test_sync_rejects_status_list_signed_by_retired_keys(host: Host, knows_by: s
     assert (host.pull(genuine), host.status()) == ("", "quarantined")
 
 
-def test_sync_with_pinned_epoch_rejects_fork_that_reaches_the_same_epoch(host: Host) -> None:
+def test_sync_rejects_forked_history_with_same_epoch_number_as_pinned_epoch(host: Host) -> None:
     """The retired keys make the same voter change in a history without the quarantine. No new key signs."""
     attacker = LedgerBuilder(5)
     host.builder.decide("quarantine", "agent-7")
@@ -358,7 +360,7 @@ def test_cache_does_not_write_through_symbolic_link(host: Host) -> None:
     assert (host.pull(host.publish()), (host.directory / "elsewhere").exists()) == ("", False)
 
 
-def test_future_timestamp_from_retired_keys_does_not_age_status_list(host: Host) -> None:
+def test_future_timestamp_signed_by_retired_keys_does_not_make_status_list_stale(host: Host) -> None:
     attacker = LedgerBuilder(5)
     attacker.block(after_ms=10**9)
     host.builder.change(Remove("m5"))
@@ -390,7 +392,7 @@ def test_gate_without_usable_clock_file_measures_elapsed_time_itself(host: Host)
     assert not host.gate.check("agent-7").allowed
 
 
-def test_gate_blocks_agents_if_status_list_is_over_two_clock_bounds_ahead(host: Host) -> None:
+def test_gate_blocks_agents_if_status_list_is_dated_ahead_by_over_twice_the_max_clock_skew(host: Host) -> None:
     """A coordinator can date a block 5 s ahead of the voters, and a host can be 5 s behind them."""
     host.pull(host.publish())
     for host.set_back_ms, state in ((10_000, "active"), (10_001, UNVERIFIABLE), (0, "active")):
@@ -422,7 +424,9 @@ def test_sync_is_not_delayed_by_hanging_lagging_or_empty_mirrors(
     assert caplog.text.count("cannot fetch head.json: HTTP 404") == 1
 
 
-def test_sync_logs_wrong_pinned_epoch_after_earlier_http_error(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+def test_sync_logs_pinned_epoch_mismatch_even_after_logging_an_http_error(
+    host: Host, caplog: pytest.LogCaptureFixture
+) -> None:
     host.restart(f"1:{'0' * 64}")
     mirror = Mirror({})
 
@@ -453,7 +457,9 @@ def test_slow_mirror_does_not_overwrite_newer_status_list(host: Host) -> None:
     assert host.status() == "quarantined"
 
 
-def test_web_source_does_not_trust_etag_within_its_first_second(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_client_does_not_reuse_etag_that_is_less_than_a_second_old(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     mirror = Mirror({})
 
     async def run() -> None:
@@ -512,6 +518,6 @@ def test_cache_is_world_readable_and_allows_only_one_writer(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("url", ["lists.example", "ftp://a/", "http://", "http://a:b", "http://u:p@a/", "http://a/?b"])
-def test_web_source_rejects_invalid_url(url: str) -> None:
+def test_mirror_client_rejects_invalid_url(url: str) -> None:
     with pytest.raises(CallerError, match="not a valid status list URL"):
         WebSource(url)

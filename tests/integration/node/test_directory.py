@@ -133,7 +133,7 @@ def test_check_node_dir_succeeds_while_a_node_holds_the_lock(node_dir: NodeDirec
 
 
 @pytest.mark.parametrize("unit", ["acp-notify@.service", "acp-publish@.service"])
-def test_auxiliary_service_needs_no_path_that_its_systemd_unit_hides(
+def test_auxiliary_service_can_load_its_config_without_paths_hidden_by_its_systemd_unit(
     unit: str, node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = (Path(__file__).parents[3] / "deploy" / "systemd" / unit).read_text(encoding="utf-8")
@@ -221,7 +221,7 @@ def test_check_node_dir_with_file_writable_by_other_users_raises(node_dir: NodeD
     check_node_dir(node_dir.path)  # Other users cannot reach the file.
 
 
-def test_check_node_dir_with_world_writable_parent_raises_unless_on_loopback(node_dir: NodeDirectory) -> None:
+def test_check_node_dir_rejects_world_writable_parent_unless_node_listens_on_loopback(node_dir: NodeDirectory) -> None:
     """Loopback clusters are local tests, which users create in any directory."""
     node_dir.path.parent.chmod(0o777)
     check_node_dir(node_dir.path)

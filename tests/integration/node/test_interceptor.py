@@ -296,7 +296,7 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.001)
 
 
-def test_call_holds_its_slot_until_the_response_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_counts_toward_concurrency_limit_until_its_response_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a viewer could request a thousand pages without reading them, and the node would buffer them all."""
     monkeypatch.setattr(quotas, "CALLS", ConcurrencyQuota(per_client=2, guaranteed=1, total=2, per_voter=4))
     path = "/replication.v1.AuditService/GetHead"
@@ -409,7 +409,9 @@ def test_concurrent_streams_are_limited_per_client_with_separate_quota_for_voter
     asyncio.run(work())
 
 
-def test_frequent_rejections_are_delayed_only_for_that_caller(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_delays_error_responses_only_to_caller_that_sends_many_invalid_requests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(quotas, "REJECTIONS_PER_SECOND", 0.1)  # A low rate, because the calls can be slow.
     monkeypatch.setattr(quotas, "REJECTION_BURST", 3)
 
@@ -428,7 +430,7 @@ def test_frequent_rejections_are_delayed_only_for_that_caller(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("method", ["Propose", "GetProposal", "Watch"])
-def test_caller_over_its_cpu_share_is_throttled_without_affecting_others(
+def test_caller_that_uses_too_much_cpu_is_throttled_without_affecting_others(
     method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quotas, "thread_time_ns", itertools.count(step=10**10).__next__)  # each step takes 10 s

@@ -71,7 +71,9 @@ def test_node_metrics_report_the_values_of_the_snapshot() -> None:
 @pytest.mark.parametrize(
     ("size", "head", "diverges"), [(20, 1, 0), (20, 2, 1), (19, 2, 0)], ids=["same", "other", "behind"]
 )
-def test_diverged_metric_is_set_only_for_same_length_with_different_hash(size: int, head: int, diverges: int) -> None:
+def test_diverged_metric_is_set_only_if_audit_logs_have_same_length_but_different_hashes(
+    size: int, head: int, diverges: int
+) -> None:
     state = snapshot(summary(size, f"0{head}" * 32))
     assert value(state, "acp_voter_diverged", voter="node-2") == diverges
 
@@ -155,7 +157,7 @@ def test_livez_with_blocked_event_loop_times_out(listener: ServedHttp) -> None:
     assert listener.get("/livez")[0] == 200
 
 
-def test_livez_with_all_connections_held_still_responds(listener: ServedHttp) -> None:
+def test_livez_responds_even_if_idle_clients_occupy_all_connections(listener: ServedHttp) -> None:
     """The oldest connection is evicted. Otherwise a kubelet would restart a healthy node."""
     idle = [listener.connect() for _ in range(2 * MAX_CONNECTIONS)]
     for _ in range(MAX_CONNECTIONS):
@@ -213,7 +215,7 @@ def test_metrics_request_with_origin_or_unknown_host_is_forbidden(
     ("claims", "is_ready"),
     [((7, 7, 7), True), ((9_000, 7, 7), True), ((57, 57, 7), True), ((58, 58, 7), False)],
 )
-def test_node_is_not_ready_only_if_enough_peers_report_a_much_greater_height(
+def test_readiness_reports_catching_up_only_if_enough_peers_are_far_ahead(
     claims: tuple[int, ...], is_ready: bool
 ) -> None:
     own, *others = status().voters

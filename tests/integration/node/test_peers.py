@@ -100,7 +100,7 @@ def test_send_queue_keeps_the_newest_message_even_if_oversized() -> None:
     assert queue.take(1) == big
 
 
-def test_send_queue_of_disconnected_peer_shrinks_to_the_smaller_limit() -> None:
+def test_send_queue_drops_messages_when_its_size_limit_is_lowered() -> None:
     queue = SendQueue()
     queue.limit(CONNECTED_QUEUE_BYTES)
     for frame in frames(2000, 1000):
@@ -267,7 +267,9 @@ def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["cluster", "version", "voter"])
-def test_peer_stream_with_mismatched_hello_is_rejected(wrong: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_peer_stream_is_rejected_if_handshake_has_wrong_cluster_version_or_voter(
+    wrong: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async def work() -> None:
         net = Net()
         if wrong == "cluster":
@@ -286,7 +288,7 @@ def test_peer_stream_with_mismatched_hello_is_rejected(wrong: str, caplog: pytes
     asyncio.run(work())
 
 
-def test_peer_stream_without_hello_is_rejected() -> None:
+def test_peer_stream_without_handshake_is_rejected() -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
             channel = a.links.credentials
@@ -347,7 +349,7 @@ def test_fetch_blocks_from_unknown_or_stopped_peer_raises() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_read_page_with_unrequested_block_raises() -> None:
+def test_block_sync_rejects_response_with_unrequested_block() -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)

@@ -81,7 +81,7 @@ def test_status_list_rate_limit_for_one_address_does_not_affect_others(monkeypat
         assert [count_responses(port, host) for host in (1, 1, 1, 1, 2)] == [1, 1, 1, 0, 1]
 
 
-def test_evicted_long_poll_connection_releases_its_handler() -> None:
+def test_evicting_long_poll_connection_ends_its_request_handler() -> None:
     with serving() as (files, port):
         for host in range(1, 10 * MAX_CONNECTIONS):
             call(port, host, b"GET /head.json HTTP/1.1\r\nHost: x\r\n\r\n").close()

@@ -144,7 +144,7 @@ def test_cel_rule_with_missing_evidence_key_is_skipped_without_error(when: str) 
 
 
 @pytest.mark.parametrize("vote", ["reject", "abstain", "none"])
-def test_cel_policy_after_failed_blocking_rule_withholds_approval(vote: str) -> None:
+def test_cel_policy_does_not_approve_after_error_in_rule_that_could_block_approval(vote: str) -> None:
     """A proposer that writes "lots" for a number must not bypass the rule that would have rejected."""
     subject = policy(rule("evidence.risk > 5", vote), rule("true"))
     evaluation = subject.evaluate(incident({"risk": "lots"}))
@@ -166,7 +166,7 @@ def test_cel_policy_after_failed_blocking_rule_withholds_approval(vote: str) -> 
         "{y} > 1 || (type({x}) == string && {x}) || {y} > 2",
     ],
 )
-def test_cel_policy_with_type_error_behind_missing_key_withholds_approval(when: str) -> None:
+def test_cel_policy_does_not_approve_when_missing_key_masks_type_error_in_reject_rule(when: str) -> None:
     subject = policy(rule(when.format(x="evidence.x", y="evidence.y"), "reject"), rule("true"))
     assert subject.evaluate(incident({"x": "1000"})).result is None
     for harmless in ({"x": 5}, {}):
@@ -183,28 +183,28 @@ def test_cel_policy_with_type_error_behind_missing_key_withholds_approval(when: 
         "(evidence.x > 100 || evidence.y > 1) == true",
     ],
 )
-def test_cel_policy_with_type_error_in_loop_or_nested_expression_withholds_approval(when: str) -> None:
+def test_cel_policy_does_not_approve_after_type_error_in_loop_or_nested_expression(when: str) -> None:
     evidence = {"x": "1000", "l": [{}, {"n": "1000"}, {}]}
     assert policy(rule(when, "reject"), rule("true")).evaluate(incident(evidence)).result is None
 
 
-def test_cel_policy_with_short_circuited_type_error_still_approves() -> None:
+def test_cel_policy_still_approves_when_short_circuit_avoids_type_error() -> None:
     when = "(type(evidence.x) == int && (evidence.x > 100 || evidence.y > 1)) || evidence.z"
     assert policy(rule(when, "reject"), rule("true")).evaluate(incident({"x": "1000"})).result is not None
 
 
-def test_cel_policy_after_failed_blocking_rule_withholds_approving_default() -> None:
+def test_cel_policy_does_not_approve_by_default_after_error_in_reject_rule() -> None:
     subject = policy(rule("evidence.x > 1", "reject"), head="default = { vote = 'approve', reason = 'fine' }\n")
     assert subject.evaluate(incident({"x": "?"})).result is None
     assert subject.evaluate(incident({"x": 0})).result == PolicyResult(APPROVE, "fine")
 
 
-def test_cel_policy_after_failed_blocking_rule_still_rejects() -> None:
+def test_cel_policy_can_still_reject_after_error_in_earlier_rule() -> None:
     subject = policy(rule("evidence.x > 1", "none"), rule("true", "reject"))
     assert subject.evaluate(incident({"x": "?"})).result == PolicyResult(REJECT, "because")
 
 
-def test_cel_policy_after_failed_approving_rule_still_approves() -> None:
+def test_cel_policy_can_still_approve_after_error_in_earlier_approve_rule() -> None:
     assert policy(rule("evidence.x > 1"), rule("true")).evaluate(incident({"x": "?"})).result == PolicyResult(
         APPROVE, "because"
     )
@@ -489,13 +489,13 @@ def test_log_evaluation_errors_with_missing_evidence_key_logs_nothing(caplog: py
     assert caplog.records == []
 
 
-def test_diagnostic_with_hostile_evidence_key_is_one_short_line() -> None:
+def test_rule_error_message_is_one_short_line_even_with_hostile_evidence_key() -> None:
     evaluation = policy(rule("evidence[evidence.k] == 1")).evaluate(incident({"k": "a\nb" + "c" * 1000}))
     assert str(evaluation.diagnostics[0]).isprintable()
     assert len(str(evaluation.diagnostics[0])) < 300
 
 
-def test_cel_policy_with_only_a_default_imports_engine_at_load() -> None:
+def test_loading_cel_policy_imports_cel_engine_even_if_policy_has_no_rules() -> None:
     """Importing the CEL engine during an evaluation would use up the CPU time limit."""
     code = (
         "import sys; from replication.policy.engine import parse_cel_policy; "

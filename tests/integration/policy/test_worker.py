@@ -245,12 +245,14 @@ def process_of(directory: Path, *conditions: str) -> PolicyProcess:
         "evidence.a + evidence.a",
     ],
 )
-def test_cel_policy_with_unbounded_cost_is_not_evaluated_inline(tmp_path: Path, place: str, costly: str) -> None:
+def test_cel_policy_with_unbounded_cost_is_not_evaluated_in_node_process(
+    tmp_path: Path, place: str, costly: str
+) -> None:
     assert process_of(tmp_path, "true", place % "evidence.a").inline is not None
     assert process_of(tmp_path, "true", place % costly).inline is None
 
 
-def test_inline_evaluation_of_small_input_matches_worker(tmp_path: Path) -> None:
+def test_in_process_policy_evaluation_of_small_input_matches_worker_process(tmp_path: Path) -> None:
     assert process_of(tmp_path, *["evidence.a > 1"] * 250, "true || " * 80 + "true").inline is None
     process = process_of(tmp_path, "evidence.a > 1000")
     assert process.inline is not None

@@ -65,7 +65,7 @@ def test_block_sync_spends_no_more_time_on_faulty_peer_than_on_correct_peer(
 
 
 @given(page_ms=st.integers(1_000, MAX_TIMEOUT_MS - 1), peers=st.integers(1, 6))
-def test_block_sync_on_slow_network_raises_timeout_and_completes(page_ms: int, peers: int) -> None:
+def test_block_sync_increases_its_timeout_and_completes_on_slow_network(page_ms: int, peers: int) -> None:
     """When every response is slow, the block sync timeout grows until responses arrive and then stays at that level."""
     assume(peers > 1 or page_ms < ONLY_SOURCE_TIMEOUT_MS)
     responses = {f"good {number}": lambda: (page_ms, True) for number in range(peers)}

@@ -211,7 +211,7 @@ class Adversary:
 
 
 @pytest.mark.parametrize("checkpoint_blocks", [1, 4])
-def test_holds_under_any_order_of_events_keep_their_guarantees(
+def test_hold_and_release_guarantees_survive_random_event_orders(
     checkpoint_blocks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", checkpoint_blocks)

@@ -164,7 +164,9 @@ def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(clus
         assert page.count("disabled") == 3
 
 
-def test_console_vote_is_cast_once_by_the_voter_and_displayed(visitor: Visitor, cluster: FakeCluster) -> None:
+def test_console_casts_and_displays_one_vote_even_if_form_is_resubmitted(
+    visitor: Visitor, cluster: FakeCluster
+) -> None:
     vote = {"key": visitor.key(PAGE), "vote": "approve", "reason": f" {EVIL} "}
     assert visitor.request(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
     assert [cast.voter_id for cast in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
@@ -176,7 +178,7 @@ def test_console_vote_is_cast_once_by_the_voter_and_displayed(visitor: Visitor, 
     assert len(cluster.state.proposals["prop-0001"].votes) == 1
 
 
-def test_static_file_request_keeps_a_signed_in_connection_open(
+def test_console_keeps_connection_open_after_signed_in_user_requests_static_file(
     visitor: Visitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = urlsplit(visitor.url)

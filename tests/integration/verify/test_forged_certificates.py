@@ -93,7 +93,7 @@ def test_verify_certificate_with_field_from_another_decision_fails() -> None:
                 assert is_same(forged, first) or name == "epochs" or not passes(forged), name
 
 
-def test_verify_certificate_with_quorum_signed_tally_contradicting_votes_fails() -> None:
+def test_verify_certificate_rejects_tally_that_contradicts_votes_even_if_quorum_signed_it() -> None:
     """Even a quorum of voters cannot certify a decision that the votes do not support."""
     for certificate in certificates():
         tally = certificate.tally.data
@@ -129,7 +129,7 @@ def test_verify_certificate_with_fewer_signers_than_quorum_fails() -> None:
 # -------------------------------------------------------------------------------------------------- voters that change
 
 
-def test_verify_certificate_signed_by_retired_keys_fails_if_later_epoch_is_known() -> None:
+def test_verify_certificate_rejects_retired_keys_if_later_epoch_is_known() -> None:
     """The voters of epoch 0 are replaced one by one. Later an attacker holds all their old keys."""
     old = LedgerBuilder()
     first = old.decide()
@@ -183,7 +183,7 @@ def test_epoch_chain_saved_to_file_is_restored_and_detects_corruption() -> None:
         EpochChain.read(damaged, builder().genesis)
 
 
-def test_decision_certificate_after_repeated_rejoins_does_not_grow() -> None:
+def test_decision_certificate_does_not_grow_when_voter_rejoins_repeatedly() -> None:
     """Each rejoin ends an epoch, and a single voter could rejoin every minute."""
     builder = LedgerBuilder()
     builder.decide()

@@ -135,7 +135,7 @@ def test_verify_export_with_entry_duplicated_fails() -> None:
         refuses(forgery)
 
 
-def test_verify_export_with_dependent_entries_swapped_fails() -> None:
+def test_verify_export_rejects_swap_of_entries_whose_order_matters() -> None:
     def swap(entries: list[Entry], at: int) -> None:
         if at + 1 < len(entries):
             entries[at], entries[at + 1] = entries[at + 1], entries[at]
@@ -165,7 +165,7 @@ def test_verify_export_with_block_removed_fails() -> None:
             refuses(forgery)
 
 
-def test_verify_export_with_repeated_block_time_fails() -> None:
+def test_verify_export_rejects_block_with_same_timestamp_as_previous_block() -> None:
     forgery = new_forgery()
     header, entries = forgery.blocks[3]
     forgery.blocks[3] = (replace(header, time_ms=forgery.blocks[2][0].time_ms), entries)
@@ -193,7 +193,7 @@ def test_verify_export_with_line_removed_or_duplicated_fails() -> None:
                 verify_export(forged, builder().genesis)
 
 
-def test_verify_export_with_approved_quarantine_of_empty_target_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_export_rejects_approved_quarantine_with_empty_target(monkeypatch: pytest.MonkeyPatch) -> None:
     """The verifier rejects the empty target even though all voters approved it."""
     monkeypatch.setattr(admission, "STATUS_ACTIONS", frozenset())
     builder = LedgerBuilder()

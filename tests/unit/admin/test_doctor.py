@@ -91,17 +91,17 @@ def summary(unconfirmed: int) -> Summary:
     return Summary(4, 1, 3, 9, 0, 9, 0, 0, 5, 0, 30, "ab" * 32, 7, unconfirmed)
 
 
-def test_diagnose_healthy_cluster_has_no_findings() -> None:
+def test_doctor_reports_no_findings_for_healthy_cluster() -> None:
     membership = Membership(0, 0, tuple(voter(name) for name in NODES))
     assert diagnose(observations(membership=membership, summary=summary(0))) == []
 
 
-def test_diagnose_all_nodes_unreachable_is_critical() -> None:
+def test_doctor_reports_critical_finding_when_all_nodes_are_unreachable() -> None:
     findings = diagnose(observations({}, failures=dict.fromkeys(NODES, "nothing listens")))
     assert [(item.severity, item.subject) for item in findings] == [("critical", node) for node in NODES]
 
 
-def test_diagnose_one_of_four_nodes_down_warns_about_quorum() -> None:
+def test_doctor_warns_about_quorum_when_one_of_four_nodes_is_down() -> None:
     findings = diagnose(observations(unreachable("node-4"), failures={"node-4": "nothing listens"}))
     assert [(item.severity, item.subject) for item in findings] == [
         ("warning", "cluster"),
@@ -110,19 +110,19 @@ def test_diagnose_one_of_four_nodes_down_warns_about_quorum() -> None:
     assert "one more failure" in findings[0].message
 
 
-def test_diagnose_two_of_four_nodes_down_is_critical() -> None:
+def test_doctor_reports_critical_finding_when_two_of_four_nodes_are_down() -> None:
     findings = diagnose(observations(unreachable("node-3", "node-4")))
     assert (findings[0].severity, findings[0].subject) == ("critical", "cluster")
     assert "2 of 4 voters are online and signing (quorum: 3)" in findings[0].message
 
 
-def test_diagnose_node_with_different_cluster_id_is_critical() -> None:
+def test_doctor_reports_critical_finding_when_node_has_different_cluster_id() -> None:
     severity, subject, message = only_finding(observations(statuses_with("node-2", cluster_id=b"\x02" * 32)))
     assert (severity, subject) == ("critical", "node-2")
     assert "different cluster" in message
 
 
-def test_diagnose_different_audit_log_heads_is_critical() -> None:
+def test_doctor_reports_critical_finding_when_audit_log_heads_differ() -> None:
     own = status("node-2").voters
     divergent = tuple(replace(item, audit_head="cd" * 32) if item.id == "node-2" else item for item in own)
     severity, subject, message = only_finding(observations(statuses_with("node-2", voters=divergent)))
@@ -130,7 +130,7 @@ def test_diagnose_different_audit_log_heads_is_critical() -> None:
     assert "first 20 entries have different" in message
 
 
-def test_diagnose_lagging_audit_log_is_not_a_divergence() -> None:
+def test_doctor_does_not_report_lagging_audit_log_as_diverged() -> None:
     own = status("node-2").voters
     behind = tuple(
         replace(item, height=6, audit_size=17, audit_head="cd" * 32) if item.id == "node-2" else item for item in own
@@ -139,7 +139,7 @@ def test_diagnose_lagging_audit_log_is_not_a_divergence() -> None:
 
 
 @pytest.mark.parametrize(("skew", "expected_text"), [(2_500, "2.5 s ahead of"), (-61_000, "61.0 s behind")])
-def test_diagnose_clock_skew_is_a_warning(skew: int, expected_text: str) -> None:
+def test_doctor_warns_about_clock_skew(skew: int, expected_text: str) -> None:
     severity, subject, message = only_finding(observations(statuses_with("node-3", clock_skew_ms=skew)))
     assert (severity, subject) == ("warning", "node-3")
     assert expected_text in message
@@ -153,9 +153,7 @@ def test_diagnose_clock_skew_is_a_warning(skew: int, expected_text: str) -> None
         (-2, "critical", "expired 2.0 days ago"),
     ],
 )
-def test_diagnose_expiring_tls_certificate_severity_depends_on_time_left(
-    days: float, severity: str, expected_text: str
-) -> None:
+def test_doctor_raises_severity_as_tls_certificate_nears_expiry(days: float, severity: str, expected_text: str) -> None:
     end_ms = NOW_MS + round(days * DAY_MS)
     assert only_finding(observations(statuses_with("node-1", certificate_expires_ms=end_ms)))[:2] == (
         severity,
@@ -166,20 +164,20 @@ def test_diagnose_expiring_tls_certificate_severity_depends_on_time_left(
     assert expected_text in findings[2]
 
 
-def test_diagnose_node_with_signing_disabled_reports_the_reason() -> None:
+def test_doctor_reports_why_a_node_has_stopped_signing() -> None:
     findings = diagnose(observations(statuses_with("node-4", signing_disabled_reason="its disk was lost")))
     assert {item.subject for item in findings} == {"node-4", "cluster"}
     assert any("its disk was lost" in item.message for item in findings)
 
 
-def test_diagnose_equivocating_voter_is_critical() -> None:
+def test_doctor_reports_critical_finding_for_equivocating_voter() -> None:
     membership = Membership(0, 0, (voter("node-1", faulty=True, equivocation_entry=44),))
     severity, subject, message = only_finding(observations(membership=membership))
     assert (severity, subject) == ("critical", "node-1")
     assert "entry 44" in message
 
 
-def test_diagnose_approved_voter_that_has_not_joined_is_a_warning() -> None:
+def test_doctor_warns_when_approved_voter_has_not_joined() -> None:
     severity, subject, message = only_finding(
         observations(membership=Membership(0, 0, (), pending_voters=(voter("node-5"),)))
     )
@@ -187,26 +185,26 @@ def test_diagnose_approved_voter_that_has_not_joined_is_a_warning() -> None:
     assert "has not joined yet" in message
 
 
-def test_diagnose_mixed_versions_lists_nodes_by_version() -> None:
+def test_doctor_lists_nodes_by_software_version_when_versions_differ() -> None:
     assert (
         "1.0: node-1, node-2, node-3; 1.1: node-4"
         in only_finding(observations(statuses_with("node-4", version="1.1")))[2]
     )
 
 
-def test_diagnose_ten_view_changes_in_an_hour_are_reported() -> None:
+def test_doctor_reports_ten_view_changes_within_an_hour() -> None:
     recent = [NOW_MS - minutes * 60_000 for minutes in range(10)]
     assert "changed 10 times" in only_finding(observations(view_changes_ms=recent))[2]
     long_ago = [NOW_MS - hours * 3600 * 1000 for hours in range(1, 90)]
     assert diagnose(observations(view_changes_ms=[*long_ago, *recent[1:]])) == []
 
 
-def test_diagnose_reports_expired_client_certificate_when_no_node_responds() -> None:
+def test_doctor_reports_expired_client_certificate_when_no_node_responds() -> None:
     findings = diagnose(observations({}, failures={"node-1": "no"}, client_expires_ms=NOW_MS - DAY_MS))
     assert {item.subject for item in findings} == {"node-1", "this client"}
 
 
-def test_diagnose_reports_unexecuted_proposals_with_and_without_executors() -> None:
+def test_doctor_reports_unexecuted_proposals_whether_or_not_cluster_has_executors() -> None:
     voters = tuple(voter(name) for name in NODES)
     for executors in ((ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS),), ()):
         observed = observations(membership=Membership(0, 0, voters, executors), summary=summary(3))
@@ -216,7 +214,7 @@ def test_diagnose_reports_unexecuted_proposals_with_and_without_executors() -> N
         assert diagnose(observations(membership=Membership(0, 0, voters, executors), summary=summary(0))) == []
 
 
-def test_diagnose_idle_executor_is_reported() -> None:
+def test_doctor_reports_executor_that_has_stopped_polling() -> None:
     executors = (ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS - 61_000),)
     assert (
         "has not polled"
@@ -230,13 +228,13 @@ def with_size(node: str, size: int, head: str = "ab" * 32) -> ClusterStatus:
     return replace(base, voters=voters)
 
 
-def test_prefixes_to_compare_returns_every_shorter_log_size_per_node() -> None:
+def test_doctor_compares_each_audit_log_at_the_length_of_every_shorter_log() -> None:
     sizes = {"node-1": 20, "node-2": 17, "node-3": 1, "node-4": 0}
     statuses = {node: with_size(node, size) for node, size in sizes.items()}
     assert prefixes_to_compare(statuses) == {"node-1": [1, 17], "node-2": [1], "node-3": [], "node-4": []}
 
 
-def test_diagnose_shorter_audit_log_with_different_prefix_is_critical() -> None:
+def test_doctor_reports_divergence_when_shorter_audit_log_is_not_a_prefix_of_the_others() -> None:
     statuses = statuses_with("node-2") | {"node-2": with_size("node-2", 17, "cd" * 32)}
     same = {17: dict.fromkeys(("node-1", "node-3", "node-4"), "cd" * 32)}
     assert diagnose(observations(statuses, hashes=same)) == []
@@ -248,7 +246,7 @@ def test_diagnose_shorter_audit_log_with_different_prefix_is_critical() -> None:
     assert f"node-1, node-3, node-4: {'ee' * 8}; node-2: {'cd' * 8}" in message
 
 
-def test_diagnose_one_entry_log_hides_no_divergence_and_pairs_are_reported_once() -> None:
+def test_doctor_reports_each_audit_log_divergence_once_even_if_one_node_is_far_behind() -> None:
     statuses = {
         "node-1": with_size("node-1", 20),
         "node-2": with_size("node-2", 18, "cd" * 32),
@@ -266,7 +264,7 @@ def test_diagnose_one_entry_log_hides_no_divergence_and_pairs_are_reported_once(
     assert "19 entries" in findings[1].message
 
 
-def test_diagnose_node_withholding_an_audit_entry_is_a_warning() -> None:
+def test_doctor_warns_when_node_withholds_an_audit_entry() -> None:
     statuses = statuses_with("node-2") | {"node-2": with_size("node-2", 17, "cd" * 32)}
     hashes = {17: {"node-1": "", "node-3": "cd" * 32, "node-4": "cd" * 32}}
     severity, subject, message = only_finding(observations(statuses, hashes=hashes))
@@ -276,7 +274,7 @@ def test_diagnose_node_withholding_an_audit_entry_is_a_warning() -> None:
 
 @pytest.mark.parametrize(("excess_ms", "expected"), [(0, []), (1, [("critical", "node-3")])])
 @pytest.mark.parametrize("symptom", ["unrecorded_votes", "missing_evidence", "status_list_age_ms"])
-def test_diagnose_connected_node_without_progress_is_critical(
+def test_doctor_reports_critical_finding_when_connected_node_makes_no_progress(
     symptom: str, excess_ms: int, expected: list[Any]
 ) -> None:
     value = 60_000 + excess_ms if symptom == "status_list_age_ms" else Backlog(2, STALLED_VOTE_MS + excess_ms)

@@ -86,7 +86,7 @@ def test_protobuf_message_has_same_fields_as_its_struct(kind: type[Any]) -> None
     assert message_fields == struct_fields
 
 
-def test_from_message_with_omitted_fields_uses_defaults() -> None:
+def test_parsing_protobuf_message_uses_defaults_for_omitted_fields() -> None:
     listing = from_message(message_of(messages.ListProposalsRequest)(), messages.ListProposalsRequest)
     assert listing == messages.ListProposalsRequest()
     proposal = from_message(
@@ -124,7 +124,7 @@ INVALID_FIELDS: list[tuple[type[Any], str, str, Iterable[Any]]] = [
 @pytest.mark.parametrize(
     ("kind", "field", "problem", "values"), INVALID_FIELDS, ids=lambda value: getattr(value, "__name__", None)
 )
-def test_from_message_with_invalid_field_names_field_and_problem(
+def test_protobuf_parsing_error_names_the_invalid_field_and_its_problem(
     kind: type[Any], field: str, problem: str, values: Iterable[Any]
 ) -> None:
     message = message_of(kind)
@@ -137,7 +137,7 @@ def test_from_message_with_invalid_field_names_field_and_problem(
         assert caught.value.field == field
 
 
-def test_rpc_table_allows_all_readers_to_read_and_restricts_writes() -> None:
+def test_read_rpcs_allow_every_role_except_enforcer_and_write_rpcs_are_restricted() -> None:
     for call in CALLS.values():
         assert call.roles
         writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "RequestApproval"))
@@ -158,7 +158,7 @@ def test_rpc_table_allows_all_readers_to_read_and_restricts_writes() -> None:
         TallyCause,
     ],
 )
-def test_protobuf_enum_has_unspecified_zero_and_the_values_of_its_python_enum(enum_class: type[StrEnum]) -> None:
+def test_protobuf_enum_matches_python_enum_and_reserves_zero_for_unspecified(enum_class: type[StrEnum]) -> None:
     unspecified, *values = api_pb2.DESCRIPTOR.enum_types_by_name[enum_class.__name__].values
     prefix, _, suffix = unspecified.name.rpartition("_")
     assert (suffix, unspecified.number) == ("UNSPECIFIED", 0)
@@ -172,5 +172,5 @@ def test_response_with_unspecified_or_unknown_enum_value_is_rejected(decision: A
     assert caught.value.field == "decision"
 
 
-def test_plain_converts_struct_to_dictionary() -> None:
+def test_api_struct_converts_to_plain_dictionary() -> None:
     assert plain(messages.Bloc(("a", "b"))) == {"voter_ids": ("a", "b")}

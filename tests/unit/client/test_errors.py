@@ -61,7 +61,7 @@ def test_expected_error_table_covers_every_grpc_status() -> None:
 
 
 @pytest.mark.parametrize(("name", "kind", "code"), TABLE, ids=lambda value: getattr(value, "__name__", value))
-def test_translate_maps_grpc_status_to_exception_class_and_exit_code(
+def test_each_grpc_status_maps_to_its_exception_class_and_exit_code(
     name: str, kind: type[errors.RemoteError], code: ExitCode
 ) -> None:
     error = translate(failure(grpc.StatusCode[name], "the words", info("SPECIAL")))
@@ -72,27 +72,27 @@ def test_translate_maps_grpc_status_to_exception_class_and_exit_code(
     assert exit_code(error) is code
 
 
-def test_translate_with_specific_reason_leaves_class_default_unchanged() -> None:
+def test_translating_grpc_error_does_not_mutate_default_error_code() -> None:
     translate(failure(grpc.StatusCode.NOT_FOUND, "x", info("VOTER_UNKNOWN")))
     assert errors.NotFoundError("x").reason == "NOT_FOUND"
 
 
-def test_translate_without_details_names_node_and_problem() -> None:
+def test_translated_error_names_node_and_problem_when_grpc_error_has_no_details() -> None:
     error = translate(failure(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
     assert str(error) == "the call timed out (from n at h:1)"
     assert error.reason == "DEADLINE_EXCEEDED"
 
 
-def test_translate_with_empty_message_names_grpc_status() -> None:
+def test_translated_error_names_grpc_status_when_message_is_empty() -> None:
     assert "NOT_FOUND" in str(translate(failure(grpc.StatusCode.NOT_FOUND, "")))
 
 
-def test_translate_ignores_reason_from_other_error_domain() -> None:
+def test_translating_grpc_error_ignores_error_code_from_another_service() -> None:
     error = translate(failure(grpc.StatusCode.NOT_FOUND, "x", info("SPECIAL", "googleapis.com")))
     assert error.reason == "NOT_FOUND"
 
 
-def test_translate_keeps_field_violations() -> None:
+def test_translating_grpc_error_keeps_list_of_invalid_fields() -> None:
     violation = error_details_pb2.BadRequest.FieldViolation(field="reason", description="too long")
     bad = error_details_pb2.BadRequest(field_violations=[violation])
     error = translate(failure(grpc.StatusCode.INVALID_ARGUMENT, "x", info("BAD_FIELD"), bad))
@@ -100,7 +100,7 @@ def test_translate_keeps_field_violations() -> None:
 
 
 @pytest.mark.parametrize("raw", [b"\xff\xff\xff", b"\x1a\x05\x0a\x03abc", b""])
-def test_translate_ignores_malformed_error_details(raw: bytes) -> None:
+def test_translating_grpc_error_ignores_malformed_details(raw: bytes) -> None:
     assert translate(failure(grpc.StatusCode.NOT_FOUND, "x", raw=raw)).reason == "NOT_FOUND"
 
 
@@ -117,7 +117,7 @@ def test_translate_ignores_malformed_error_details(raw: bytes) -> None:
         ("DNS resolution failed for nowhere:1", False, errors.UnavailableError),
     ],
 )
-def test_translate_distinguishes_tls_handshake_failure_from_unreachable_node(
+def test_client_distinguishes_tls_handshake_failure_from_unreachable_node(
     text: str, was_ready: bool, kind: type[errors.RemoteError]
 ) -> None:
     error = translate(failure(grpc.StatusCode.UNAVAILABLE, text), was_ready)
@@ -125,7 +125,7 @@ def test_translate_distinguishes_tls_handshake_failure_from_unreachable_node(
     assert "h:1" in str(error)
 
 
-def test_translate_unavailable_with_node_reason_keeps_node_message() -> None:
+def test_translating_unavailable_error_keeps_message_and_code_sent_by_node() -> None:
     error = translate(failure(grpc.StatusCode.UNAVAILABLE, "no coordinator", info("NO_COORDINATOR")), False)
     assert (str(error), error.reason) == ("no coordinator", "NO_COORDINATOR")
 

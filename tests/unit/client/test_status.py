@@ -35,7 +35,7 @@ def status_of(node: str, voters: list[VoterState], view: int = 0, coordinator: s
     )
 
 
-def test_merge_prefers_each_nodes_own_height() -> None:
+def test_cluster_overview_prefers_the_block_height_that_each_node_reports_for_itself() -> None:
     statuses = {node: status_of(node, [voter(name, 5 if name == node else 3) for name in NODES]) for node in NODES}
     overview = merge(statuses)
     assert [item.height for item in overview.voters] == [5, 5, 5]
@@ -43,7 +43,7 @@ def test_merge_prefers_each_nodes_own_height() -> None:
     assert overview.all_connected
 
 
-def test_merge_with_unresponsive_node_uses_report_of_peer_that_reaches_it() -> None:
+def test_cluster_overview_takes_status_of_unresponsive_node_from_a_connected_peer() -> None:
     statuses = {
         "a": status_of("a", [voter("a"), voter("b"), voter("c", 3)]),
         "b": status_of("b", [voter("a"), voter("b"), voter("c", 4, reachable=False)]),
@@ -55,7 +55,7 @@ def test_merge_with_unresponsive_node_uses_report_of_peer_that_reaches_it() -> N
     assert overview.settled
 
 
-def test_overview_is_all_connected_only_if_every_node_reaches_every_peer() -> None:
+def test_cluster_counts_as_fully_connected_only_if_every_node_reaches_every_peer() -> None:
     statuses = {name: status_of(name, [voter("a"), voter("b"), voter("c")]) for name in "abc"}
     assert merge(statuses).all_connected
     statuses["c"] = status_of("c", [voter("a"), voter("b", reachable=False), voter("c")])
@@ -63,14 +63,14 @@ def test_overview_is_all_connected_only_if_every_node_reaches_every_peer() -> No
     assert (overview.all_connected, overview.unheard) == (False, {"c": ("b",)})
 
 
-def test_overview_with_different_audit_heads_is_not_settled() -> None:
+def test_cluster_does_not_count_as_settled_while_audit_log_heads_differ() -> None:
     statuses = {
         node: status_of(node, [voter(name, head=node if name == node else "h") for name in NODES]) for node in NODES
     }
     assert not merge(statuses).settled
 
 
-def test_merge_uses_newest_view_unless_a_node_is_preferred() -> None:
+def test_cluster_overview_shows_newest_view_unless_caller_selects_a_node() -> None:
     states = [voter(name) for name in NODES]
     statuses = {
         "a": status_of("a", states, 1, "b"),
@@ -84,7 +84,7 @@ def test_merge_uses_newest_view_unless_a_node_is_preferred() -> None:
 @pytest.mark.parametrize(
     ("silent_ms", "reachable", "is_old"), [(400, True, False), (600, True, True), (600, False, False)]
 )
-def test_reachability_of_unresponsive_voter_is_stale_if_all_reports_predate_the_query(
+def test_peer_reports_about_unresponsive_voter_are_stale_if_all_predate_the_query(
     silent_ms: int, reachable: bool, is_old: bool
 ) -> None:
     silent = replace(voter("c", reachable=reachable), silent_ms=silent_ms)
@@ -99,12 +99,12 @@ def test_reachability_of_unresponsive_voter_is_stale_if_all_reports_predate_the_
     )
 
 
-def test_merge_without_statuses_raises_value_error() -> None:
+def test_merging_zero_node_statuses_raises_value_error() -> None:
     with pytest.raises(ValueError, match="at least one"):
         merge({})
 
 
-def test_overview_excludes_non_signing_nodes_from_commit_quorum() -> None:
+def test_cluster_overview_does_not_count_non_signing_nodes_toward_commit_quorum() -> None:
     states = [voter(name) for name in NODES]
     statuses = {name: status_of(name, states) for name in NODES}
     assert merge(statuses).can_decide
@@ -116,7 +116,7 @@ def test_overview_excludes_non_signing_nodes_from_commit_quorum() -> None:
     assert overview.suspected == {"c": "silence"}
 
 
-def test_merge_uses_newest_epoch_and_omits_removed_voters() -> None:
+def test_cluster_overview_uses_newest_epoch_and_omits_removed_voters() -> None:
     old = replace(status_of("c", [voter(name) for name in NODES], 9, "c"), epoch=0)
     new = {name: replace(status_of(name, [voter("a"), voter("b")], 0, "a"), epoch=1, n=2) for name in ("a", "b")}
     overview = merge({**new, "c": old})

@@ -68,7 +68,7 @@ def test_agreement_matrix_matches_reference_implementation(proposals: int) -> No
         assert counts.counts(a, b) == oracle_counts(history, a, b)
 
 
-def test_agreement_matrix_read_between_proposals_stays_correct() -> None:
+def test_agreement_matrix_is_correct_after_each_recorded_proposal() -> None:
     voters = ["a", "b", "c", "d"]
     history = random_votes(random.Random(5), voters, 60)
     counts = AgreementCounts()
@@ -99,7 +99,7 @@ def test_agreement_counts_copy_is_independent_of_original(proposals: int) -> Non
     assert counts.counts("a", "late") == (0, 0)
 
 
-def test_agreement_counts_retain_discards_only_removed_voters() -> None:
+def test_removing_voters_discards_only_their_agreement_counts() -> None:
     voters = ["a", "b", "c", "d", "e"]
     generator = random.Random(3)
     history, later = (random_votes(generator, voters, size) for size in (40, 30))
@@ -142,7 +142,7 @@ def oracle_blocs(matrix: Matrix, threshold: float) -> list[list[str]]:
 
 @pytest.mark.parametrize("share", [0.0, 0.2, 0.5, 0.8, 1.0])
 @pytest.mark.parametrize("seed", range(12))
-def test_find_blocs_in_any_voter_order_matches_reference_implementation(seed: int, share: float) -> None:
+def test_find_blocs_matches_reference_implementation_for_any_voter_order(seed: int, share: float) -> None:
     voters = [f"v{number:02d}" for number in range(11)]
     matrix = random_matrix(seed, voters, share)
     expected = oracle_blocs(matrix, 0.9)
@@ -184,7 +184,9 @@ def test_find_blocs_without_agreeing_pairs_returns_no_blocs() -> None:
         (1, 5, Fraction(1, 10**400), True),
     ],
 )
-def test_find_blocs_compares_threshold_exactly(agreed: int, common: int, threshold: Any, together: bool) -> None:
+def test_find_blocs_compares_agreement_rate_to_threshold_without_rounding_error(
+    agreed: int, common: int, threshold: Any, together: bool
+) -> None:
     matrix = matrix_of("ab", {frozenset("ab"): agreed / common})
     assert find_blocs(matrix, threshold) == ([["a", "b"]] if together else [], True)
 
@@ -209,7 +211,7 @@ def test_find_blocs_within_step_limit_returns_all_blocs() -> None:
     assert (len(blocs), complete) == (3**5, True)
 
 
-def test_find_blocs_at_step_limit_returns_valid_blocs_marked_incomplete() -> None:
+def test_find_blocs_marks_result_incomplete_when_search_reaches_step_limit() -> None:
     matrix = many_blocs(5)
     everything, _ = find_blocs(matrix)
     lengths = []
@@ -222,7 +224,7 @@ def test_find_blocs_at_step_limit_returns_valid_blocs_marked_incomplete() -> Non
     assert 0 < lengths[-2] < lengths[-1] == 3**5
 
 
-def test_find_blocs_finishing_on_last_allowed_step_is_complete() -> None:
+def test_find_blocs_marks_result_complete_when_search_ends_on_last_allowed_step() -> None:
     matrix = random_matrix(1, "abcdef", 0.5)
     completes = [find_blocs(matrix, limit=limit)[1] for limit in range(100)]
     steps = completes.index(True)

@@ -141,7 +141,7 @@ def test_audit_chain_with_edited_and_rehashed_entry_fails_verification(position:
     assert not chain.verify()
 
 
-def test_verify_entries_with_sequence_gap_fails() -> None:
+def test_audit_entry_verification_detects_gap_in_sequence_numbers() -> None:
     log = chain_of(3).entries
     log.append(following(log, log[0], sequence=4))
     assert not verify_entries(log)
@@ -215,7 +215,7 @@ def edit_last(session: ConsensusProtocol) -> None:
     session.audit_log[-1].actor_id = "e"
 
 
-def test_tally_after_tampering_with_new_entry_reports_invalid_chain() -> None:
+def test_tally_reports_invalid_audit_chain_when_a_recent_entry_was_tampered_with() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     assert decide(session, "AAA").hash_chain_valid
     proposal_id = session.propose("a", "release")
@@ -236,7 +236,7 @@ def test_tally_keeps_reporting_invalid_chain_after_first_detection() -> None:
     assert not decide(session, "AAA").hash_chain_valid
 
 
-def test_tampering_with_already_checked_entry_is_detected_only_by_full_verification() -> None:
+def test_only_full_verification_detects_tampering_with_previously_verified_entry() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     decide(session, "AAA")
     edit_first(session)
@@ -246,7 +246,7 @@ def test_tampering_with_already_checked_entry_is_detected_only_by_full_verificat
 
 
 @pytest.mark.parametrize("change", SHAPES)
-def test_verify_audit_chain_with_restructured_log_returns_false(
+def test_audit_chain_verification_fails_after_list_of_entries_is_tampered_with(
     change: Callable[[list[AuditEntry], int], None],
 ) -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())

@@ -41,7 +41,7 @@ def test_consensus_config_converts_floats_to_simplest_fractions() -> None:
 
 @pytest.mark.parametrize("name", SHARES)
 @pytest.mark.parametrize("value", [0, 0.0, -0.1, 1.0000001, 2, HUGE, NAN, INF, -INF, True, "1/2", None, [0.5]])
-def test_consensus_config_with_share_out_of_range_raises(name: str, value: Any) -> None:
+def test_consensus_config_rejects_quorum_or_threshold_fraction_out_of_range(name: str, value: Any) -> None:
     with pytest.raises(ValueError, match=f"{name} .*greater than 0.* at most 1") as caught:
         ConsensusConfig(**{name: value})
     assert value == 10**5000 or repr(value) in str(caught.value)
@@ -49,7 +49,7 @@ def test_consensus_config_with_share_out_of_range_raises(name: str, value: Any) 
 
 @pytest.mark.parametrize("name", SHARES)
 @pytest.mark.parametrize("value", [1, 1.0, 5e-324, Fraction(1, 3)])
-def test_consensus_config_with_share_in_range_is_accepted(name: str, value: Any) -> None:
+def test_consensus_config_accepts_quorum_or_threshold_fraction_in_range(name: str, value: Any) -> None:
     assert getattr(ConsensusConfig(**{name: value}).rules(), name) > 0
 
 

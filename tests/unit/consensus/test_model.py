@@ -55,7 +55,7 @@ def test_enumeration_values_are_lowercase_member_names(enumeration: type, names:
     assert [member.value for member in members] == names.lower().split()
 
 
-def test_vote_value_without_argument_is_abstain() -> None:
+def test_vote_value_enum_defaults_to_abstain() -> None:
     assert VoteValue() is VoteValue.ABSTAIN
     assert VoteValue(value="reject") is VoteValue.REJECT
     assert VoteValue("approve") is VoteValue.APPROVE
@@ -126,7 +126,7 @@ def test_new_proposal_is_open_without_votes() -> None:
     assert (proposal.status, proposal.votes, proposal.result) == (ProposalStatus.OPEN, {}, None)
 
 
-def test_entry_hash_is_sha256_over_canonical_json_of_all_fields_and_the_link() -> None:
+def test_audit_entry_hash_is_sha256_of_its_fields_and_the_previous_hash() -> None:
     entry = AuditEntry(3, "vote", "prop-0001", None, {"b": 1, "a": [True]}, 7.25, "ignored")
     text = (
         '{"actor_id":null,"data":{"a":[true],"b":1},"event_type":"vote","prev_hash":"linked",'
@@ -154,7 +154,7 @@ ERRORS = [
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_session_errors_subclass_caller_error_and_documented_builtin(name: str) -> None:
+def test_session_errors_inherit_from_caller_error_and_from_key_error_or_value_error(name: str) -> None:
     error_class = getattr(errors, name)
     assert issubclass(error_class, CallerError)
     assert issubclass(error_class, KeyError if name == "UnknownProposalError" else ValueError)

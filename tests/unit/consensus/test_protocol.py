@@ -137,7 +137,7 @@ def test_propose_copies_evidence_so_later_changes_do_not_reach_audit_log() -> No
     assert session.verify_audit_chain()
 
 
-def test_propose_with_only_a_custom_action_uses_defaults() -> None:
+def test_propose_accepts_custom_action_and_uses_defaults_for_omitted_arguments() -> None:
     session = ConsensusProtocol(FIVE)
     proposal = require_proposal(session, session.propose("a", "reboot"))
     assert (proposal.action, proposal.target, proposal.evidence) == ("reboot", None, None)
@@ -280,7 +280,7 @@ def test_tally_uses_configured_quorum_and_thresholds() -> None:
     assert decide(session, "AAAR", "terminate").decision is Decision.REJECTED
 
 
-def test_repeated_tally_returns_same_result_without_audit_entry() -> None:
+def test_repeated_tally_returns_same_result_and_writes_no_new_audit_entry() -> None:
     session = ConsensusProtocol(FIVE)
     result = decide(session, "AAA")
     entries = len(session.audit_log)

@@ -238,7 +238,7 @@ def test_propose_with_overflowing_expiry_time_raises() -> None:
     assert session.audit_log == []
 
 
-def test_session_with_large_integer_times_keeps_valid_audit_log() -> None:
+def test_audit_log_stays_valid_when_timestamps_are_very_large_integers() -> None:
     session = ConsensusProtocol(VOTERS, clock=lambda: 2**60)
     proposal_id = session.propose("a", "release", expiry_seconds=2**70)
     session.vote(proposal_id, "a", A)

@@ -72,13 +72,15 @@ def test_fault_tolerance_and_quorum_sizes_match_known_values(n: int, faults: int
         (100, "68/100", 68),
     ],
 )
-def test_quorum_required_is_larger_of_configured_share_and_2f_plus_one(n: int, fraction: str, required: int) -> None:
+def test_quorum_is_the_configured_fraction_of_voters_but_at_least_2f_plus_one(
+    n: int, fraction: str, required: int
+) -> None:
     assert VotingRules(Fraction(fraction), Fraction(1), Fraction(1)).quorum_required(n) == required
 
 
 @pytest.mark.parametrize("position", [0, 1, 2])
 @pytest.mark.parametrize("share", [Fraction(0), Fraction(-1, 2), Fraction(3, 2)])
-def test_voting_rules_with_share_out_of_range_raise(position: int, share: Fraction) -> None:
+def test_voting_rules_reject_quorum_or_threshold_fraction_out_of_range(position: int, share: Fraction) -> None:
     shares = [Fraction(1, 2)] * 3
     shares[position] = share
     with pytest.raises(ValueError, match="must be greater than 0 and at most 1"):
@@ -192,7 +194,7 @@ def test_poll_approves_at_exact_threshold_but_not_just_below() -> None:
     assert poll_of("AAR", 3, critical=True, c=Fraction(10**18 + 1, 10**18)).decision() is Decision.REJECTED
 
 
-def test_poll_with_weights_that_floats_would_round_decides_exactly() -> None:
+def test_poll_counts_vote_weights_without_floating_point_rounding() -> None:
     tenth = Fraction(1, 10)
     assert poll_of("AAAR", 4, a=tenth, b=tenth, c=tenth, d=3 * tenth).decision() is Decision.REJECTED
     assert poll_of("AAR", 3, a=2**60, b=1, c=2**60).decision() is Decision.APPROVED
@@ -203,7 +205,7 @@ def test_poll_with_low_threshold_still_needs_more_approvals_than_rejections() ->
     assert poll_of("AARR", 4, rules=LAX).decision() is Decision.REJECTED
 
 
-def test_poll_with_only_f_approvals_rejects_regardless_of_weight() -> None:
+def test_poll_rejects_proposal_with_only_f_approvals_regardless_of_their_weight() -> None:
     assert poll_of("ARR", 4, a=1000).decision() is Decision.REJECTED
     assert poll_of("AAR", 4, a=1000).decision() is Decision.APPROVED
     assert poll_of("AARRR", 7, a=1000, b=1000).decision() is Decision.REJECTED
@@ -235,7 +237,7 @@ def test_poll_is_settled_only_if_outstanding_votes_cannot_change_decision(votes:
     assert poll_of(votes, n).settled() is settled
 
 
-def test_poll_settled_considers_approval_count_as_well_as_weight() -> None:
+def test_poll_stays_unsettled_while_missing_votes_could_reach_required_approval_count() -> None:
     assert not poll_of("ARR", 4, a=1000).settled()  # d's approval would make the two heads needed
     assert poll_of("ARRN", 4, a=1000).settled()
     assert not poll_of("AAR", 4, critical=True).settled()  # d's approval would make the three

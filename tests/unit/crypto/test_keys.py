@@ -120,7 +120,7 @@ def test_verify_with_wrong_signature_length_returns_false(length: int) -> None:
     assert verify(KEY.public_key, signature, b"message") is False
 
 
-def test_verify_with_bytes_moved_between_signature_and_message_returns_false() -> None:
+def test_verify_fails_when_bytes_are_moved_between_signature_and_message() -> None:
     """Libsodium takes the signature and the message as one string, so the caller must not control the boundary."""
     signature = KEY.sign(b"message")
     assert not verify(KEY.public_key, signature + b"mess", b"age")
@@ -134,14 +134,14 @@ def test_verify_with_wrong_argument_types_returns_false(garbage: Any) -> None:
     assert verify(KEY.public_key, KEY.sign(b""), garbage) is False
 
 
-def test_verify_with_unreduced_scalar_returns_false() -> None:
+def test_verify_rejects_signature_whose_s_scalar_is_not_reduced() -> None:
     """S + L satisfies the same equation, but RFC 8032, section 5.1.7, requires S < L."""
     signature = KEY.sign(b"message")
     scalar = int.from_bytes(signature[32:], "little") + L
     assert not verify(KEY.public_key, signature[:32] + scalar.to_bytes(32, "little"), b"message")
 
 
-def test_verify_with_small_order_commitment_returns_false() -> None:
+def test_verify_rejects_signature_whose_r_point_has_small_order() -> None:
     commitment = encode_point(1)  # the identity
     scalar = challenge(commitment, b"message") * secret_scalar() % L
     assert not verify(KEY.public_key, commitment + scalar.to_bytes(32, "little"), b"message")
@@ -172,7 +172,7 @@ def test_signature_cache_is_bounded_and_accepts_only_exact_matches() -> None:
 
 
 @pytest.mark.parametrize("case", SPECCHECK, ids=lambda case: f"{case['number']}: {case['about']}")
-def test_speccheck_case_gives_expected_result(case: dict[str, Any]) -> None:
+def test_ed25519_speccheck_vectors_are_accepted_or_rejected_as_expected(case: dict[str, Any]) -> None:
     is_valid_key, verifies = SPECCHECK_EXPECTED[case["number"]]
     public_key = bytes.fromhex(case["public_key"])
     with nullcontext() if is_valid_key else pytest.raises(KeyRefusedError, match=WEAK_KEY_MESSAGE):
@@ -180,12 +180,12 @@ def test_speccheck_case_gives_expected_result(case: dict[str, Any]) -> None:
     assert verify(public_key, bytes.fromhex(case["signature"]), bytes.fromhex(case["message"])) is verifies
 
 
-def test_speccheck_signatures_never_verify_under_valid_key() -> None:
+def test_no_ed25519_speccheck_vector_passes_both_key_validation_and_signature_check() -> None:
     assert len(SPECCHECK) == len(SPECCHECK_EXPECTED) == 12
     assert (True, True) not in SPECCHECK_EXPECTED
 
 
-def test_speccheck_table_in_module_docstring_matches_expected_results() -> None:
+def test_module_docstring_lists_the_expected_result_of_each_ed25519_speccheck_vector() -> None:
     lines = (keys.__doc__ or "").splitlines()
     rows = [line.split() for line in lines if line[:2].strip().isdigit() and line.endswith(("rejected", "accepted"))]
     assert [(row[-2] == "accepted", row[-1] == "accepted") for row in rows] == SPECCHECK_EXPECTED

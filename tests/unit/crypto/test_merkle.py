@@ -37,7 +37,7 @@ def test_inclusion_path_matches_reference_vectors(case: dict[str, Any]) -> None:
     assert [node.hex() for node in path] == case["path"]
 
 
-def test_hex_paths_match_individual_inclusion_paths() -> None:
+def test_merkle_paths_computed_in_bulk_match_paths_computed_one_by_one() -> None:
     for size in range(70):
         tree = merkle.Tree([merkle.leaf_hash(b"%d" % number) for number in range(size)])
         assert tree.hex_paths() == [tuple(map(bytes.hex, tree.path(index))) for index in range(size)]

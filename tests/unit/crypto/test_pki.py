@@ -254,7 +254,7 @@ def test_identity_uri_round_trips(role: Role) -> None:
     ],
     ids=repr,
 )
-def test_identity_from_uris_without_exactly_one_valid_identity_raises(uris: list[str]) -> None:
+def test_certificate_uris_must_contain_exactly_one_valid_identity(uris: list[str]) -> None:
     with pytest.raises(CertificateMalformedError):
         identity_from_uris(uris)
 
@@ -288,7 +288,7 @@ def test_check_certificate_distinguishes_expired_from_not_yet_valid(ca: PemPair)
     assert late.value.reason == "CERTIFICATE_EXPIRED"
 
 
-def test_check_certificate_with_ca_outside_validity_period_raises() -> None:
+def test_check_certificate_fails_when_ca_is_outside_its_validity_period() -> None:
     ca = create_ca("short", days=2, not_before=NOW - DAY)
     pem, _ = issue(*ca, CLUSTER, Role.NODE, "node-1", days=1)
     assert check(pem, ca)
@@ -299,7 +299,7 @@ def test_check_certificate_with_ca_outside_validity_period_raises() -> None:
     check_ca(ca[0])
 
 
-def test_check_certificate_from_other_ca_with_same_name_raises_foreign_error(ca: PemPair) -> None:
+def test_check_certificate_rejects_certificate_from_another_ca_with_the_same_name(ca: PemPair) -> None:
     pem, _ = issue(*create_ca("test cluster"), CLUSTER, Role.NODE, "node-1")
     with pytest.raises(CertificateForeignError, match="not issued by this cluster's CA") as caught:
         check(pem, ca)
@@ -350,13 +350,13 @@ def test_ca_bundle_with_leaf_or_too_many_certificates_is_rejected(ca: PemPair) -
         check_ca(ca[0] * 2)  # A genesis file contains exactly one CA.
 
 
-def test_check_certificate_for_another_cluster_raises_foreign_error(ca: PemPair) -> None:
+def test_check_certificate_rejects_certificate_issued_for_another_cluster(ca: PemPair) -> None:
     pem, _ = issue(*ca, "00" * 32, Role.NODE, "node-1")
     with pytest.raises(CertificateForeignError, match=f"for cluster {'00' * 32}, not for cluster {CLUSTER}"):
         check(pem, ca, cluster=CLUSTER)
 
 
-def test_check_certificate_for_another_role_or_name_raises_wrong_role_error(ca: PemPair) -> None:
+def test_check_certificate_rejects_certificate_issued_for_another_role_or_name(ca: PemPair) -> None:
     pem, _ = issue(*ca, CLUSTER, Role.VIEWER, "alice")
     with pytest.raises(CertificateWrongRoleError, match="role viewer, not for admin or node") as caught:
         check(pem, ca, roles=[Role.NODE, Role.ADMIN])
@@ -367,7 +367,7 @@ def test_check_certificate_for_another_role_or_name_raises_wrong_role_error(ca: 
         check(pem, ca, roles=[])
 
 
-def test_check_certificate_with_ca_certificate_as_leaf_raises(ca: PemPair) -> None:
+def test_check_certificate_rejects_ca_certificate_used_as_leaf_certificate(ca: PemPair) -> None:
     with pytest.raises(CertificateMalformedError, match="but has 0"):
         check(ca[0], ca)
 
@@ -441,7 +441,7 @@ def forge(ca: PemPair, *, key: Any = None, **extensions: x509.ExtensionType | No
     return builder.sign(signer, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
-def test_check_certificate_with_unmodified_forged_certificate_succeeds(ca: PemPair) -> None:
+def test_check_certificate_accepts_hand_built_certificate_without_defects(ca: PemPair) -> None:
     assert check(forge(ca), ca) == Identity(CLUSTER, Role.NODE, "node-1")
 
 
@@ -481,7 +481,7 @@ def test_check_certificate_with_unexpected_extensions_raises(
         check(forge(ca, **extensions), ca)
 
 
-def test_check_certificate_with_server_usage_on_client_raises(ca: PemPair) -> None:
+def test_check_certificate_rejects_client_certificate_that_allows_server_authentication(ca: PemPair) -> None:
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(URI.replace("/node/", "/viewer/"))])
     with pytest.raises(CertificateMalformedError, match=r"ExtendedKeyUsage .* wrong for viewer"):
         check(forge(ca, names=names), ca)

@@ -107,7 +107,9 @@ def test_tls_handshake_with_certificate_of_another_voter_fails(ca: Pair, voter: 
 
 
 @pytest.mark.parametrize("name", [None, "127.0.0.1", "node-1", "NODE node-1"])
-def test_tls_handshake_by_host_name_fails(ca: Pair, node: Pair, name: str | None) -> None:
+def test_tls_handshake_fails_when_client_expects_a_host_name_instead_of_a_voter_id(
+    ca: Pair, node: Pair, name: str | None
+) -> None:
     assert_handshake_fails(node, node, ca[0], name=name)
 
 
@@ -134,6 +136,6 @@ def test_tls_handshake_with_certificate_outside_validity_period_fails(ca: Pair, 
     assert_handshake_fails(wrong_time, good, old_ca[0])
 
 
-def test_tls_handshake_with_client_certificate_as_server_fails(ca: Pair, node: Pair) -> None:
+def test_tls_handshake_fails_when_server_presents_a_client_certificate(ca: Pair, node: Pair) -> None:
     viewer = issue(*ca, CLUSTER, Role.VIEWER, "localhost")
     assert_handshake_fails(viewer, node, ca[0])

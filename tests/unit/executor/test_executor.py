@@ -151,7 +151,7 @@ def test_executor_with_one_byzantine_voter_runs_all_actions(setup: ExecutorSetup
     assert sorted(setup.executed) == ["escalate agent-8", "terminate agent-7"]
 
 
-def test_executor_with_one_forged_certificate_runs_action_without_delay(
+def test_executor_runs_action_without_delay_when_one_voter_serves_a_forged_certificate(
     setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
 ) -> None:
     proposal = setup.nodes.decide("terminate agent-7")
@@ -162,7 +162,7 @@ def test_executor_with_one_forged_certificate_runs_action_without_delay(
     assert "Cannot execute" not in caplog.text
 
 
-def test_executor_without_evidence_does_not_run_action(setup: ExecutorSetup) -> None:
+def test_executor_does_not_run_action_when_its_evidence_is_missing(setup: ExecutorSetup) -> None:
     certificate = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
     for voter in VOTERS:
         setup.nodes.overrides[voter, "certificate"] = lambda _: re.sub(
@@ -175,7 +175,7 @@ def test_executor_without_evidence_does_not_run_action(setup: ExecutorSetup) -> 
     assert setup.executed == ["terminate agent-7"]
 
 
-def test_executor_with_certificate_for_other_decision_does_not_run_action(setup: ExecutorSetup) -> None:
+def test_executor_does_not_run_action_when_certificate_proves_a_different_decision(setup: ExecutorSetup) -> None:
     setup.nodes.decide("terminate agent-7")
     other = setup.nodes.decide("quarantine agent-8")
     text = setup.nodes.text(other)
@@ -202,14 +202,14 @@ def test_executor_with_unregistered_key_runs_no_actions(setup: ExecutorSetup, ca
 # Decisions that a later decision overrides.
 
 
-def test_executor_skips_self_executing_and_rejected_decisions(setup: ExecutorSetup) -> None:
+def test_executor_skips_rejected_proposals_and_actions_that_take_effect_on_approval(setup: ExecutorSetup) -> None:
     proposals = [setup.nodes.decide(f"{action} agent-7") for action in ("quarantine", "restrict", "release")]
     setup.nodes.decide("terminate agent-7", reject=True)
     setup.run_rounds()
     assert (setup.executed, {setup.nodes.status(proposal) for proposal in proposals}) == ([], {"executed"})
 
 
-def test_executor_with_stale_status_list_from_one_voter_runs_no_actions(setup: ExecutorSetup) -> None:
+def test_executor_runs_no_action_based_on_stale_status_list_from_one_voter(setup: ExecutorSetup) -> None:
     """The first voter to respond after startup serves a status list from just before a release."""
     setup.nodes.decide("terminate agent-7")
     setup.nodes.behind = {BYZANTINE}
@@ -221,7 +221,7 @@ def test_executor_with_stale_status_list_from_one_voter_runs_no_actions(setup: E
     assert setup.executed == []
 
 
-def test_executor_cancels_action_released_during_certificate_fetch(setup: ExecutorSetup) -> None:
+def test_executor_cancels_action_if_agent_is_released_during_certificate_fetch(setup: ExecutorSetup) -> None:
     executor = setup.executor()
     text = setup.nodes.text(setup.nodes.decide("terminate agent-7"))
 
@@ -244,7 +244,7 @@ def test_executor_with_expired_status_list_runs_no_actions(
     assert setup.executed == []
 
 
-def test_executor_delays_later_action_on_target_until_retry_finishes(
+def test_executor_finishes_retrying_failed_action_before_next_action_on_same_agent(
     setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 600)
@@ -298,7 +298,7 @@ def test_executor_after_restart_delivers_undelivered_receipt(setup: ExecutorSetu
     assert (setup.nodes.status(proposal), setup.journal.undelivered()) == ("executed", [])
 
 
-def test_executor_with_permanently_rejected_receipt_runs_action_once(setup: ExecutorSetup) -> None:
+def test_executor_does_not_repeat_action_when_cluster_permanently_rejects_its_receipt(setup: ExecutorSetup) -> None:
     setup.nodes.decide("terminate agent-7")
 
     def full(_receipt: object) -> None:
@@ -372,7 +372,9 @@ class BlockingHandler:
         return ActionResult(ExecutionOutcome.SUCCEEDED)
 
 
-def test_executor_slow_action_delays_only_its_own_target(setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_executor_action_delays_only_actions_on_the_same_agent(
+    setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The next action on a target starts as soon as the previous action ends, without waiting for a poll."""
     monkeypatch.setattr(module, "POLL_SECONDS", 600)
     blocking = BlockingHandler()

@@ -96,7 +96,7 @@ def test_normalize_arguments_with_long_key_uses_bounded_memory() -> None:
         tracemalloc.stop()
 
 
-def test_normalize_arguments_bounds_the_work_for_exponential_schemas() -> None:
+def test_normalize_arguments_limits_its_work_on_schemas_that_would_take_exponential_time() -> None:
     """A naive check of either schema would double the work at each nesting level."""
     again = {"$ref": "#/$defs/node"}
     value = reduce(lambda inner, _: {"a": inner}, range(40), dict[str, Any]())
@@ -129,7 +129,7 @@ def test_normalize_arguments_bounds_the_work_for_exponential_schemas() -> None:
         ([["amount", 1]], "of type object"),
     ],
 )
-def test_normalize_arguments_denies_values_that_a_framework_would_convert(sent: Any, fragment: str) -> None:
+def test_normalize_arguments_rejects_values_that_an_agent_framework_would_coerce(sent: Any, fragment: str) -> None:
     with pytest.raises(PermitDeniedError, match=f"a may not call pay: .*{fragment}"):
         normalize_arguments("a", "pay", sent, SCHEMA)
 

@@ -102,7 +102,7 @@ def test_proposal_is_rejected_when_approvers_deny_or_window_closes(builder: Ledg
     assert submit(builder, bob.approval(ignored)) == "PROPOSAL_NOT_OPEN"
 
 
-def test_open_proposal_keeps_approvals_and_rules_across_epochs(builder: LedgerBuilder) -> None:
+def test_open_proposal_keeps_its_approvals_and_original_rules_after_epoch_change(builder: LedgerBuilder) -> None:
     anna = enrolled(builder, "anna")
     bob = enrolled(builder, "bob")
     digest = builder.decide("terminate").digest
@@ -166,7 +166,7 @@ def test_revoked_device_loses_its_votes_on_open_proposals(builder: LedgerBuilder
     assert submit(builder, own.approval(digest, "reject")) == ""
 
 
-def test_voter_cannot_forge_approver_statements(builder: LedgerBuilder) -> None:
+def test_voter_cannot_forge_human_approvals_or_approver_device_changes(builder: LedgerBuilder) -> None:
     anna = enrolled(builder, "anna")
     bob = enrolled(builder, "bob")
     digest = builder.decide("terminate").digest
@@ -203,7 +203,7 @@ def test_voter_cannot_forge_approver_statements(builder: LedgerBuilder) -> None:
     ("left_ms", "expected"),
     [(-1, "DEVICE_REFUSED"), (0, ""), (3_600_000, ""), (3_600_001, "DEVICE_REFUSED")],
 )
-def test_device_request_outside_its_lifetime_is_rejected(
+def test_approver_device_change_is_rejected_outside_its_validity_period(
     builder: LedgerBuilder, kind: str, left_ms: int, expected: str
 ) -> None:
     """A faulty voter must not be able to withhold a device request and submit it after the device is stolen."""
@@ -214,7 +214,9 @@ def test_device_request_outside_its_lifetime_is_rejected(
 
 
 @pytest.mark.parametrize("left_ms", [-1, 3_600_001])
-def test_verifier_rejects_device_request_outside_its_lifetime(left_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verifier_rejects_approver_device_change_outside_its_validity_period(
+    left_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_devices", lambda *_: TAKES_EFFECT)
     builder = LedgerBuilder(key=real_key)
     anna = enrolled(builder, "anna")

@@ -66,14 +66,16 @@ def one_vote_short(builder: LedgerBuilder, action: str, target: str = AGENT) -> 
 # Only a release weakens a hold.
 
 
-def test_restrict_on_a_quarantined_agent_keeps_the_quarantine(builder: LedgerBuilder) -> None:
+def test_restricting_a_quarantined_agent_does_not_lift_the_quarantine(builder: LedgerBuilder) -> None:
     builder.decide("quarantine")
     builder.decide("restrict")
     assert holds(builder) == ["quarantine 1", "restrict 2"]
     assert builder.store.state.blocking_hold(AGENT) is not None
 
 
-def test_restrict_cannot_bypass_approvers_required_for_release(builder: LedgerBuilder) -> None:
+def test_restricting_an_agent_cannot_end_quarantine_that_needs_human_approval_to_release(
+    builder: LedgerBuilder,
+) -> None:
     builder.decide("quarantine")
     actions = {"release": ActionRules(requires={"reviewers": 1})}
     approval = ApprovalRules(groups={"reviewers": frozenset({"@anna"})}, actions=actions)
@@ -96,7 +98,7 @@ def test_new_hold_leaves_other_proposals_open(builder: LedgerBuilder, action: st
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_release_with_a_withheld_vote_keeps_newer_holds(
+def test_release_delayed_by_withheld_vote_does_not_end_newer_holds(
     builder: LedgerBuilder, action: str, *, in_one_block: bool
 ) -> None:
     builder.decide("quarantine")
@@ -109,7 +111,7 @@ def test_release_with_a_withheld_vote_keeps_newer_holds(
 
 
 @every_hold
-def test_delayed_release_keeps_holds_proposed_after_it(builder: LedgerBuilder, action: str) -> None:
+def test_delayed_release_does_not_end_holds_that_were_proposed_after_it(builder: LedgerBuilder, action: str) -> None:
     """A faulty coordinator keeps the release out of the audit log until there is a new incident."""
     builder.decide("quarantine")
     release = builder.proposal("release")
@@ -121,7 +123,9 @@ def test_delayed_release_keeps_holds_proposed_after_it(builder: LedgerBuilder, a
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_release_voids_older_open_hold_proposals(builder: LedgerBuilder, action: str, *, in_one_block: bool) -> None:
+def test_approved_release_cancels_older_open_proposals_for_a_hold(
+    builder: LedgerBuilder, action: str, *, in_one_block: bool
+) -> None:
     """A withheld vote on an older hold proposal must not undo a release."""
     older = one_vote_short(builder, action)
     release = builder.proposal("release")
@@ -133,21 +137,21 @@ def test_release_voids_older_open_hold_proposals(builder: LedgerBuilder, action:
     assert cause(builder, older) == "released"
 
 
-def test_rejected_release_keeps_hold_proposal_open(builder: LedgerBuilder) -> None:
+def test_rejected_release_does_not_cancel_open_quarantine_proposal(builder: LedgerBuilder) -> None:
     older = one_vote_short(builder, "quarantine")
     builder.decide("release", reject=True)
     assert cause(builder, older) == "open"
 
 
 @pytest.mark.parametrize("released", ["*", "crew", "crew/1/a", "crew/2"])
-def test_release_of_other_target_keeps_holds(builder: LedgerBuilder, released: str) -> None:
+def test_releasing_one_agent_does_not_end_holds_on_another(builder: LedgerBuilder, released: str) -> None:
     builder.decide("quarantine", "crew/1")
     pending = one_vote_short(builder, "terminate", "crew/1")
     builder.decide("release", released)
     assert (holds(builder, "crew/1"), cause(builder, pending)) == (["quarantine 1"], "open")
 
 
-def test_release_up_to_older_proposal_keeps_newer_restriction(builder: LedgerBuilder) -> None:
+def test_release_can_end_quarantine_while_keeping_a_newer_restriction(builder: LedgerBuilder) -> None:
     """An agent can move from quarantine to a restriction without ever being unrestricted."""
     builder.decide("quarantine")
     builder.decide("restrict")
@@ -155,7 +159,7 @@ def test_release_up_to_older_proposal_keeps_newer_restriction(builder: LedgerBui
     assert holds(builder) == ["restrict 2"]
 
 
-def test_two_releases_in_one_block_void_holds_covered_by_either(builder: LedgerBuilder) -> None:
+def test_either_of_two_releases_in_one_block_can_cancel_an_open_quarantine_proposal(builder: LedgerBuilder) -> None:
     pending = one_vote_short(builder, "quarantine")
     releases = [builder.proposal("release", seen=seen) for seen in (1, 0)]
     builder.block(builder.batch(*releases))
@@ -164,7 +168,7 @@ def test_two_releases_in_one_block_void_holds_covered_by_either(builder: LedgerB
 
 
 @pytest.mark.parametrize("action", ["quarantine", "terminate"])
-def test_older_hold_approved_last_does_not_replace_newer_hold(builder: LedgerBuilder, action: str) -> None:
+def test_older_hold_does_not_replace_newer_hold_when_it_is_approved_later(builder: LedgerBuilder, action: str) -> None:
     older = one_vote_short(builder, action)
     release = one_vote_short(builder, "release")
     builder.decide(action)
@@ -173,20 +177,20 @@ def test_older_hold_approved_last_does_not_replace_newer_hold(builder: LedgerBui
     assert holds(builder) == [f"{action} 3"]
 
 
-def test_release_of_a_terminate_cancels_its_execution(builder: LedgerBuilder) -> None:
+def test_releasing_an_agent_cancels_its_pending_termination(builder: LedgerBuilder) -> None:
     builder.decide("terminate")
     assert builder.store.state.status_list.get(PendingAction, "prop-0001") is not None
     builder.decide("release")
     assert builder.store.state.status_list.get(PendingAction, "prop-0001") is None
 
 
-def test_release_that_covers_future_proposals_is_rejected(builder: LedgerBuilder) -> None:
+def test_release_is_rejected_if_it_claims_to_cover_proposals_that_do_not_exist_yet(builder: LedgerBuilder) -> None:
     builder.decide("quarantine")
     assert reasons(builder, builder.batch(builder.proposal("release", seen=2))) == [Reason.SEEN_TOO_HIGH]
     assert reasons(builder, builder.batch(builder.proposal("release", seen=1))) == [""]
 
 
-def test_verifier_rejects_release_that_covers_future_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verifier_rejects_release_that_claims_to_cover_future_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_seen", lambda *_: None)
     builder = LedgerBuilder()
     builder.decide("release", seen=1)
@@ -224,13 +228,13 @@ def test_verifier_rejects_too_many_restrictions(monkeypatch: pytest.MonkeyPatch)
 # Early votes.
 
 
-def test_early_votes_in_intended_block_decide_proposal(builder: LedgerBuilder) -> None:
+def test_early_votes_decide_proposal_when_committed_in_the_block_they_were_cast_for(builder: LedgerBuilder) -> None:
     proposal = builder.proposal()
     builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m2 m3 m4", height=builder.height + 1))
     assert holds(builder) == ["quarantine 1"]
 
 
-def test_early_votes_withheld_until_after_release_do_not_count(builder: LedgerBuilder) -> None:
+def test_withheld_early_votes_cannot_quarantine_agent_after_its_release(builder: LedgerBuilder) -> None:
     saved = builder.proposal()
     early_votes = builder.votes(saved, approve="m2 m3 m4", height=builder.height + 1)
     builder.decide("quarantine")
@@ -239,7 +243,7 @@ def test_early_votes_withheld_until_after_release_do_not_count(builder: LedgerBu
     assert holds(builder) == []
 
 
-def test_early_vote_for_future_block_is_not_permanently_rejected(builder: LedgerBuilder) -> None:
+def test_lagging_node_does_not_discard_early_vote_for_future_block(builder: LedgerBuilder) -> None:
     """A node that is one block behind must not discard an early vote."""
     proposal = one_vote_short(builder, "quarantine")
     [ballot] = builder.votes(proposal, approve="m3", height=builder.height + 2)
@@ -248,7 +252,7 @@ def test_early_vote_for_future_block_is_not_permanently_rejected(builder: Ledger
 
 
 @pytest.mark.parametrize(("waited_ms", "expected"), [(15_000, ["quarantine 1"]), (15_001, [])])
-def test_early_votes_withheld_in_idle_cluster_expire(
+def test_withheld_early_votes_expire_even_if_cluster_commits_no_blocks(
     builder: LedgerBuilder, waited_ms: int, expected: list[str]
 ) -> None:
     saved = builder.proposal()
@@ -260,7 +264,7 @@ def test_early_votes_withheld_in_idle_cluster_expire(
 
 
 @pytest.mark.parametrize(("height", "waited_ms"), [(7, 10), (1, 15_001)])
-def test_verifier_rejects_early_vote_outside_its_block_or_lifetime(
+def test_verifier_rejects_early_vote_that_is_expired_or_in_the_wrong_block(
     height: int, waited_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.validate.check_early_vote", lambda *_: None)
@@ -271,7 +275,7 @@ def test_verifier_rejects_early_vote_outside_its_block_or_lifetime(
         verify_export(builder.export(), builder.genesis)
 
 
-def test_regular_vote_that_differs_from_missed_early_vote_is_not_equivocation(builder: LedgerBuilder) -> None:
+def test_voting_differently_after_an_uncounted_early_vote_is_not_equivocation(builder: LedgerBuilder) -> None:
     digest = builder.proposal().digest
     early, ordinary, other_early = (
         builder.ballot("m2", Vote(digest, value, height=height)).inclusion_proof(0)

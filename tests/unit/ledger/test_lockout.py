@@ -120,7 +120,7 @@ def voters_and_rules(draw: st.DrawFn) -> tuple[list[str], ClusterRules]:
     return voters, ClusterRules(draw(st.sampled_from([Fraction(1, 2), Fraction(3, 4), Fraction(1)])), approval=approval)
 
 
-def test_rules_validation_cost_does_not_multiply_groups_by_actions() -> None:
+def test_cost_of_validating_voting_rules_barely_grows_with_number_of_actions() -> None:
     """Validating voting rules must be cheap, because any voter can make all other voters do it.
 
     The cost is measured in function calls.
@@ -182,7 +182,7 @@ def test_voter_change_that_empties_required_group_is_rejected() -> None:
     assert not change_error(state, builder.proposal("governance", evidence=Replace("m3", builder.voter("x1"))))
 
 
-def test_lost_voter_can_be_replaced_when_proposer_votes_are_excluded() -> None:
+def test_lost_voter_can_be_replaced_even_if_proposers_own_vote_does_not_count() -> None:
     builder = LedgerBuilder(rules=ClusterRules(approval=ApprovalRules(proposer_counts=False)))
     proposal = builder.proposal("governance", evidence=Replace("m4", builder.voter("x1")))
     builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m1 m2 m3"))
@@ -190,7 +190,7 @@ def test_lost_voter_can_be_replaced_when_proposer_votes_are_excluded() -> None:
     verify_export(builder.export(), builder.genesis)
 
 
-def test_change_error_with_unexpected_exception_returns_message(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_governance_change_check_reports_unexpected_exception_as_error_message(monkeypatch: pytest.MonkeyPatch) -> None:
     builder = LedgerBuilder()
     proposal = builder.proposal("governance", evidence=UpdateRules(ClusterRules(max_active_proposals=7)))
     assert change_error(builder.application.state, proposal) is None
@@ -201,5 +201,5 @@ def test_change_error_with_unexpected_exception_returns_message(monkeypatch: pyt
 @pytest.mark.parametrize("version", [1, 4])
 def test_protocol_version_cannot_decrease_or_skip(version: int) -> None:
     builder = LedgerBuilder(rules=ClusterRules(protocol_version=2))
-    with pytest.raises(ChangeError, match="rise by one"):
+    with pytest.raises(ChangeError, match=r"protocol_version must be \d+ or \d+"):
         apply_change(builder.epoch, UpdateRules(ClusterRules(protocol_version=version)), builder.genesis.nonce)

@@ -35,27 +35,27 @@ class StateWithSharedDictionary(State):
     extra: Annotated[dict[str, int], FieldKind.VALUE] = field(default_factory=dict)
 
 
-def test_state_declares_kind_for_every_field() -> None:
+def test_every_ledger_state_field_declares_its_field_kind() -> None:
     assert list(KINDS) == [state_field.name for state_field in fields(State)]
 
 
-def test_state_field_without_kind_raises_type_error() -> None:
+def test_declaring_ledger_state_field_without_field_kind_raises_type_error() -> None:
     with pytest.raises(TypeError, match="'extra' declares no kind"):
         declared_fields(StateWithUndeclaredField)
 
 
-def test_state_field_that_is_mutable_and_shared_raises_type_error() -> None:
+def test_sharing_a_mutable_field_between_ledger_state_copies_raises_type_error() -> None:
     with pytest.raises(TypeError, match="'extra' is mutable"):
         declared_fields(StateWithSharedDictionary)
 
 
-def test_state_has_only_known_fields_that_checkpoints_omit() -> None:
+def test_checkpoints_omit_only_the_expected_ledger_state_fields() -> None:
     """A state field that checkpoints omit needs its own restore code in `Store`."""
     assert names_of(FieldKind.EXTERNAL, FieldKind.PER_BLOCK) == ["genesis", "history", "status_list", "block"]
 
 
 @pytest.mark.parametrize("name", names_of(FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS))
-def test_draft_copies_mutable_field(name: str) -> None:
+def test_draft_of_ledger_state_has_its_own_copy_of_each_mutable_field(name: str) -> None:
     builder = LedgerBuilder()
     builder.block(builder.batch(builder.proposal()))
     state = builder.application.state
@@ -64,7 +64,7 @@ def test_draft_copies_mutable_field(name: str) -> None:
     assert copied is not getattr(state, name)
 
 
-def test_draft_starts_with_empty_block_context() -> None:
+def test_draft_of_ledger_state_does_not_inherit_data_of_previous_block() -> None:
     builder = LedgerBuilder()
     builder.decide("release")
     state = builder.application.state
@@ -73,7 +73,7 @@ def test_draft_starts_with_empty_block_context() -> None:
 
 
 @pytest.mark.parametrize("name", names_of(FieldKind.PER_VOTER))
-def test_epoch_change_drops_removed_voter_from_per_voter_field(name: str) -> None:
+def test_removing_a_voter_deletes_its_entries_from_ledger_state(name: str) -> None:
     builder = LedgerBuilder(6)
     values: dict[str, Any] = getattr(builder.application.state, name)
     values |= {"m5": 0, "m6": 0}
@@ -82,7 +82,7 @@ def test_epoch_change_drops_removed_voter_from_per_voter_field(name: str) -> Non
     assert ("m5" in remaining, "m6" in remaining) == (True, False)
 
 
-def test_checkpoint_saves_every_value_and_per_voter_field() -> None:
+def test_checkpoint_saves_all_plain_and_per_voter_fields_of_ledger_state() -> None:
     store = sample_ledger().store
     saved = decode(encode(store._checkpoint()), Checkpoint).state
     for name in names_of(FieldKind.VALUE, FieldKind.PER_VOTER):

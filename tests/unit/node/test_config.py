@@ -161,13 +161,13 @@ def test_every_config_key_has_a_docstring(settings_class: Any) -> None:
         assert re.search(rf'^    {key.name}: .*\n    """', source, re.MULTILINE), key.name
 
 
-def test_format_config_comments_tables_with_their_docstrings() -> None:
+def test_generated_config_file_has_docstring_of_each_table_as_comment() -> None:
     text = format_config(NodeConfig("node-1", "a:1"))
     assert "\n[timing] # Timeouts of the ordering protocol" in text
     assert '\nlisten = "a:1"\n' in text
 
 
-def test_timing_ranges_cover_every_timing_key() -> None:
+def test_every_timing_setting_has_an_allowed_range() -> None:
     assert {item.name for item in dataclasses.fields(TimingSettings)} == TIMING_RANGES.keys()
 
 

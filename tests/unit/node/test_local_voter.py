@@ -19,7 +19,7 @@ from replication.schema.records import SignedBallot
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_policy_vote_without_reason_counts_when_rules_require_a_reason() -> None:
+def test_policy_vote_is_counted_even_if_policy_omits_a_required_reason() -> None:
     ledger = LedgerBuilder(rules=replace(OPEN_ENDED, approval=ApprovalRules(reason_required=True)))
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
     voter.committed(ledger.block(ledger.batch(ledger.proposal())))
@@ -109,7 +109,7 @@ def announce_proposals(ledger: LedgerBuilder, voter: LocalVoter, proposer: str, 
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_early_votes_beyond_the_limits_are_not_cast(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_voter_casts_no_more_early_votes_than_the_limits_allow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.node.core.local_voter.MAX_EARLY_VOTES", 3)
     monkeypatch.setattr("replication.node.core.local_voter.MAX_TOTAL_EARLY_VOTES", 5)
     ledger = LedgerBuilder()
@@ -122,7 +122,7 @@ def test_early_votes_beyond_the_limits_are_not_cast(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_ballot_of_early_votes_that_missed_its_block_is_withdrawn() -> None:
+def test_voter_withdraws_early_votes_that_were_left_out_of_their_block() -> None:
     """The ballot can no longer count, and would occupy space in the mempool."""
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
@@ -147,7 +147,7 @@ def test_early_vote_on_proposal_that_is_never_committed_is_purged() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_policy_vote_with_earlier_vote_in_audit_log_is_not_sent() -> None:
+def test_voter_sends_no_policy_vote_if_audit_log_already_has_its_vote() -> None:
     """A node that has lost its disk evaluates its policy again, although its earlier vote is committed."""
     ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
     proposal = ledger.proposal()
@@ -175,7 +175,9 @@ def test_release_or_governance_proposal_on_agenda_gets_no_early_vote(action: str
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("early", list(VoteValue))
-def test_missed_early_vote_is_reconsidered_only_if_it_approved(early: VoteValue, *, restarts: bool) -> None:
+def test_voter_reruns_policy_after_uncounted_early_vote_only_if_it_was_an_approval(
+    early: VoteValue, *, restarts: bool
+) -> None:
     """An old approval may be stale, but a coordinator must not get a second evaluation by dropping a rejection."""
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
@@ -261,7 +263,7 @@ def test_ballot_with_one_late_vote_change_still_commits_its_other_votes() -> Non
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_early_vote_on_postdated_proposal_uses_the_voters_clock() -> None:
+def test_early_vote_is_timestamped_by_voters_clock_even_if_proposal_is_postdated() -> None:
     """Otherwise the proposer could extend the lifetime of the vote."""
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)

@@ -30,7 +30,7 @@ def incident(target: str) -> PolicyInput:
     return PolicyInput("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
 
 
-def test_policy_queue_reports_a_batch_without_waiting_for_a_later_slow_input() -> None:
+def test_policy_queue_delivers_finished_results_without_waiting_for_slow_evaluation() -> None:
     async def scenario() -> None:
         policy: Any = FakePolicy()
         results: list[str] = []
@@ -54,7 +54,7 @@ def test_policy_queue_reports_a_batch_without_waiting_for_a_later_slow_input() -
     asyncio.run(scenario())
 
 
-def test_policy_queue_with_obsolete_input_still_reports_other_results() -> None:
+def test_policy_queue_delivers_other_results_when_one_request_becomes_obsolete() -> None:
     async def scenario() -> None:
         results: list[str] = []
         policy: Any = FakePolicy()

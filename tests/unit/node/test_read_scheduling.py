@@ -81,7 +81,7 @@ def test_failed_or_canceled_read_does_not_affect_other_reads() -> None:
     asyncio.run(scenario())
 
 
-def test_driver_stop_fails_waiting_callers_with_node_stopping_error() -> None:
+def test_stopping_the_node_fails_pending_reads_with_node_stopping_error() -> None:
     async def scenario() -> None:
         core: Any = SimpleNamespace(application=SimpleNamespace(state=SimpleNamespace(size=1)))
         driver = Driver(core, STORE, cast("PeerConnections", None))

@@ -65,7 +65,7 @@ Status = grpc.StatusCode
         (DecodeError("secret"), Status.INTERNAL, "INTERNAL"),
     ],
 )
-def test_failure_of_maps_each_error_to_its_status_and_code(
+def test_each_node_exception_maps_to_its_grpc_status_and_error_code(
     error: Exception, code: grpc.StatusCode, reason: str
 ) -> None:
     failure = failure_of(error)
@@ -99,7 +99,7 @@ def test_every_error_code_that_a_node_returns_is_declared() -> None:
     assert undeclared_codes("RequestRejectedError('NEW', ''); field_error('a', '', reason=b)") == ["'NEW'", "b"]
 
 
-def test_every_rpc_reason_documents_its_cause_and_fix() -> None:
+def test_every_rpc_error_code_documents_its_cause_and_fix() -> None:
     source = inspect.getsource(RpcReason)
     for reason in RpcReason:
         assert re.search(rf'    {reason.name} = "{reason.name}"\n    """[^"]+\n\n[^"]+"""', source), reason
@@ -109,11 +109,11 @@ def test_every_rpc_reason_documents_its_cause_and_fix() -> None:
     ("field", "code"),
     [("target", "INVALID_TARGET"), ("evidence_json", "INVALID_EVIDENCE"), ("page_size", "INVALID_ARGUMENT")],
 )
-def test_reason_for_field_returns_a_declared_code(field: str, code: str) -> None:
+def test_invalid_request_field_maps_to_a_declared_error_code(field: str, code: str) -> None:
     assert reason_for_field(field) is RpcReason(code)
 
 
-def test_every_ledger_reason_has_an_explicit_grpc_status() -> None:
+def test_every_ledger_error_code_has_an_explicit_grpc_status() -> None:
     """A ledger rejection must not fall back to INVALID_ARGUMENT by accident."""
     assert {reason.value for reason in Reason if reason is not Reason.DUPLICATE} <= STATUS_BY_REASON.keys()
 
@@ -158,7 +158,7 @@ def test_field_error_names_the_field_in_message_and_details() -> None:
     assert failure.reason == "INVALID_ARGUMENT"
 
 
-def test_status_for_huge_error_fits_into_http2_trailers() -> None:
+def test_grpc_status_for_huge_error_fits_into_http2_trailers() -> None:
     huge = RequestRejectedError("X", "ä" * 100_000, fields=tuple((f"f{n}", "p" * 9_999) for n in range(99)))
     assert len(rich_status(failure_of(huge)).SerializeToString()) < 6_000
 
@@ -168,11 +168,11 @@ def test_status_with_lone_surrogate_in_message_is_still_encoded() -> None:
     assert rich_status(failure).message == "half a pair: ?"
 
 
-def test_cancelled_error_is_not_caught_as_an_exception() -> None:
+def test_asyncio_cancelled_error_is_not_a_subclass_of_exception() -> None:
     """A canceled handler must end as canceled, although the interceptor catches `Exception`."""
     assert not issubclass(asyncio.CancelledError, Exception)
 
 
-def test_status_without_invalid_fields_has_only_error_info() -> None:
+def test_grpc_status_omits_bad_request_details_when_no_field_is_invalid() -> None:
     assert rich_status(Failure(Status.NOT_FOUND, "R", "m")).details[0].type_url.endswith("google.rpc.ErrorInfo")
     assert len(rich_status(Failure(Status.NOT_FOUND, "R", "m")).details) == 1

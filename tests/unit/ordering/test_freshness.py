@@ -26,7 +26,7 @@ def oldest_attestation_ms(world: SmallWorld) -> int:
     return min(0 if core.replica.fresh is None else core.replica.fresh.record.time_ms for core in world.cores)
 
 
-def test_idle_cluster_renews_attestations_without_disk_writes() -> None:
+def test_idle_cluster_renews_status_list_attestations_without_disk_writes() -> None:
     world = SmallWorld()
     world.until(lambda: oldest_attestation_ms(world) > 0, within_ms=1000)
     world.decide()
@@ -38,7 +38,7 @@ def test_idle_cluster_renews_attestations_without_disk_writes() -> None:
     assert world.host(1).store.commits == writes
 
 
-def test_replica_with_pending_commit_signs_no_attestation() -> None:
+def test_replica_does_not_attest_status_list_freshness_while_a_commit_is_pending() -> None:
     world = SmallWorld()
     replica: Any = world.core(1).replica
     world.propose()
@@ -49,7 +49,7 @@ def test_replica_with_pending_commit_signs_no_attestation() -> None:
     assert replica._freshness.own is before
 
 
-def test_agent_is_blocked_on_commit_vote_and_released_only_on_commit_certificate() -> None:
+def test_replica_enforces_quarantine_on_its_commit_vote_but_release_only_after_commit() -> None:
     world = SmallWorld()
     core = world.core(1)
     replica = world.core(1).replica
@@ -63,7 +63,7 @@ def test_agent_is_blocked_on_commit_vote_and_released_only_on_commit_certificate
     assert core.blocking_hold("voters/helper") is None
 
 
-def test_restarted_replica_signs_no_attestation_before_recovery() -> None:
+def test_restarted_replica_signs_no_status_list_attestation_before_recovery() -> None:
     world = SmallWorld()
     world.host(1).crash("restart with a possibly outdated disk")
     world.host(1).boot()
@@ -102,7 +102,7 @@ class Collector:
         return None if certificate is None else certificate.record.time_ms
 
 
-def test_attestation_certificate_needs_quorum_of_identical_statements() -> None:
+def test_freshness_certificate_needs_quorum_of_identical_attestations() -> None:
     collector = Collector()
     assert collector.deliver("m2 m2 m3", 10) is None
     assert collector.deliver("m4", 20) is None
@@ -113,7 +113,7 @@ def test_attestation_certificate_needs_quorum_of_identical_statements() -> None:
     assert collector.freshness.certificate(replace(collector.head, height=2)) is None
 
 
-def test_attestation_flood_evicts_only_senders_own_statements() -> None:
+def test_flood_of_attestations_from_one_voter_evicts_only_that_voters_attestations() -> None:
     collector = Collector()
     collector.deliver("m1 m2", 10)
     collector.deliver("m4", *range(100, 200))
@@ -128,7 +128,7 @@ def test_attestation_signed_by_another_voter_is_rejected() -> None:
             collector.freshness.collect("m2", statement)
 
 
-def test_attestation_after_block_with_old_timestamp_is_due_immediately() -> None:
+def test_replica_renews_attestation_immediately_after_committing_block_with_old_timestamp() -> None:
     collector = Collector()
     now_ms = collector.head.time_ms + 5 * INTERVAL_MS
     collector.freshness.sign(collector.head, now_ms)
@@ -141,7 +141,7 @@ def test_attestation_after_block_with_old_timestamp_is_due_immediately() -> None
     assert due_ms <= now_ms
 
 
-def test_attestation_outside_heartbeat_is_rejected_as_malformed() -> None:
+def test_attestation_is_rejected_unless_sent_inside_a_heartbeat() -> None:
     statement = Collector().statement("m2", 10)
     for message in (statement, QuorumCertificate(statement.record, {"m2": statement.signature})):
         with pytest.raises(MalformedError):
@@ -149,7 +149,7 @@ def test_attestation_outside_heartbeat_is_rejected_as_malformed() -> None:
 
 
 @pytest.mark.parametrize("rule", ["attestation_interval_ms", "max_clock_skew_ms"])
-def test_max_status_list_age_too_short_for_interval_and_skew_is_rejected(rule: str) -> None:
+def test_max_status_list_age_must_allow_for_renewal_interval_and_clock_skew(rule: str) -> None:
     longer: dict[str, Any] = {rule: 15_001}
     with pytest.raises(ValueError, match="max_status_list_age_ms must be at least 60004"):
         ClusterRules(**longer)

@@ -22,7 +22,7 @@ def ballot(builder: LedgerBuilder, number: int, size: int = 256) -> Command:
     return read_command(encode(builder.ballot("m2", *votes)))
 
 
-def test_mempool_with_author_at_vote_quota_rejects_ballot() -> None:
+def test_mempool_rejects_ballot_when_its_voter_has_too_many_pending_votes() -> None:
     """The quota counts votes and not ballots, because each vote costs a lookup during selection."""
     builder = LedgerBuilder()
     pool = Mempool()
@@ -32,7 +32,7 @@ def test_mempool_with_author_at_vote_quota_rejects_ballot() -> None:
         pool.add(ballot(builder, 99, 1), 0)
 
 
-def test_mempool_deferred_vote_becomes_ready_only_with_its_proposal() -> None:
+def test_mempool_defers_vote_until_its_proposal_arrives() -> None:
     """Otherwise every selection would examine all deferred votes."""
     builder = LedgerBuilder()
     pool = Mempool()
@@ -53,7 +53,7 @@ def test_mempool_deferred_vote_becomes_ready_only_with_its_proposal() -> None:
     assert pool.commands() == [batch, early]
 
 
-def test_mempool_with_two_overdue_commands_of_one_author_times_only_first() -> None:
+def test_mempool_runs_censorship_timer_for_only_one_overdue_command_per_author() -> None:
     """Otherwise a voter could report more overdue commands than fit, and cast suspicion on a correct coordinator."""
     builder = LedgerBuilder()
     pool = Mempool()
@@ -69,7 +69,7 @@ def test_mempool_with_two_overdue_commands_of_one_author_times_only_first() -> N
     assert first in pool.commands(), "a command with a timer is not evicted"
 
 
-def test_mempool_with_large_backlog_returns_bounded_candidates() -> None:
+def test_mempool_offers_limited_number_of_commands_for_next_block_despite_large_backlog() -> None:
     builder = LedgerBuilder()
     pool = Mempool()
     batches = [read_command(encode(builder.batch(builder.proposal(by="m2")))) for _ in range(20)]
@@ -98,7 +98,7 @@ def timer_after(block: list[Command], waiting: Command, now_ms: int = 1_000, *, 
     return pool.oldest_timer_ms()
 
 
-def test_censorship_timer_after_block_filled_by_author_restarts_for_limited_time() -> None:
+def test_censorship_timer_restarts_for_limited_time_while_authors_own_commands_fill_blocks() -> None:
     builder = LedgerBuilder()
     waiting, *block = (large_ballot(builder, "m2", number) for number in range(5))
     assert timer_after(block, waiting) == 1_000
@@ -107,7 +107,7 @@ def test_censorship_timer_after_block_filled_by_author_restarts_for_limited_time
     assert timer_after(block, waiting, own=True) == 0
 
 
-def test_censorship_timer_after_block_filled_by_coordinator_keeps_running() -> None:
+def test_censorship_timer_keeps_running_when_coordinator_fills_block_with_own_commands() -> None:
     """The coordinator can obtain a small ballot from its victim at any time by sending an agenda."""
     builder = LedgerBuilder()
     padding = [large_ballot(builder, "m1", number) for number in range(4)]
@@ -115,13 +115,15 @@ def test_censorship_timer_after_block_filled_by_coordinator_keeps_running() -> N
 
 
 @pytest.mark.parametrize(("author", "expected_ms"), [("m2", 1_000), ("m1", 0)])
-def test_censorship_timer_of_batch_restarts_only_after_batch_of_same_author(author: str, expected_ms: int) -> None:
+def test_censorship_timer_of_batch_restarts_only_when_same_authors_batch_is_committed(
+    author: str, expected_ms: int
+) -> None:
     builder = LedgerBuilder()
     waiting, ordered = (read_command(encode(builder.batch(builder.proposal(by=name)))) for name in ("m2", author))
     assert timer_after([ordered, ballot(builder, 0, 1)], waiting) == expected_ms
 
 
-def test_block_with_too_many_commands_gives_small_authors_their_share_first() -> None:
+def test_full_block_gives_priority_to_authors_that_need_little_space() -> None:
     """Otherwise an author could be crowded out below its share, and the timers for it would not restart."""
     builder = LedgerBuilder(7)
     large = [large_ballot(builder, f"m{number}", number) for number in range(3, 8)]

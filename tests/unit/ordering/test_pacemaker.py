@@ -44,7 +44,9 @@ def commit(pacemaker: Pacemaker, coordinator: str, took_ms: int) -> None:
         ((900, 800, 5, 5), 5),
     ],
 )
-def test_block_times_median_uses_last_three_coordinators(latencies_ms: tuple[int, ...], median_ms: int) -> None:
+def test_median_block_latency_is_taken_over_last_three_coordinators(
+    latencies_ms: tuple[int, ...], median_ms: int
+) -> None:
     """One coordinator may be deliberately slow. Unknown coordinators count as fast."""
     times = BlockTimes()
     for index, took_ms in enumerate(latencies_ms):
@@ -52,7 +54,7 @@ def test_block_times_median_uses_last_three_coordinators(latencies_ms: tuple[int
     assert times.median_ms(1) == median_ms
 
 
-def test_pacemaker_with_one_slow_coordinator_keeps_base_timeouts(pacemaker: Pacemaker) -> None:
+def test_pacemaker_does_not_raise_timeouts_for_a_single_slow_coordinator(pacemaker: Pacemaker) -> None:
     for coordinator in ("m1", "m2"):
         commit(pacemaker, coordinator, 5)
     for _ in range(100):
@@ -60,7 +62,7 @@ def test_pacemaker_with_one_slow_coordinator_keeps_base_timeouts(pacemaker: Pace
     assert (pacemaker.timeout_scale, pacemaker.latency_target_ms, pacemaker.repeat_ms) == (1, 40, 200)
 
 
-def test_block_times_after_fast_blocks_decay_gradually() -> None:
+def test_block_latency_estimate_falls_only_gradually_after_fast_blocks() -> None:
     """The next block may be as large as the last large block, and a coordinator cannot fake being fast."""
     times = BlockTimes()
     for coordinator in ("m1", "m2"):
@@ -96,7 +98,7 @@ def test_pacemaker_doubles_timeouts_only_after_f_failed_views(voters: int, max_f
         assert pacemaker.timeout_scale == min(1 << max(0, view - max_faulty), 64)
 
 
-def test_pacemaker_after_commit_in_new_view_resets_timeout_scale(pacemaker: Pacemaker) -> None:
+def test_pacemaker_resets_timeouts_after_a_commit_in_the_new_view(pacemaker: Pacemaker) -> None:
     commit(pacemaker, "m1", 5)
     pacemaker.enter_view(0, "m2")
     pacemaker.enter_view(0, "m3")
@@ -117,13 +119,13 @@ def commands_until_suspected(pacemaker: Pacemaker, waited_ms: int, limit: int = 
 
 
 @pytest.mark.parametrize(("waited_ms", "commands"), [(5, 1_000), (40, 1_000), (42, 321), (100, 11), (250, 4)])
-def test_pacemaker_with_consistent_excess_delay_flags_coordinator_as_slow(
+def test_pacemaker_flags_coordinator_that_consistently_delays_commands(
     pacemaker: Pacemaker, waited_ms: int, commands: int
 ) -> None:
     assert commands_until_suspected(pacemaker, waited_ms) == commands
 
 
-def test_pacemaker_with_occasional_delays_does_not_flag_coordinator(pacemaker: Pacemaker) -> None:
+def test_pacemaker_does_not_flag_coordinator_for_occasional_delays(pacemaker: Pacemaker) -> None:
     for _ in range(100):
         pacemaker.record_delay(60_000, 0)  # The coordinator is unreachable for a minute.
         pacemaker.record_delay(60_000, 0)
@@ -131,13 +133,13 @@ def test_pacemaker_with_occasional_delays_does_not_flag_coordinator(pacemaker: P
         assert commands_until_suspected(pacemaker, 5, 20) == 20
 
 
-def test_pacemaker_with_full_blocks_allows_higher_latency(pacemaker: Pacemaker) -> None:
+def test_pacemaker_tolerates_higher_latency_when_blocks_are_full(pacemaker: Pacemaker) -> None:
     for _ in range(100):
         pacemaker.record_delay(250, 220)
     assert not pacemaker.is_slow
 
 
-def test_pacemaker_with_two_equally_slow_coordinators_raises_latency_target(pacemaker: Pacemaker) -> None:
+def test_pacemaker_tolerates_higher_latency_after_two_coordinators_are_equally_slow(pacemaker: Pacemaker) -> None:
     """The cluster itself is slow. Coordinators that committed nothing do not count as evidence of that."""
     complaints = []
     for coordinator in ("m2", "m3", "m4", "m1"):

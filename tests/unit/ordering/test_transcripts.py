@@ -269,7 +269,7 @@ def slow_disk(cluster: RecordingCluster) -> None:
 
 
 @pytest.mark.parametrize("play", SCENARIOS)
-def test_transcript_of_scenario_matches_golden_file(
+def test_messages_exchanged_in_each_scenario_match_golden_file(
     play: Callable[[RecordingCluster], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Host, "policy_us", 1)

@@ -106,7 +106,7 @@ def test_redeem_ignores_signatures_of_replaced_voters(bank: Bank, granted_by: st
     bank.assert_rejects(permit, "1 voters|still voters")
 
 
-def test_redeem_rejects_permit_without_quorum_of_allow_verdicts_or_matching_approval(bank: Bank) -> None:
+def test_redeem_rejects_permit_that_the_cluster_did_not_approve_for_this_call(bank: Bank) -> None:
     for values in ("allow allow", "allow allow review review", "allow allow deny"):
         bank.assert_rejects(permit_for(bank, bank.request(), values), "2 voters")
     permit = bank.permit("rules")

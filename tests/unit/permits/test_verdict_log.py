@@ -52,7 +52,9 @@ def call(builder: LedgerBuilder, by: str, agent: str = "agent-7", **more: Any) -
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 6, 30])
-def test_verdict_log_after_crash_keeps_verdicts_and_marks_segment_interrupted(tmp_path: Path, size: int) -> None:
+def test_verdict_log_keeps_verdicts_after_crash_and_marks_their_segment_as_interrupted(
+    tmp_path: Path, size: int
+) -> None:
     log = VerdictLog(tmp_path / "log")
     verdicts = write(log, size) + write(log, 1)
     [segment] = VerdictLog(tmp_path / "log").unrecorded
@@ -68,7 +70,7 @@ def test_verdict_log_after_power_failure_reuses_no_verdict_number(tmp_path: Path
     assert VerdictLog(tmp_path / "log").next_number(NOW + 1000, 0) > lost[-1].number
 
 
-def test_verdict_log_is_overdue_after_ten_minutes_without_committed_root(tmp_path: Path) -> None:
+def test_verdict_log_is_overdue_if_its_merkle_root_is_not_committed_within_ten_minutes(tmp_path: Path) -> None:
     with closing(VerdictLog(tmp_path / "log")) as log:
         write(log, 1)
     log = VerdictLog(tmp_path / "log")
@@ -78,7 +80,7 @@ def test_verdict_log_is_overdue_after_ten_minutes_without_committed_root(tmp_pat
     assert not log.is_overdue(NOW + MAX_UNCOMMITTED_VERDICT_MS + 1)
 
 
-def test_verdict_log_quota_blocks_only_the_full_enforcer_until_its_verdicts_are_dropped(tmp_path: Path) -> None:
+def test_verdict_log_blocks_only_the_enforcer_that_exceeds_its_storage_quota(tmp_path: Path) -> None:
     with closing(VerdictLog(tmp_path / "log")) as log:
         for _ in range(400):
             if log.has_room("greedy", 50_000):
@@ -149,7 +151,9 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         )
 
 
-def test_verdict_roots_must_increase_and_count_toward_audit_log_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verdict_log_merkle_roots_must_be_committed_in_order_and_use_audit_log_quota(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def root(first: int, size: int = 5, by: str = "m1") -> str:
         return reason(builder, builder.sign(by, VerdictRoot, first=first, size=size, root="ab" * 32))
 
@@ -204,7 +208,7 @@ def test_verify_export_rejects_too_many_pending_permit_proposals_for_one_agent(
         verify_export(builder.export(), builder.genesis)
 
 
-def test_permit_proposal_requires_commit_quorum_and_counts_as_executed_when_approved() -> None:
+def test_permit_proposal_needs_commit_quorum_to_pass_and_then_counts_as_executed() -> None:
     builder = LedgerBuilder()
     empty = builder.store.state.status_list.root
     split = builder.proposal("permit")
@@ -224,7 +228,7 @@ def decisions(builder: LedgerBuilder, request: PermitRequest, certificate: bytes
 
 
 @pytest.mark.parametrize("more", [{}, {"agent": "dry-run"}, {"type": "padding"}, {"requested_ms": 1}, {"note": None}])
-def test_permit_audit_attributes_decision_only_to_exactly_matching_call(more: dict[str, Any]) -> None:
+def test_permit_audit_links_decision_to_tool_call_only_if_evidence_matches_exactly(more: dict[str, Any]) -> None:
     builder = LedgerBuilder()
     request = request_for(builder.genesis.cluster, builder.now_ms)
     builder.decide("permit", request.agent, evidence={**request.evidence, **more})

@@ -15,8 +15,10 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.permits import request_for, signed
 from tests.support.small_world import SmallWorld
 
+from replication import PermitClient
 from replication._util.codec import MalformedError, encode
 from replication.consensus import VoteValue
+from replication.errors import CallerError
 from replication.node.core.permit_evaluator import (
     DENIAL_WINDOW_MS,
     MAX_AGENT_DENIALS,
@@ -54,7 +56,7 @@ def evaluator() -> PermitEvaluator:
         {"tool": "pay\n"},
     ],
 )
-def test_read_request_rejects_ambiguous_or_malformed_permit_request(other: dict[str, Any]) -> None:
+def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]) -> None:
     with pytest.raises(MalformedError):
         read_request(call(**other).line)
 
@@ -69,7 +71,7 @@ def test_read_request_rejects_ambiguous_or_malformed_permit_request(other: dict[
         ({"agent": "crew/closed"}, "closed"),
     ],
 )
-def test_precheck_denies_wrong_cluster_agent_scope_clock_skew_or_hold(
+def test_permit_precheck_denies_wrong_cluster_out_of_scope_agent_skewed_clock_or_held_agent(
     evaluator: PermitEvaluator, other: dict[str, Any], reason: str
 ) -> None:
     assert not evaluator.precheck(call(agent="crew/2"), ["crew"], NOW, 5000)
@@ -82,7 +84,7 @@ def test_verdict_is_allow_only_if_policy_approves_and_agent_has_no_hold(evaluato
     assert evaluator.verdict(call(agent="crew/closed"), APPROVE, NOW) == ("deny", "closed")
 
 
-def test_repeated_denied_call_is_denied_from_cache_and_counted(evaluator: PermitEvaluator) -> None:
+def test_denied_tool_call_is_denied_again_from_cache_and_counted_when_repeated(evaluator: PermitEvaluator) -> None:
     evaluator.verdict(call(), REJECT, NOW)
     assert evaluator.verdict(call(context=Raw(b'{"please":true}')), APPROVE, NOW + 99_999) == ("deny", "too much")
     assert (
@@ -97,7 +99,9 @@ def test_repeated_denied_call_is_denied_from_cache_and_counted(evaluator: Permit
     )
 
 
-def test_flood_of_denials_evicts_no_cached_denial_and_blocks_no_other_agent(evaluator: PermitEvaluator) -> None:
+def test_flood_of_denied_calls_neither_evicts_cached_denials_nor_blocks_other_agents(
+    evaluator: PermitEvaluator,
+) -> None:
     for amount in range(2 * MAX_AGENT_DENIALS):
         evaluator.verdict(call(amount), REJECT, NOW)
     assert evaluator.policy_input(call()).evidence["refusals"] == MAX_AGENT_DENIALS
@@ -108,7 +112,7 @@ def test_flood_of_denials_evicts_no_cached_denial_and_blocks_no_other_agent(eval
     ]
 
 
-def test_vote_on_permit_proposal_repeats_verdict_only_for_identical_recent_call(evaluator: PermitEvaluator) -> None:
+def test_voter_reuses_its_verdict_as_vote_only_for_identical_recent_tool_call(evaluator: PermitEvaluator) -> None:
     for result in (None, REJECT, APPROVE):
         request = call(int(result is REJECT))
         evaluator.verdict(request, result, NOW)
@@ -118,7 +122,7 @@ def test_vote_on_permit_proposal_repeats_verdict_only_for_identical_recent_call(
     assert evaluator.vote("agent-7", encode(request.evidence), NOW + 600_001) is None
 
 
-def test_vote_on_allowed_call_is_reject_if_agent_was_terminated_since() -> None:
+def test_voter_rejects_previously_allowed_call_after_agent_is_terminated() -> None:
     closed = dict[str, str]()
     request = call()
     evaluator = PermitEvaluator("m1", CLUSTER, lambda agent: closed.get(agent, ""))
@@ -190,3 +194,10 @@ def test_quarantine_blocks_permits_even_if_coordinator_withholds_commit_certific
     assert (
         1 + honest.count(VerdictValue.ALLOW) == voters - epoch.quorum + 1 < epoch.quorum
     )  # With six voters, a quorum of 2f + 1 would wrongly allow the call.
+
+
+def test_permit_client_rejects_arguments_given_as_json_text() -> None:
+    arguments: Any = '{"amount": 900}'
+    with PermitClient.from_socket("unused.sock") as permits, pytest.raises(CallerError) as caught:
+        permits.permit("agent-7", "transfer_funds", arguments)
+    assert type(caught.value) is CallerError

@@ -80,7 +80,7 @@ def default(field: inspect.Field) -> str:
     return "" if value is NODEFAULT else f" = {encode(value).decode()}"
 
 
-def test_wire_formats_match_pinned_description() -> None:
+def test_wire_formats_match_golden_file() -> None:
     description = formats(*product_types())
     if not FILE.exists():
         FILE.write_text(description, encoding="utf-8")

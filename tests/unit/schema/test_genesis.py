@@ -148,7 +148,7 @@ def test_genesis_file_with_noncanonical_layout_or_missing_file_is_rejected(tmp_p
         load_genesis(tmp_path / "nothing")
 
 
-def test_admit_with_small_order_key_raises_despite_valid_proof_of_possession() -> None:
+def test_voter_with_small_order_key_is_refused_despite_valid_proof_of_possession() -> None:
     with pytest.raises(KeyRefusedError, match="point of prime order"):
         admit(Voter("n1", b"\x01" + bytes(31), bytes(64)), NONCE)
 
@@ -156,7 +156,7 @@ def test_admit_with_small_order_key_raises_despite_valid_proof_of_possession() -
 # -------------------------------------------------------------------------------------------------------------- changes
 
 
-def test_apply_change_with_add_join_replace_and_remove_updates_voters() -> None:
+def test_add_join_replace_and_remove_changes_update_the_voter_list() -> None:
     current = epoch(4)
     current = apply_change(current, Add(voter("new")), NONCE)
     assert (current.number, current.n, current.pending_voters) == (1, 4, (voter("new"),))
@@ -168,7 +168,7 @@ def test_apply_change_with_add_join_replace_and_remove_updates_voters() -> None:
     assert current.ids == ("n9", "n2", "n3", "new")
 
 
-def test_apply_change_with_invalid_voter_count_or_unapproved_join_raises() -> None:
+def test_membership_change_is_rejected_for_invalid_voter_count_or_unapproved_join() -> None:
     with pytest.raises(ChangeError, match="1 to 100"):
         apply_change(epoch(1), Remove("n0"), NONCE)
     with pytest.raises(ChangeError, match="1 to 100"):
@@ -185,7 +185,7 @@ def test_apply_change_with_invalid_voter_count_or_unapproved_join_raises() -> No
         (Replace("n1", voter("n1")), "the cluster already has this configuration"),
     ],
 )
-def test_apply_change_without_effect_raises_with_reason(change: Remove | Replace, why: str) -> None:
+def test_governance_change_without_effect_is_rejected_with_an_explanation(change: Remove | Replace, why: str) -> None:
     with pytest.raises(ChangeError, match=f"^the change would have no effect: {why}$"):
         apply_change(epoch(4), change, NONCE)
 
@@ -200,7 +200,7 @@ def test_epoch_with_duplicate_name_or_key_is_rejected() -> None:
         apply_change(epoch(4), Add(Voter("new", same.public_key, prove_possession(same, "new", NONCE))), NONCE)
 
 
-def test_receipt_key_after_adding_executor_excludes_voters() -> None:
+def test_voters_cannot_sign_receipts_once_cluster_has_an_executor() -> None:
     current = epoch(4)
     assert current.receipt_key("n1") == key("n1").public_key
     hired = voter("x")

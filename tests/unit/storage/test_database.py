@@ -75,7 +75,7 @@ def test_store_create_with_existing_file_raises_store_error(path: Path) -> None:
 
 
 def test_store_open_with_missing_file_raises_and_creates_nothing(path: Path) -> None:
-    with pytest.raises(StoreMissingError, match="must not sign"):
+    with pytest.raises(StoreMissingError, match="could equivocate"):
         Store.open(path, LedgerBuilder().genesis)
     assert not path.exists(), "an empty database would let the voter sign conflicting statements"
 
@@ -128,7 +128,7 @@ def test_store_after_reopening_has_same_state(path: Path) -> None:
     ]
 
 
-def test_hard_state_writes_and_deletions_survive_reopening(path: Path) -> None:
+def test_writes_and_deletions_of_replica_state_survive_reopening_the_database(path: Path) -> None:
     builder = builder_on_disk(path)
     builder.store.write(
         Write(hard_state={"signed": encode(SafetyState(incarnation="ab" * 32)), "vote 1": b"said", "vote 2": b"too"})
@@ -139,7 +139,7 @@ def test_hard_state_writes_and_deletions_survive_reopening(path: Path) -> None:
     assert store.hard_state("signed") == encode(SafetyState(incarnation="ab" * 32))
 
 
-def test_write_of_out_of_order_block_rolls_back_and_disables_store(path: Path) -> None:
+def test_store_rolls_back_and_becomes_unusable_after_out_of_order_block_write(path: Path) -> None:
     builder = builder_on_disk(path)
     other = LedgerBuilder()
     other.decide()
@@ -158,7 +158,7 @@ def _fill(builder: LedgerBuilder) -> None:
         builder.decide(evidence={"text": "x" * 3000})
 
 
-def test_write_to_full_disk_disables_store(path: Path) -> None:
+def test_store_becomes_unusable_after_write_to_full_disk(path: Path) -> None:
     builder = builder_on_disk(path)
     builder.decide()
     builder.store.query("PRAGMA max_page_count = 1")
@@ -297,7 +297,7 @@ def test_pending_actions_reflect_decisions_and_receipts(lines: list[str], due: s
     assert list(scrub(builder.store))[-1] == builder.height
 
 
-def test_store_after_any_three_decisions_keeps_holds_since_last_release() -> None:
+def test_store_keeps_exactly_the_holds_approved_since_the_last_release() -> None:
     """A terminate action awaits an executor only while its hold is in force."""
     builder = LedgerBuilder()
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
@@ -378,7 +378,9 @@ def test_finished_proposal_lookup_cost_is_independent_of_block_size(monkeypatch:
     assert bytes_read(24) < 1.5 * bytes_read(0)
 
 
-def test_decision_certificate_reads_only_block_of_decision(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_building_decision_certificate_reads_only_the_block_that_contains_the_decision(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     builder = LedgerBuilder(5)
     heights = list[int]()
     builder.change(Remove("m5"))
@@ -410,7 +412,7 @@ def test_block_with_many_entries_triggers_early_checkpoint(monkeypatch: pytest.M
     assert saved.height == 1
 
 
-def test_restart_does_not_charge_quota_again_for_open_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_does_not_count_open_proposals_twice_toward_audit_log_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted node that charged quotas twice would reject proposals that other nodes accept, and diverge."""
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
     builder = LedgerBuilder()

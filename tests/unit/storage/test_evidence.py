@@ -104,7 +104,7 @@ def marks_in_memory(store: Store) -> set[int]:
 
 
 @pytest.mark.parametrize("seed", [2, 7])
-def test_erasure_in_random_order_leaves_no_stale_copy(seed: int) -> None:
+def test_erasing_evidence_in_random_order_leaves_no_copy_in_database_pages(seed: int) -> None:
     """Erased evidence must not survive in pages that SQLite has rebalanced.
 
     With these seeds, deleting the rows would leave copies despite `secure_delete` (SQLite 3.40).
@@ -122,7 +122,7 @@ def test_erasure_in_random_order_leaves_no_stale_copy(seed: int) -> None:
         assert marks_in_memory(store) == left
 
 
-def test_erasure_removes_fragments_of_prepared_block_bodies() -> None:
+def test_erasing_evidence_also_removes_leftover_fragments_of_uncommitted_blocks() -> None:
     store = LedgerBuilder().store
     rng = random.Random(1)
     votes = list[str]()
@@ -188,7 +188,7 @@ MALFORMED = {
     [*((line, len(line)) for line in MALFORMED.values()), (line_of(b'{"a":1}'), 1)],
     ids=[*MALFORMED, "longer than signed length"],
 )
-def test_malformed_evidence_with_signed_digest_is_rejected(line: bytes, length: int) -> None:
+def test_malformed_evidence_is_rejected_even_if_it_matches_the_signed_digest(line: bytes, length: int) -> None:
     builder = LedgerBuilder()
     proposal = replace(builder.proposal(), evidence=SaltedDigest(sha256(line).hexdigest(), length))
     command = builder.application.admit(encode(builder.batch(proposal)))
@@ -213,7 +213,7 @@ def test_proposal_with_wrong_evidence_form_or_size_is_rejected(
         builder.application.admit(encode(builder.batch(replace(builder.proposal(action), evidence=evidence))))
 
 
-def test_verifier_rejects_export_with_unsigned_evidence() -> None:
+def test_verifier_rejects_export_with_altered_or_duplicated_evidence() -> None:
     builder = LedgerBuilder()
     builder.decide()
     *lines, last = builder.export()

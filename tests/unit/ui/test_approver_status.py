@@ -46,7 +46,7 @@ def agreed(*responses: object, seconds: float = 30) -> Any:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_agreed_read_tolerates_one_byzantine_or_silent_voter() -> None:
+def test_reading_from_several_voters_tolerates_one_byzantine_or_silent_voter() -> None:
     unknown = NotFoundError("no such proposal")
     for first in "forged", unknown, None:
         assert agreed(first, unknown, "genuine", "genuine") == "genuine"
@@ -60,7 +60,7 @@ def test_agreed_read_tolerates_one_byzantine_or_silent_voter() -> None:
 @pytest.mark.parametrize(
     ("names", "operator"), [("anna anna * bob", "anna"), ("* * * bob", "any operator"), ("a a b b", "")]
 )
-def test_diagnose_warns_if_one_operator_can_cast_a_quorum_of_votes(names: str, operator: str) -> None:
+def test_doctor_warns_if_one_operator_can_cast_a_quorum_of_votes(names: str, operator: str) -> None:
     statuses = {node: status(node, vote_allowlist=(name,)) for node, name in zip(NODES, names.split(), strict=True)}
     expected = [f"{operator} can cast the votes of a quorum: node-1, node-2, node-3"] if operator else []
     assert [finding.message for finding in diagnose(observations(statuses))] == expected
@@ -95,7 +95,7 @@ def test_approver_status_names_the_approvers_that_nodes_wait_for(needed: int, vo
     assert not describe_awaited_approvals(replace(OPEN, action="governance"), approver_policies, approvers, 1)
 
 
-def test_diagnose_warns_if_approver_group_has_one_trust_domain() -> None:
+def test_doctor_warns_if_approver_group_has_only_one_trust_domain() -> None:
     statuses = statuses_with("node-2", approver_policy=ApproverPolicyInfo("oncall", 2, 2))
     approvers = [approver("anna", "https://one"), approver("bob", "https://one")]
     assert "requires 2 trust domains" in only_finding(observations(statuses, approvers=approvers))[2]

@@ -48,7 +48,7 @@ SETTINGS = NotifySettings(("json://127.0.0.1",))
         (APPROVED, False, "vote-needed decided", 300, None),
     ],
 )
-def test_next_event_depends_on_proposal_state_time_and_sent_events(
+def test_next_notification_depends_on_proposal_state_time_and_earlier_notifications(
     proposal: ProposalInfo, awaits_receipt: bool, sent: str, after_seconds: int, expected: str | None
 ) -> None:
     now_ms = BEGAN_MS + 1000 * after_seconds
@@ -57,7 +57,7 @@ def test_next_event_depends_on_proposal_state_time_and_sent_events(
     )
 
 
-def test_next_event_skips_events_that_are_not_configured() -> None:
+def test_notifications_are_sent_only_for_configured_event_types() -> None:
     builder = NotificationBuilder(replace(SETTINGS, events=(EventType.VOTE_NEEDED,)))
     assert builder.next_event(OPEN, False, (), BEGAN_MS + 300_000) == "vote-needed"
     assert builder.next_event(APPROVED, True, ("vote-needed",), BEGAN_MS + 300_000) is None
@@ -120,7 +120,9 @@ def test_message_includes_evidence_only_if_configured() -> None:
         ("\uff20all https\uff1a//x https:\uff0f\uff0fx", "[\uff20]all https[\uff1a]//x https[:]\uff0f\uff0fx"),
     ],
 )
-def test_defang_neutralizes_mentions_links_and_line_breaks(text: str, expected_text: str) -> None:
+def test_notification_neutralizes_mentions_links_and_line_breaks_in_untrusted_text(
+    text: str, expected_text: str
+) -> None:
     assert defang(text) == expected_text
     assert expected_text.replace("*", "every agent") in message_text(action="x", target=text).split("\n")[0]
 

@@ -86,7 +86,7 @@ def test_voting_bloc_requires_a_minimum_number_of_shared_proposals() -> None:
     assert len(report_data_of(recorder).blocs[0]) == 1
 
 
-def test_report_data_for_newest_entries_keeps_all_voters_and_omits_older_details() -> None:
+def test_report_limited_to_newest_entries_lists_all_voters_but_omits_older_details() -> None:
     recorder = sample_recorder()
     whole = report_data_of(recorder)
     part = report_data_of(recorder, last=19)
@@ -148,7 +148,7 @@ def test_report_data_does_not_count_executors_as_voters() -> None:
     assert [proposal.receipts[0].by_executor for proposal in data.proposals[:2]] == [False, True]
 
 
-def test_unconfirmed_proposals_in_report_match_the_node_database() -> None:
+def test_report_and_node_database_agree_on_which_proposals_await_execution() -> None:
     recorder = Recorder()
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
         for action in actions:
@@ -199,7 +199,7 @@ def test_collecting_entries_from_truncated_export_raises_verification_error() ->
         verify_export(ExportedEntries(10).watch(recorder.builder.export()[:-1]), recorder.genesis)
 
 
-def test_superseded_terminate_is_not_listed_as_unconfirmed() -> None:
+def test_report_does_not_list_superseded_termination_as_awaiting_execution() -> None:
     """The report and the node's database must agree on which proposals still need execution."""
     recorder = Recorder()
     for line in ("terminate b", "terminate a", "terminate a", "release b", "escalate a", "quarantine c"):

@@ -78,13 +78,13 @@ def receipt(signer: str, outcome: str) -> ReceiptInfo:
         ((UnmetCondition("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
     ],
 )
-def test_outlook_of_open_proposal_lists_missing_votes_and_deadline(
+def test_status_text_of_open_proposal_lists_missing_votes_and_deadline(
     missing: tuple[UnmetCondition, ...], expected: str
 ) -> None:
     assert outlook(proposal("node-1", "node-2", "node-3", missing=missing), NOW_MS, WITHOUT) == expected
 
 
-def test_outlook_predicts_no_approval_if_proposal_expires_before_its_window_closes() -> None:
+def test_status_text_predicts_no_approval_if_proposal_expires_before_voting_window_closes() -> None:
     unlimited = proposal("node-1", "node-2", "node-3", closes_ms=0, expires_ms=NOW_MS + 60_000)
     expected = "will not be approved when it expires in {}; node-4 can still change the outcome"
     assert outlook(unlimited, NOW_MS, WITHOUT) == expected.format("1 min")
@@ -102,7 +102,7 @@ def test_outlook_predicts_no_approval_if_proposal_expires_before_its_window_clos
         ("expired", True, "expired before it was decided"),
     ],
 )
-def test_no_quorum_reason_explains_each_cause(cause: str, quorum_met: bool, expected: str) -> None:
+def test_status_text_explains_why_proposal_ended_without_quorum(cause: str, quorum_met: bool, expected: str) -> None:
     tally = TallyInfo(Decision.NO_QUORUM, 2, 1, 0, 4, 3, quorum_met, 2, 1, "1/2", False, TallyCause(cause), 9)
     assert expected in no_quorum_reason(tally)
     assert no_quorum_reason(replace(tally, decision=Decision.REJECTED)) == ""
@@ -139,7 +139,7 @@ def test_execution_status_distinguishes_approved_from_executed(
     assert is_executed(subject) is (expected.startswith("yes") if expected else None)
 
 
-def test_receipt_signer_notes_signers_that_are_not_current_executors() -> None:
+def test_status_text_flags_receipt_signer_that_is_not_a_current_executor() -> None:
     assert receipt_signer("fence-1", WITH) == "fence-1"
     assert receipt_signer("node-1", WITH) == "node-1 (not an executor)"
     assert receipt_signer("fence-1", WITHOUT) == "fence-1 (since removed)"

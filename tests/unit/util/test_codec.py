@@ -112,7 +112,7 @@ def test_encode_of_plain_json_values_matches_reference_encoder(value: Any) -> No
         assert encode(value) == canonical_json(value)
 
 
-def test_decode_pretty_with_other_layout_raises_malformed_error() -> None:
+def test_decoder_for_pretty_printed_json_rejects_compact_json() -> None:
     vote = Vote("ab" * 32, "approve")
     text = encode_pretty(vote)
     assert text.startswith(b'{\n  "proposal": "abab')
@@ -121,7 +121,7 @@ def test_decode_pretty_with_other_layout_raises_malformed_error() -> None:
         decode_pretty(encode(vote), Vote)
 
 
-def test_from_builtins_with_invalid_value_names_its_key() -> None:
+def test_converting_dictionary_to_record_names_the_invalid_key_in_its_error() -> None:
     assert from_builtins(
         {"majority_threshold": "0.6", "approval": {"lock_targets": True}}, ClusterRules
     ).majority_threshold == Fraction(3, 5)

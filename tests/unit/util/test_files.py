@@ -40,7 +40,9 @@ def test_write_private_with_any_umask_sets_mode_0600(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["secret"]
 
 
-def test_write_private_creates_file_with_mode_0600_from_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_private_never_creates_file_with_mode_wider_than_0600(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     modes = []
     real = os.fchmod
 
@@ -117,7 +119,7 @@ def test_write_file_to_pipe_writes_without_replacing_it(tmp_path: Path) -> None:
     assert path.is_fifo()
 
 
-def test_write_private_to_missing_directory_names_it_in_error(tmp_path: Path) -> None:
+def test_write_private_error_names_the_missing_directory(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match="nowhere"):
         write_private(tmp_path / "nowhere" / "secret", b"data")
 
@@ -193,7 +195,7 @@ def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Cal
     return directory
 
 
-def test_safe_parents_check_with_directory_writable_by_other_users_raises(root_owned_dir: Path) -> None:
+def test_file_is_rejected_if_other_users_can_write_to_a_parent_directory(root_owned_dir: Path) -> None:
     (file := root_owned_dir / "deep" / "rules.toml").parent.mkdir()
     file.touch()
     require_safe_parents(file)
@@ -214,7 +216,9 @@ def test_safe_parents_check_with_directory_writable_by_other_users_raises(root_o
             require_safe_parents(file)
 
 
-def test_safe_parents_check_with_foreign_directory_or_symlink_raises(root_owned_dir: Path, tmp_path: Path) -> None:
+def test_file_is_rejected_if_another_user_owns_a_directory_or_symlink_in_its_path(
+    root_owned_dir: Path, tmp_path: Path
+) -> None:
     (file := root_owned_dir / "rules.toml").touch()
     (link := tmp_path / "link").symlink_to("shared/../shared")
     require_safe_parents(link / "rules.toml")
@@ -227,7 +231,7 @@ def test_safe_parents_check_with_foreign_directory_or_symlink_raises(root_owned_
         require_safe_parents(file)
 
 
-def test_safe_parents_check_with_world_writable_mount_point_passes(
+def test_file_is_accepted_if_its_world_writable_parent_directory_is_a_mount_point(
     root_owned_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root_owned_dir.chmod(0o777)

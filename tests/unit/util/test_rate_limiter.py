@@ -8,7 +8,7 @@ from replication._util import ratelimit
 from replication._util.ratelimit import RateLimiter
 
 
-def test_rate_limiter_after_burst_delays_at_fixed_rate() -> None:
+def test_rate_limiter_spaces_requests_evenly_once_burst_is_used_up() -> None:
     limiter = RateLimiter(10, 5, 60.0)
     assert [limiter.reserve("a", 100.0) for _ in range(5)] == [0.0] * 5
     assert [round(limiter.reserve("a", 100.0), 6) for _ in range(3)] == [0.1, 0.2, 0.3]
@@ -34,7 +34,7 @@ def test_rate_limiter_does_not_charge_for_denied_attempts() -> None:
     )
 
 
-def test_rate_limiter_after_refund_allows_the_full_burst() -> None:
+def test_refunded_requests_do_not_count_toward_rate_limit() -> None:
     limiter = RateLimiter(1, 2)
     for _ in range(5):
         assert limiter.try_acquire("a", 100.0)

@@ -47,12 +47,15 @@ cost from pausing the voter's acknowledgements and ballots.
 
 
 def lane_of(sender: str, raw: bytes) -> str:
-    """Return the name of the queue for an encoded message, without parsing the message."""
+    """Return the name of the queue (lane) in which an encoded peer message must wait.
+
+    The message is not parsed.
+    """
     return sender + next((name for name, suffix in _LANES.items() if raw.endswith(suffix)), "")
 
 
 class Inbox:
-    """Incoming peer messages, fair-queued by the processing time that each sender has used.
+    """A queue of incoming peer messages that gives each sender a fair amount of processing time.
 
     A sender that uses more than `CPU_SHARE` of the time is paused, because a flood would otherwise consume all idle
     capacity.
@@ -76,7 +79,10 @@ class Inbox:
         self._waiting.add(lane_of(sender, raw), (sender, raw))
 
     def take(self, now_ms: float) -> tuple[str, bytes] | None:
-        """Remove and return the next sender and message, or None if the inbox is empty or all senders are paused."""
+        """Remove the next message from the inbox, and return it with its sender.
+
+        Return None if the inbox is empty or all senders are paused.
+        """
         item = self._waiting.take(lambda lane: self._resumes_ms(lane) <= now_ms)
         if item is None:
             return None
@@ -86,7 +92,7 @@ class Inbox:
         return sender, raw
 
     def charge(self, sender: str, raw: bytes, cost_ms: float, now_ms: float, *, is_invalid: bool = False) -> None:
-        """Charge the processing time of a message to its sender."""
+        """Count the time spent on a message against its sender's processing time limit."""
         cost_ms *= INVALID_COST_FACTOR if is_invalid else 1
         lane = lane_of(sender, raw)
         self._waiting.charge(lane, cost_ms)
@@ -95,7 +101,10 @@ class Inbox:
             self._paused_until_ms[name] = now_ms + 1000 * self._limiter.reserve(name, now_ms / 1000, charged_ms)
 
     def charge_authors(self, authors: list[str], cost_ms: float) -> None:
-        """Split a block's execution time among the authors of its commands. This lowers priority but never pauses."""
+        """Lower the queue priority of the voters whose commands were executed in a block.
+
+        The block's execution time is split among these authors. An author is never paused for that time.
+        """
         for author in authors:
             self._waiting.charge(author, cost_ms / len(authors))
 
@@ -104,5 +113,8 @@ class Inbox:
         return min((max(now_ms, self._resumes_ms(lane)) for lane in self._waiting), default=inf)
 
     def _resumes_ms(self, lane: str) -> float:
-        """Return the time at which both a lane and its sender are no longer paused."""
+        """Return the time at which the node may resume processing messages from the queue `lane`.
+
+        Both the queue and its sender can be paused, and both pauses must have ended.
+        """
         return max(self._paused_until_ms[lane], self._paused_until_ms[lane.partition(" ")[0]])

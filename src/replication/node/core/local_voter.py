@@ -129,7 +129,7 @@ class LocalVoter:
     # ------------------------------------------------------------------------------------------------------- inputs
 
     def on_agenda(self, command: Command, now_ms: int) -> None:
-        """Request a policy evaluation for each proposal of a batch that is on the agenda for the next block."""
+        """Ask the policy to evaluate the proposals that the coordinator has announced for the next block."""
         state = self._application.state
         for proposal in command.body.proposals if isinstance(command.body, SignedBatch) else ():
             digest = proposal.digest
@@ -145,7 +145,11 @@ class LocalVoter:
                 self._request_policy(proposal)
 
     def committed(self, execution: Execution) -> list[str]:
-        """Process a durable block, and return the digests of the ballots that no longer need to be ordered."""
+        """Update this voter's votes after a block has been committed and written to disk.
+
+        Returns:
+            The digests of the ballots that no longer need to be committed.
+        """
         self._unsent_early.clear()
         for new in execution.state.block.effects.opened:
             if (item := self._application.state.open.get(new.proposal.digest)) is not None:
@@ -163,7 +167,10 @@ class LocalVoter:
         return finished
 
     def _vote_from_approvals(self, digests: Iterable[str]) -> None:
-        """Vote on each given proposal whose committed approver votes satisfy this node's approver policy."""
+        """Vote on the given proposals by following the votes of human approvers.
+
+        This voter votes on a proposal only if the committed approver votes satisfy this node's approver policy.
+        """
         state = self._application.state
         if self.approver_policy is None:
             return
@@ -240,7 +247,10 @@ class LocalVoter:
     # ------------------------------------------------------------------------------------------------------- outputs
 
     def ballot(self, *, early: bool = True, ordinary: bool = True) -> Command | None:
-        """Sign the unsent votes of the chosen kinds, as many as fit into one ballot. Return None if there are none."""
+        """Return a signed ballot with as many unsent votes as fit, or None if there are no unsent votes.
+
+        `early` and `ordinary` select the kinds of votes to include.
+        """
         queues = [
             queue for queue, is_chosen in ((self._unsent_early, early), (self._unsent_ordinary, ordinary)) if is_chosen
         ]
@@ -259,21 +269,26 @@ class LocalVoter:
 
     @property
     def has_early_votes(self) -> bool:
-        """Whether any early votes are waiting to be put into a ballot."""
+        """Whether any early votes (votes on uncommitted proposals) are waiting to be sent."""
         return bool(self._unsent_early)
 
     @property
     def has_ordinary_votes(self) -> bool:
-        """Whether any ordinary votes are waiting to be put into a ballot."""
+        """Whether any ordinary votes (votes on committed proposals) are waiting to be sent."""
         return bool(self._unsent_ordinary)
 
     @property
     def ballots_in_flight(self) -> int:
-        """The number of ballots with ordinary votes that were sent and still have to be ordered."""
+        """The number of ballots that this voter has sent and that are not committed yet.
+
+        Ballots that contain only early votes are not counted.
+        """
         return sum(any(not vote.height for vote in votes) for votes in self._ballots.values())
 
     def unrecorded_since_ms(self) -> list[int]:
-        """Return the time since which each of this voter's uncommitted votes on an open proposal has been waiting.
+        """Return the time at which each of this voter's uncommitted votes began to wait.
+
+        Only votes on open proposals are included.
 
         This compares the votes with the committed state rather than with the queues, so it also reports a lost vote.
         """
@@ -285,7 +300,10 @@ class LocalVoter:
         return times_ms
 
     def requeue_ballot(self, ballot: str) -> None:
-        """Stop tracking a ballot, and requeue its votes that can still count."""
+        """Give up on a ballot, and queue its votes to be sent again.
+
+        Votes that can no longer be counted are dropped.
+        """
         for vote in self._ballots.pop(ballot):
             self._queue(vote)
 
@@ -331,7 +349,10 @@ class LocalVoter:
             (self._unsent_early if vote.height else self._unsent_ordinary)[vote.proposal] = vote
 
     def _can_still_count(self, vote: Vote) -> bool:
-        """Return whether a vote is this voter's current vote and can still be committed in a later block."""
+        """Return whether a vote can still be committed in a later block.
+
+        A vote that this voter has since replaced or discarded cannot be committed.
+        """
         tracked = self._known.get(vote.proposal)
         if tracked is None or tracked.vote != vote:
             return False
@@ -392,7 +413,10 @@ class LocalVoter:
         )
 
     def _release_early_vote_slot(self, tracked: VoteState) -> None:
-        """Free the proposer's early vote slot after its proposal is committed or has become too old."""
+        """Stop counting a proposal against the limit on early votes for its proposer.
+
+        This method is called once the proposal is committed or has become too old.
+        """
         self._early_vote_counts[tracked.proposer] -= 1
         if self._early_vote_counts[tracked.proposer] <= 0:
             del self._early_vote_counts[tracked.proposer]

@@ -1,4 +1,6 @@
-"""One voter's verdicts on permit requests. The caller supplies the time and the policy's results.
+"""Decides whether one voter allows a tool call, denies it, or refers it to human approvers.
+
+The caller supplies the time and the policy's results.
 
 A request passes through these methods of `PermitEvaluator`:
 
@@ -94,7 +96,10 @@ class PermitEvaluator:
         )
 
     def verdict(self, request: PermitRequest, choice: PolicyResult | None, now_ms: int) -> tuple[VerdictValue, str]:
-        """Return the verdict and its reason. The caller must sign the verdict before it processes other input."""
+        """Turn the policy's result for a permit request into a verdict and a reason.
+
+        The caller must sign the verdict before it processes other input.
+        """
         # During the evaluation, the agent may have been quarantined, or an identical call may have been denied.
         if reason := self._known_denial(request, now_ms):
             return VerdictValue.DENY, reason
@@ -114,7 +119,9 @@ class PermitEvaluator:
         return VerdictValue.DENY, reason
 
     def vote(self, agent: str, evidence: bytes, now_ms: int) -> PolicyResult | None:
-        """Return this voter's vote on a proposal to permit a tool call, or None to leave the vote to approvers.
+        """Return this voter's vote on a proposal to permit a tool call.
+
+        None leaves the vote to human approvers.
 
         The vote repeats the cached policy result, and the policy is not evaluated again. Otherwise a proposer could
         forge the enforcement point and the context, or retry a denied call until a language model allows it.
@@ -126,7 +133,10 @@ class PermitEvaluator:
         return PolicyResult(VoteValue.REJECT, reason) if reason else choice
 
     def _evict_results(self, now_ms: int) -> None:
-        """Evict expired results and each enforcement point's oldest results beyond its share.
+        """Shrink the cache of policy results.
+
+        Expired results are evicted. An enforcement point that uses more than its equal share of the cache also loses
+        its oldest results.
 
         This frees at least a quarter of the cache.
         """
@@ -141,7 +151,7 @@ class PermitEvaluator:
                 live_counts[enforcer] -= 1
 
     def _known_denial(self, request: PermitRequest, now_ms: int) -> str:
-        """Return the reason to deny a tool call based on holds and earlier denials, or an empty string.
+        """Return the reason to deny a tool call because of a hold or earlier denials, or an empty string.
 
         A retry of a denied call counts as another denial.
         """
@@ -185,7 +195,9 @@ class PermitEvaluator:
 
 
 def hold_reason(core: Core, agent: str) -> str:
-    """Return a description of the hold that blocks an agent, or an empty string if the agent may get permits.
+    """Describe the hold, such as a quarantine, that blocks an agent from getting permits.
+
+    Return an empty string if no hold blocks the agent.
 
     A block counts as soon as this voter has signed COMMIT for it. A coordinator therefore gains nothing by withholding
     the commit certificate of a quarantine: its signers and the signers of any permit share at least one honest voter.
@@ -198,5 +210,8 @@ def hold_reason(core: Core, agent: str) -> str:
 
 
 def _denial_key(request: PermitRequest) -> str:
-    """Return a key that is equal for identical tool calls, regardless of their ID, time and context."""
+    """Return the key under which the denial of a tool call is cached.
+
+    The key covers the agent, the tool and the arguments. It ignores the call's ID, time and context.
+    """
     return digest_of((request.agent, request.tool, request.arguments))

@@ -1,4 +1,6 @@
-"""The state machine of a node: the replica, the ledger, the local voter and block synchronization, without I/O.
+"""The logic of a node, written as a state machine that performs no I/O.
+
+It combines the replica, the ledger, the local voter and block synchronization.
 
 The driver passes inputs as method calls, together with the current time. `Core.ready` then returns the work to do, in
 this order: write everything atomically, send messages, and reply to waiting clients. Safety depends on one rule: no
@@ -116,7 +118,10 @@ class Fetch:
 
 @dataclass(slots=True)
 class Ready:
-    """The work that the driver must perform after a turn of the core, in field order."""
+    """The disk writes, messages and client replies that the state machine asks the driver to perform.
+
+    The driver must process the fields in the order in which they are declared.
+    """
 
     send_before_write: list[Send] = field(default_factory=list)
     """Messages that depend on no unwritten state, and can therefore be sent before the write."""
@@ -218,7 +223,7 @@ class Core:
 
     @property
     def is_full(self) -> bool:
-        """Whether the driver must process `ready` before it passes another input.
+        """Whether the state machine can accept no more input until the driver calls `ready`.
 
         This is true after a block is committed, because the next input might read that block from the store.
         """
@@ -265,7 +270,10 @@ class Core:
         return len(self.in_contact(now_ms)) + (self.voter in epoch) >= epoch.quorum
 
     def status_list_age_ms(self, now_ms: int) -> int:
-        """Return the age of the newest status list that this node can prove, but at most the node's uptime."""
+        """Return the time since a quorum last confirmed this node's status list, in milliseconds.
+
+        The result is at most the node's uptime.
+        """
         return max(0, now_ms - max(status_list_time_ms(self.application.state, self.replica.fresh), self._started_ms))
 
     @property
@@ -399,7 +407,10 @@ class Core:
         self._queued_proposals.append((ticket, proposal, disclosure))
 
     def match_committed_release(self, release: Proposal, disclosure: Disclosure | None) -> Proposal:
-        """Return a release with the `seen` value of the committed copy of its request, if there is one.
+        """Make a retried release proposal end the same holds as its first, committed attempt.
+
+        The result has the `seen` value of the committed attempt. If there is no such attempt, `release` is returned
+        unchanged.
 
         This applies when the caller omits `seen`. A retry with a newer default would otherwise become a second release,
         and could end a hold that the caller has never seen.
@@ -417,7 +428,7 @@ class Core:
         return release
 
     def _first_disclosure(self, proposal: Proposal, disclosure: Disclosure) -> Disclosure | None:
-        """Return the disclosure under which the same request is already committed, or None.
+        """Return the evidence and salt of an earlier, committed attempt at the same request, or None.
 
         A retry that differs only in its salt is the same request (§16).
         """
@@ -441,7 +452,10 @@ class Core:
         request: str = "",
         requested_by: str = "",
     ) -> None:
-        """Cast a manual vote on the proposal with the given digest, at most once per `request` ID."""
+        """Cast a manual vote on the proposal with the given digest.
+
+        A retry with the same `request` ID does not cast a second vote.
+        """
         signing_disabled_reason = self.replica.signing_disabled_reason
         # §9: the node may have voted differently before it lost its disk, and two conflicting votes are an equivocation
         # (§12).
@@ -460,7 +474,9 @@ class Core:
             self._replies.append((ticket, outcome))
 
     def await_decision(self, ticket: Ticket, digest: str) -> None:
-        """Reply to `ticket` when the committed proposal with the given digest is decided or expires.
+        """Register a client request that is answered when a proposal is decided or expires.
+
+        `digest` must identify a committed proposal.
 
         The outcome is not accepted if another voter made the proposal and has withdrawn it.
         """
@@ -471,7 +487,7 @@ class Core:
             self._decision_waiters.setdefault(digest, []).append(ticket)
 
     def submit_record(self, ticket: Ticket, build: Callable[[int], Body], now_ms: int) -> None:
-        """Sign a record as this voter and submit it for ordering.
+        """Sign a record, such as a receipt, with this voter's key and submit the record for ordering.
 
         `build` returns the record for a given epoch. It is called again if the epoch changes before the record is
         committed.
@@ -483,7 +499,7 @@ class Core:
         self._submit([[ticket]], sign(), now_ms, sign)
 
     def submit_receipt(self, ticket: Ticket, signed: Signed[Receipt], now_ms: int) -> None:
-        """Submit a receipt that an executor has signed for ordering."""
+        """Submit an executor's signed receipt to be committed to the audit log."""
         # The node retransmits a receipt until it is committed, and a receipt for an unknown proposal is never
         # committed.
         if (
@@ -527,11 +543,19 @@ class Core:
             self._replies += [(ticket, error) for waiting in tickets for ticket in waiting]
 
     def _known_outcomes(self, command: Command, now_ms: int) -> list[Outcome | None]:
-        """Return the outcome of each item of an uncommitted command, or None where the outcome is not known yet."""
+        """Return the outcomes that are already certain for the items of an uncommitted command.
+
+        The list has one element per item, such as a proposal in a batch. The element is None if the outcome is not
+        known yet.
+        """
         return self.application.refusals(command, now_ms) or self.application.final_outcomes(command)
 
     def _resolve(self, own: _Submission, outcomes: Sequence[Outcome | None]) -> bool:
-        """Reply to the tickets of the items that have an outcome, and return whether all items have one."""
+        """Reply to the clients of a submitted command whose outcomes are known.
+
+        Returns:
+            Whether every item of the command has an outcome.
+        """
         for index, (tickets, outcome) in enumerate(zip(own.tickets, outcomes, strict=True)):
             if outcome is not None:
                 self._replies += [(ticket, outcome) for ticket in tickets]
@@ -542,7 +566,9 @@ class Core:
         return all(outcome is not None for outcome in outcomes)
 
     def _remember_original(self, proposal_id: str, own: Proposal, batch: Command) -> None:
-        """Keep this voter's proposal after another voter's proposal with the same request ID and content was committed.
+        """Save this voter's proposal in case another voter withdraws its duplicate of the proposal.
+
+        The duplicate has the same request ID and content, and was committed first.
 
         A faulty voter could copy a request and then withdraw its copy. The original is then proposed again.
         """
@@ -556,11 +582,17 @@ class Core:
                 )
 
     def with_current_time(self, proposal: Proposal, now_ms: int) -> Proposal:
-        """Return a proposal with the current time, for resubmission after another voter has withdrawn its copy."""
+        """Return a copy of a proposal with a fresh timestamp, so that it can be submitted again.
+
+        This is needed after another voter has withdrawn its duplicate of the proposal.
+        """
         return replace(proposal, created_ms=max(now_ms, self.application.state.time_ms))
 
     def _is_decided(self, finished: FinishedProposal) -> bool:
-        """Return whether a finished proposal is final for clients. It is not if another voter withdrew it."""
+        """Return whether the result of a finished proposal may be reported to clients as final.
+
+        The result is not final if another voter made the proposal and then withdrew it.
+        """
         return finished.proposer == self.voter or not is_withdrawn(finished)
 
     # ------------------------------------------------------------------------------------------------------- the policy
@@ -656,7 +688,10 @@ class Core:
         return ready
 
     def written(self, ready: Ready, now_ms: int) -> None:
-        """Record that the write of a `Ready` is durable, and process the blocks that it committed."""
+        """Notify the state machine that the driver has written the changes in `ready` to disk.
+
+        The state machine then processes the newly committed blocks.
+        """
         if ready.state is not None:
             self._durable = ready.state
             self.replica.mark_durable(ready.state)
@@ -708,19 +743,26 @@ class Core:
 
     @property
     def _can_send_early_votes(self) -> bool:
-        """Whether there are early votes, and the block in which they would count has not been proposed yet."""
+        """Whether this voter has unsent early votes that can still be included in the next block.
+
+        An early vote is too late once that block has been proposed.
+        """
         return self.local_voter.has_early_votes and not self.replica.is_busy
 
     @property
     def _ordinary_votes_due_ms(self) -> int:
-        """The time from which another ballot with ordinary votes may be submitted."""
+        """The earliest time at which this voter may send its next ballot of votes on committed proposals."""
         if self.local_voter.ballots_in_flight < MAX_BALLOTS_IN_FLIGHT:
             return 0
         # Longer than a coordinator can delay one ballot without being replaced, so that the queue cannot grow.
         return self._last_ballot_ms + (self.application.epoch.n + 2) * self.replica.busy_timeout_ms
 
     def _submit_due(self, now_ms: int) -> bool:
-        """Submit the batch of proposals and the ballot if they are due, and return whether a ballot was signed."""
+        """Submit the waiting proposals and votes if it is time to send them.
+
+        Returns:
+            Whether a ballot was signed.
+        """
         if now_ms - self._last_sweep_ms >= SWEEP_INTERVAL_MS:
             self._sweep(now_ms)
         self._batch.extend(len(self._queued_proposals), now_ms)
@@ -761,7 +803,10 @@ class Core:
         self._submit([tickets[item.digest] for item in proposals], sign(), now_ms, sign, [*lines.values()])
 
     def _on_committed(self, committed: Committed[Execution], now_ms: int) -> None:
-        """Reply to the clients that wait for a durable block, and pass the block to the local voter."""
+        """Handle a block that has been committed and written to disk.
+
+        Reply to the clients that wait for the block, and pass the block to the local voter.
+        """
         execution = committed.execution
         for digest, outcomes in execution.outcomes.items():
             own = self._submissions.pop(digest, None)
@@ -784,7 +829,7 @@ class Core:
             self._begin_epoch(now_ms)
 
     def _reply_to_manual_votes(self) -> None:
-        """Reply to the clients whose manual vote is now committed or arrived after the decision."""
+        """Tell waiting clients whether their manual votes were committed or came too late."""
         state = self.application.state
         for digest in list(self._vote_waiters):
             known = state.known(digest)
@@ -836,7 +881,9 @@ class Core:
             self._end_fetch(now_ms, helped=False)
 
     def _cutoff_ms(self, now_ms: int) -> int:
-        """Return the time before which evidence is kept only while it is still needed (§16).
+        """Return the time before which evidence is old enough to be erased (§16).
+
+        Older evidence is kept only while it is still needed.
 
         The cutoff uses this node's clock, because an idle cluster commits no blocks. It is 0 if f + 1 voters report a
         newer epoch, whose retention period could be longer.
@@ -864,7 +911,7 @@ class Core:
         return self._fetching
 
     def _fetch_evidence(self, now_ms: int) -> Fetch | None:
-        """Return the next request for the evidence that this node lacks in committed blocks, or None (§16)."""
+        """Return the next request to a peer for missing evidence of committed proposals, or None (§16)."""
         wanted = self._retention.take_request(self._peers, now_ms, self._cutoff_ms(now_ms))
         return None if wanted is None else Fetch(*wanted, now_ms, is_for_evidence=True)
 

@@ -162,7 +162,10 @@ class ClientService:
         return await self._proposal(outcome.proposal_id)
 
     def _check_open_proposal_quota(self, caller: Caller) -> None:
-        """Reject a caller that has three times as many open proposals as this voter has free slots.
+        """Reject a new proposal if its caller already has too many open proposals.
+
+        Each voter has a fixed number of slots for open proposals. A caller reaches its limit when it holds three times
+        as many slots as remain free.
 
         This keeps one caller from taking all slots (dynamic thresholds: Choudhury and Hahne, 1998).
         """
@@ -186,7 +189,10 @@ class ClientService:
             )
 
     def _charge_audit_log_quota(self, caller: Caller, proposal: Proposal) -> None:
-        """Charge a proposal to its caller, who may use at most half of this voter's daily audit log quota."""
+        """Count a proposal against its caller's daily limit on audit log growth.
+
+        One caller may use at most half of this voter's daily audit log quota.
+        """
         state = self._core.application.state
         used_ms = quota_used_until_ms(state, proposal) - max(
             state.time_ms, state.quota_used_until_ms.get(self._voter, 0)
@@ -201,7 +207,10 @@ class ClientService:
             )
 
     async def _await_decision(self, digest: str) -> bool:
-        """Wait until a proposal is finished, and return False if another voter proposed and then withdrew it."""
+        """Wait until a proposal is finished, and return whether its result is final.
+
+        The result is not final if another voter made the proposal and then withdrew it.
+        """
         outcome = await self._driver.ask(
             lambda ticket, _: self._core.await_decision(ticket, digest), needs_quorum=False
         )
@@ -253,7 +262,11 @@ class ClientService:
         return await self._proposal(request.proposal_id)
 
     async def record_execution(self, request: messages.RecordExecutionRequest, _caller: Caller) -> ProposalInfo:
-        """Sign and submit a receipt for an execution that the caller reports, unless the cluster has executors."""
+        """Record in the audit log that the caller has executed an approved action.
+
+        This voter signs and submits the receipt. The request is rejected if the cluster has executors, because only
+        they may then sign receipts.
+        """
         if self._epoch.executors:
             names = ", ".join(executor.id for executor in self._epoch.executors)
             raise RequestRejectedError(
@@ -296,7 +309,7 @@ class ClientService:
     async def submit_statement(
         self, request: messages.SubmitStatementRequest, _caller: Caller
     ) -> messages.StatementInfo:
-        """Submit a statement that an approver's device has signed."""
+        """Submit a signed message from an approver's device, such as a vote, to the cluster."""
         try:
             statement = decode(request.statement, DeviceStatement)
         except MalformedError as error:
@@ -313,7 +326,9 @@ class ClientService:
         return messages.StatementInfo(outcome.proposal_id, outcome.entry)
 
     async def _relay(self, statement: DeviceStatement) -> Outcome:
-        """Submit a device's statement for ordering, after any pending statement from the same device.
+        """Submit a signed message from an approver's device to be committed to the audit log.
+
+        This method first waits for any pending statement from the same device.
 
         Pending statements use this voter's share of the mempool. Each device therefore has at most one, even if its
         caller disconnects.
@@ -336,7 +351,10 @@ class ClientService:
         return await self._proposal(request.proposal_id)
 
     async def list_proposals(self, request: messages.ListProposalsRequest, _caller: Caller) -> messages.ProposalPage:
-        """Return a page of proposals in ascending order, or of decided ones in descending order with `before`."""
+        """Return a page of proposals, oldest first.
+
+        If the request sets `before`, return only finished proposals, newest first.
+        """
         lowest = max(0, request.before - SEARCH_SPAN)
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
@@ -350,7 +368,11 @@ class ClientService:
         return messages.ProposalPage(items, next_cursor or lowest)
 
     async def list_holds(self, request: messages.ListHoldsRequest, _caller: Caller) -> messages.Holds:
-        """Return the holds on an agent and on its parents, or raise `NoQuorumError` if this node may be out of date."""
+        """Return the holds on an agent and on its parent agents.
+
+        Raises:
+            NoQuorumError: This node may be out of date.
+        """
         if not is_family(request.target):
             raise field_error(
                 "target", f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}", RpcReason.INVALID_TARGET
@@ -472,7 +494,7 @@ class ClientService:
     async def export_chain(
         self, _request: messages.ExportChainRequest, _caller: Caller
     ) -> AsyncIterator[messages.ExportChunk]:
-        """Stream an export of the audit log up to its height at the start of the call."""
+        """Stream an export of the audit log as it was when the call began."""
         end = (await self._driver.read(lambda store: store.head()[0])).height
         for first, last in _parts(end):
             for part in _bounded(await self._lines(first, last, end)):
@@ -502,7 +524,10 @@ class ClientService:
     # ---------------------------------------------------------------------------------------------------------- helpers
 
     async def _order(self, request: Callable[[asyncio.Future[Outcome], int], None]) -> Outcome:
-        """Submit a request to the core and return its outcome. Raise `RequestRejectedError` on a rejection."""
+        """Submit a request to the node's state machine and return the outcome.
+
+        Raise `RequestRejectedError` on a rejection.
+        """
         return _accepted(await self._driver.ask(request))
 
     async def _proposal(self, proposal_id: str) -> ProposalInfo:
@@ -511,7 +536,10 @@ class ClientService:
     async def _page(
         self, after: int, size: int, read: Callable[[Store, int, int], Sequence[tuple[int, T]]]
     ) -> tuple[tuple[T, ...], int]:
-        """Return up to `size` items and `PAGE_BYTES` after the cursor `after`, and the next cursor or 0.
+        """Read one page of a listing, and return its items and the cursor for the next page.
+
+        The page starts after the cursor `after`, and is limited to `size` items and `PAGE_BYTES`. The returned cursor
+        is 0 after the last page.
 
         `read(store, after, count)` returns pairs of cursor and item. It is called for a few items at a time.
         """
@@ -544,7 +572,10 @@ class ClientService:
         return await self._driver.read(lambda store: list(export_lines(store, first, last, end)))
 
     async def _verify(self) -> messages.ChainVerification:
-        """Run the independent verifier on this node's export, in a thread so that the node keeps serving."""
+        """Export this node's audit log and check the export with the offline verifier.
+
+        The verifier runs in a thread so that the node keeps serving.
+        """
         head = await self._driver.read(lambda store: store.head()[0])
         loop = asyncio.get_running_loop()
 
@@ -578,7 +609,10 @@ def now_ms() -> int:
 
 
 def _seen(state: State, request: messages.ProposeRequest) -> int:
-    """Return the `seen` value for a new proposal, and reject a request whose `seen` value would be ignored."""
+    """Return a release's `seen` field: the proposal number of the newest hold that the release may end.
+
+    The value is 0 for other actions. A request is rejected if it gives a `seen` value that would be ignored.
+    """
     given = [value for value in (request.seen, request.default_seen) if value is not None]
     if given and request.action != RELEASE:
         raise field_error(
@@ -599,7 +633,10 @@ def _accepted(outcome: Outcome) -> Outcome:
 
 
 def _requested_by(caller: Caller) -> str:
-    """Return the caller's name for the audit log, or an empty string for the node's own TLS certificate."""
+    """Return the name under which the audit log records a caller.
+
+    The name is empty if the caller uses the node's own TLS certificate.
+    """
     return "" if caller.identity.role is Role.NODE else caller.identity.name
 
 
@@ -635,7 +672,10 @@ def _entries(store: Store, start: int) -> list[EntryInfo]:
 
 
 def _parts(end: int) -> Iterator[tuple[int, int]]:
-    """Yield the first and last block height of each database read for an export."""
+    """Split an audit log export into ranges of block heights, one for each database read.
+
+    Each range is yielded as its first and last height.
+    """
     return ((first, min(first + EXPORT_BLOCKS - 1, end)) for first in range(0, end + 1, EXPORT_BLOCKS))
 
 
@@ -668,7 +708,9 @@ class _CachedRequest(Generic[T]):
 
 
 class IdempotencyCache(Generic[T]):
-    """A cache that makes one kind of write idempotent by request ID, separately for each caller.
+    """A cache of results by request ID, which keeps a retried write from running twice.
+
+    Each cache serves one kind of write, and keeps the request IDs of different callers separate.
 
     A retry joins the running request, or gets its cached result. The newest `quotas.MAX_CACHED_WRITES` results are
     kept, and failures are not cached. After a restart only votes are still deduplicated, by `LocalVoter`.
@@ -699,7 +741,10 @@ class IdempotencyCache(Generic[T]):
 
 
 def _evict_requests(requests: dict[str, _CachedRequest[Any]]) -> None:
-    """Evict a caller's oldest finished requests, and reject the new request if too many are still pending."""
+    """Make room for a new request in one caller's idempotency cache.
+
+    The oldest finished requests are evicted. The new request is rejected if too many requests are still pending.
+    """
     in_flight = [request for request in requests.values() if not request.task.done()]
     size_bytes = sum(request.size_bytes for request in in_flight)
     if len(in_flight) >= quotas.MAX_PENDING_WRITES or size_bytes >= quotas.MAX_PENDING_WRITE_BYTES:

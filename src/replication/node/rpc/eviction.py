@@ -89,7 +89,7 @@ class ConnectionEvictor:
         return True
 
     def _evict(self, to_close: Collection[str]) -> None:
-        """Close the given connections and any surplus connections.
+        """Close the given connections, and close more if the port is near its connection limit.
 
         This takes about 8 microseconds per connection. A thread would be slower, because it would wait for the GIL each
         time.
@@ -104,7 +104,7 @@ class ConnectionEvictor:
             _shut_down(incoming[peer], peer)
 
     def _holders(self) -> dict[str, str]:
-        """Return the caller of each connection that may be evicted, oldest connection first."""
+        """Return a mapping from each evictable connection to its caller, oldest connection first."""
         holders: dict[str, str] = {}
         per_voter: Counter[str] = Counter()
         for peer in sorted(self._since, key=self._since.__getitem__, reverse=True):
@@ -123,7 +123,11 @@ def _open_files() -> list[str]:
 
 
 def _incoming(port: int) -> tuple[dict[str, int], int]:
-    """Return the descriptors of the connections to `port` by gRPC peer address, and the number of other open files."""
+    """Find this process's incoming connections on `port`.
+
+    Returns:
+        The file descriptor of each connection by gRPC peer address, and the number of other open files.
+    """
     descriptors: dict[str, int] = {}
     files = sorted(map(int, _open_files()))
     for file in files:

@@ -71,7 +71,10 @@ UNKNOWN_METHOD: Final = "/Other/Methods"
 
 @lru_cache(maxsize=4096)
 def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
-    """Return the expiry of a TLS certificate's issuer as Unix time in seconds, or None if the issuer is not trusted."""
+    """Return the time at which the CA that issued a TLS certificate expires.
+
+    The time is in seconds since the Unix epoch. It is None if the CA is not trusted.
+    """
     try:
         return expiry(issuing_ca(certificate, authorities)).timestamp()
     except CertificateForeignError:
@@ -79,7 +82,9 @@ def _issuer_until(certificate: bytes, authorities: bytes) -> float | None:
 
 
 class VoteAllowlist:
-    """The check of which callers may cast this voter's vote, so that one stolen TLS certificate cannot cast every vote.
+    """The list of callers that may cast a manual vote on behalf of this voter.
+
+    The list keeps one stolen TLS certificate from casting the votes of all voters.
 
     Args:
         voter: The voter's ID.
@@ -94,7 +99,10 @@ class VoteAllowlist:
         self._own = own
 
     def reject_other_nodes(self, caller: Caller) -> None:
-        """Raise ROLE_NOT_ALLOWED if the caller uses a node's TLS certificate other than this node's current one."""
+        """Reject a caller that authenticates with the TLS certificate of another node.
+
+        Only this node's current TLS certificate is accepted for the node role. Any other raises ROLE_NOT_ALLOWED.
+        """
         if caller.identity.role is Role.NODE and not self._is_own(caller):
             raise RequestRejectedError(
                 RpcReason.ROLE_NOT_ALLOWED,
@@ -124,7 +132,10 @@ class VoteAllowlist:
 
 
 class _Slots:
-    """The counter that enforces a `ConcurrencyQuota` on calls or streams, per caller and across all clients."""
+    """A counter that limits the number of concurrent calls or streams.
+
+    It enforces a `ConcurrencyQuota` both per caller and across all clients.
+    """
 
     def __init__(self, kind: str, reason: RpcReason, share: ConcurrencyQuota) -> None:
         self._kind = kind
@@ -134,7 +145,10 @@ class _Slots:
         self._total = 0
 
     def take(self, identity: Identity, context: Context) -> None:
-        """Occupy a slot until the response is read or the call is canceled, or reject the call if no slot is free."""
+        """Count a call against the concurrency limits, or reject the call if a limit is reached.
+
+        The call counts until its response is read or the call is canceled.
+        """
         share = self._share
         in_use = self._counts[identity.uri]
         is_client = identity.role is not Role.NODE
@@ -194,7 +208,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any] | None]],
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Return the cached handler of a method, wrapped in the admission checks."""
+        """Return the handler of a gRPC method, wrapped in the authentication, role and quota checks.
+
+        The wrapped handler is cached.
+        """
         method = handler_call_details.method
         wrapped = self._handlers.get(method)
         if wrapped is None:
@@ -206,7 +223,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         return wrapped
 
     def check_certificate_of(self, caller: Caller) -> None:
-        """Raise `CertificateError` if a caller's TLS certificate is foreign, revoked, untrusted or expired."""
+        """Raise `CertificateError` unless a caller's TLS certificate is valid for this cluster.
+
+        A certificate is invalid if it is for another cluster, revoked, issued by an untrusted CA, or expired.
+        """
         name = caller.identity.name
         cluster = caller.identity.cluster
         trusted = self._trusted()
@@ -236,7 +256,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
 
     @asynccontextmanager
     async def _entered(self, method: str, context: Context, *, stream: bool) -> AsyncIterator[Caller]:
-        """Admit and count one call, and convert any exception from its handler to a gRPC status."""
+        """Wrap the handling of one gRPC call in access checks, metrics and error conversion.
+
+        Any exception from the handler is converted to a gRPC status.
+        """
         self._limit_abandoned_calls(context)
         with nullcontext() if method == UNKNOWN_METHOD else self._metrics.counted(method, context, is_stream=stream):
             try:
@@ -259,7 +282,10 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         _on_call_done(context, lambda: self._abandoned.refund(name) if context.done() else None)
 
     def _enter(self, method: str, context: Context, *, stream: bool) -> Caller:
-        """Reserve the call's slots, check the caller's TLS certificate and role, and charge the task to the caller.
+        """Check that a gRPC call may proceed, and return its authenticated caller.
+
+        This method counts the call against the concurrency limits, and checks the caller's TLS certificate and role.
+        The resources that the current task uses then count against the caller's quotas.
 
         Raises:
             CertificateError: The TLS certificate is invalid.
@@ -292,7 +318,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         return caller
 
     def _wrap(self, method: str, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-        """Wrap a gRPC handler in the admission checks.
+        """Wrap a gRPC handler in the authentication, role and quota checks.
 
         Every request is declared to gRPC as a stream. gRPC buffers a unary request before it calls any handler, so one
         viewer could otherwise make the node hold a thousand incomplete requests of 4 MiB each.
@@ -365,7 +391,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         return responses
 
     async def _received(self, method: str, context: Context) -> Any:
-        """Read the single request of a call, and return its bytes once the caller is within its share of CPU time.
+        """Read and return the request bytes of a gRPC call that has a single request.
+
+        This method waits before it returns if the caller is over its CPU time limit.
 
         Raises:
             RequestRejectedError: The request is too large or did not arrive in time.
@@ -387,13 +415,17 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             return request
 
     async def _paced(self, responses: AsyncIterator[Any]) -> AsyncIterator[Any]:
-        """Yield the responses of a stream as fast as the caller's share of CPU time allows."""
+        """Yield the responses of a stream, pausing whenever the caller is over its CPU time limit."""
         while (response := await self._cpu_limiter.charged(_next(responses), 0)) is not None:
             yield response
             await self._cpu_limiter.throttle()
 
     async def _reject(self, context: Context, error: Exception) -> NoReturn:
-        """Abort a call, after a delay if the call holds a slot and its caller has had many rejections."""
+        """Abort a gRPC call with the status for `error`.
+
+        If many of the caller's calls were rejected recently, the response is delayed. The delay applies only to a call
+        that counts against the concurrency limits.
+        """
         account = CALLER.get()
         if account is not NODE:
             await asyncio.sleep(self._rejections.reserve(account.name, time.monotonic()))

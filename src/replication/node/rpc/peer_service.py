@@ -126,7 +126,7 @@ class PeerService:
         return await self._driver.read(page)
 
     async def _receive_envelope(self, sender: str, envelope: bytes) -> None:
-        """Pass the messages of one envelope to the driver."""
+        """Pass each peer message in a protobuf `Envelope` to the driver."""
         number = 0
         for number, raw in enumerate(await self._open(sender, envelope), start=1):
             if number % MESSAGES_PER_YIELD == 0:
@@ -137,7 +137,7 @@ class PeerService:
             await asyncio.sleep(seconds)
 
     async def _open(self, sender: str, envelope: bytes) -> Sequence[bytes]:
-        """Charge an envelope to its sender, and return the messages in it.
+        """Apply the sender's rate limit, then parse a protobuf `Envelope` and return its messages.
 
         Raises:
             PeerError: The data is not an envelope. This ends the stream, because an honest node sends only envelopes.

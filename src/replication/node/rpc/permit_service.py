@@ -216,7 +216,9 @@ class PermitService:
         stream.add(request, evaluation)
 
     def _sign(self, stream: _Stream) -> SignedVerdicts:
-        """Number, log and sign the verdicts on the evaluated requests.
+        """Return the signed verdicts for a stream's evaluated permit requests.
+
+        Each verdict is numbered and written to the verdict log before it is signed.
 
         This method must not yield to the event loop, so that no COMMIT is signed between the check for holds and the
         signature.
@@ -274,7 +276,10 @@ class PermitService:
     async def request_approval(
         self, rpc_request: api_messages.RequestApprovalRequest, caller: Caller
     ) -> api_messages.ApprovalStatus:
-        """Propose a tool call to the approvers unless a voter already has, and return the state of that proposal."""
+        """Create a proposal that asks human approvers to permit a tool call, and return its status.
+
+        If any voter has already proposed the tool call, return the status of that proposal instead.
+        """
         permit = decode(rpc_request.permit, Permit)
         request = read_request(permit.request.line)
         _check_enforcer(request, caller.identity)
@@ -296,7 +301,9 @@ class PermitService:
         return await self._driver.read(lambda store: _approval_request(store, proposal.request_id, outcome.proposal_id))
 
     def vote_on_proposal(self, agent: str, evidence: bytes, now_ms: int) -> PolicyResult | None:
-        """Return this voter's vote on a proposal to permit a tool call, or None to leave the vote to approvers.
+        """Return this voter's vote on a proposal to permit a tool call.
+
+        None leaves the vote to human approvers.
 
         The result is also None while the node cannot determine which agents are blocked.
         """
@@ -306,7 +313,7 @@ class PermitService:
         return None
 
     def _proposal_for(self, request: PermitRequest) -> tuple[Proposal, Disclosure]:
-        """Return the proposal and the evidence that submit a tool call to the approvers.
+        """Build the proposal that asks human approvers to permit a tool call, and its evidence.
 
         The request ID and the salt are derived from the tool call, so that every voter finds the same proposal, even
         after a restart.
@@ -328,7 +335,9 @@ class PermitService:
         return proposal, disclosure
 
     def _admit(self, permit: Permit, proposal: Proposal) -> Outcome | None:
-        """Return the outcome of a proposal if it is already known, or None if the proposal should be submitted.
+        """Check whether a request for human approval must be submitted as a new proposal.
+
+        Return None if it must be submitted. Otherwise return the outcome that is already known for the proposal.
 
         Raises:
             RequestRejectedError: The permit is invalid or expired, or the enforcement point has exceeded its quota.
@@ -356,7 +365,9 @@ class PermitService:
     # ---------------------------------------------------------------------------------------------------------- the log
 
     async def maintain_log(self) -> None:
-        """Commit the root of each verdict log segment to the audit log, and delete expired segments, until canceled.
+        """Run the background maintenance of the verdict log until canceled.
+
+        This task commits the Merkle root of each segment to the audit log, and deletes expired segments.
 
         Raises:
             StorageError: The verdict log cannot be read or written.
@@ -400,7 +411,10 @@ class PermitService:
     async def list_verdicts(
         self, rpc_request: api_messages.ListVerdictsRequest, _caller: Caller
     ) -> api_messages.VerdictPage:
-        """Return a page of this voter's verdicts, newest first, with inclusion proofs for the committed verdicts."""
+        """Return a page of this voter's verdicts on permit requests, newest first.
+
+        A verdict comes with an inclusion proof once the Merkle root of its segment is in the audit log.
+        """
         if not self._path.exists():
             return api_messages.VerdictPage((), 0)
         limit = min(rpc_request.page_size or DEFAULT_PAGE_SIZE, DEFAULT_PAGE_SIZE)

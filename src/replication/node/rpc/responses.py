@@ -45,7 +45,10 @@ T = TypeVar("T")
 
 
 def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.ProposalInfo:
-    """Return a proposal with its votes, approvals, receipts and unmet conditions.
+    """Build the API response that describes one proposal.
+
+    The response includes the votes, the approvals, the receipts, and the conditions of the voting rules that are not
+    met yet.
 
     If `listed` is true, the evidence is omitted, except for a governance proposal, which only its evidence describes.
     The details of a decided proposal are then omitted as well.
@@ -130,7 +133,7 @@ def _evidence(store: Store, number: int, record: Proposal) -> dict[str, Any] | N
 
 
 def past_votes(audit_entry: Entry) -> list[messages.PastVote]:
-    """Return the votes of a committed ballot that were counted."""
+    """Return the counted votes from an audit entry that contains a ballot."""
     cast_votes = _data(audit_entry, CommittedBallot)
     return [
         messages.PastVote(proposal_id, _vote(cast_votes.ballot, audit_entry.sequence, vote.proposal))
@@ -152,7 +155,10 @@ def agreement(counts: AgreementCounts, voters: Sequence[str]) -> messages.Agreem
 
 
 def blocs(counts: AgreementCounts, voters: Sequence[str], threshold: float) -> messages.Blocs:
-    """Return the groups of voters that vote alike, largest first, up to `PAGE_BYTES`."""
+    """Return the groups of voters that vote alike, largest first.
+
+    The response is limited to `PAGE_BYTES`.
+    """
     groups, complete = find_blocs(counts.matrix(voters), threshold)
     sizes = accumulate(sum(map(len, bloc)) for bloc in groups)
     shown = tuple(messages.Bloc(tuple(bloc)) for bloc, size in zip(groups, sizes, strict=True) if size <= PAGE_BYTES)
@@ -182,7 +188,10 @@ def summary(store: Store) -> messages.Summary:
 
 
 def awaiting_vote(state: State, voter: str) -> list[tuple[int, int]]:
-    """Return the start and the deadline, in milliseconds, of each open proposal on which `voter` has not voted."""
+    """Return the voting window of each open proposal on which `voter` has not voted.
+
+    Each window is a pair of start time and deadline, in milliseconds.
+    """
     if voter not in state.epoch:
         return []
     return [(item.proposed_ms, item.deadline[0]) for item in state.open.values() if voter not in item.votes]
@@ -292,12 +301,18 @@ def _voter_state(driver: Driver, voter: Voter, state: State, reachable: bool) ->
 
 
 def as_json(raw: bytes) -> dict[str, Any]:
-    """Wrap canonical JSON without parsing it, because the protobuf message carries the JSON as text."""
+    """Wrap encoded JSON so that a response can include it without parsing it.
+
+    The JSON must be canonical. The protobuf message carries it as text.
+    """
     return cast("dict[str, Any]", Raw(raw))
 
 
 def _copy_into(kind: type[T], source: object, **others: Any) -> T:
-    """Build a response of type `kind` from the attributes of `source` that match its fields, and from `others`."""
+    """Build a response of type `kind` by copying the attributes with matching names from `source`.
+
+    The keyword arguments in `others` add or override fields.
+    """
     names: tuple[str, ...] = kind.__struct_fields__  # type: ignore[attr-defined]  # All responses are structs.
     return kind(
         **{name: getattr(source, name) for name in names if name not in others and hasattr(source, name)}, **others

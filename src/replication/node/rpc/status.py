@@ -343,7 +343,10 @@ def field_error(name: str, problem: str, reason: RpcReason = RpcReason.INVALID_A
 
 
 def reason_for_field(name: str) -> RpcReason:
-    """Return the error code for an invalid request field: the field's own code if it has one, else INVALID_ARGUMENT."""
+    """Return the error code for an invalid value in the request field `name`.
+
+    The code is INVALID_ARGUMENT unless the field has its own code.
+    """
     return RpcReason.__members__.get(f"INVALID_{name.removesuffix('_json').upper()}", RpcReason.INVALID_ARGUMENT)
 
 

@@ -101,7 +101,7 @@ class ConsoleApp(ABC):
         return Starlette(routes=mounted, middleware=middleware, exception_handlers=handlers)
 
     def _attribute_connections(self, app: ASGIApp) -> ASGIApp:
-        """Wrap an ASGI application so that every request attributes its connection to the signed-in user.
+        """Wrap an ASGI application so that each request records which user is using its connection.
 
         Anonymous connections are closed a few seconds after their last request, even during a response. Static files
         count too, because a browser may send its next vote over the connection that fetched a style sheet.
@@ -136,7 +136,10 @@ class ConsoleApp(ABC):
         return Response(text, 200, {"content-disposition": f'attachment; filename="{name}.json"'}, "application/json")
 
     async def live(self, request: Request) -> Response:
-        """Stream the page in the `page` query parameter as server-sent events, once for every change."""
+        """Stream live updates of a console page as server-sent events.
+
+        The `page` query parameter selects the page. Each event contains the newly rendered page.
+        """
         self._require_user(request)
         name = request.query_params.get("page", "/").rpartition("/")[2]
 

@@ -80,7 +80,7 @@ class ConsoleDirectory:
         return self.path / f"{approver}.device.json"
 
     def device_request(self, approver: str) -> DeviceSigned[Device] | None:
-        """Return the request of the device that accepted an approver's invitation, or None if there is none."""
+        """Return the enrollment request that an invited approver's device submitted, or None if there is none."""
         with suppress(OperatorError, MalformedError):
             return decode(
                 normalize_text_file(read_file(self.device_request_file(approver), 4096)), DeviceSigned[Device]
@@ -89,7 +89,10 @@ class ConsoleDirectory:
 
 
 class _SignIn(CanonicalStruct, frozen=True):
-    """A signed sign-in challenge in the format of `DeviceSigned`. Nodes never accept its payload type."""
+    """A sign-in challenge that an approver's device has signed.
+
+    It has the format of `DeviceSigned`, but nodes never accept its payload type.
+    """
 
     record: dict[str, str]
     key: PublicKey
@@ -136,7 +139,10 @@ class ApproverApp(ConsoleApp):
         return HTMLResponse(self._render("invitation.html", secret=secret, record=record, key=b""))
 
     async def device_request(self, request: Request) -> Response:
-        """Store the request of a new device. The device has no access until it is enrolled."""
+        """Store the enrollment request that a new device submits.
+
+        The device has no access until it is enrolled.
+        """
         form = await parse_form(request)
         approver = self._invited_approver(form.get("link", ""))
         device_request = _decode_signed(form, DeviceSigned[Device])
@@ -164,7 +170,7 @@ class ApproverApp(ConsoleApp):
         return self._start_session(self._directory.sessions.open(proof.key.hex()), path)
 
     async def submit(self, request: Request) -> Response:
-        """Submit a statement that a device signed to the cluster.
+        """Forward a vote or device change, signed by an approver's device, to the cluster.
 
         The request must come from that device's own session. Signed approvals are public in decision certificates, so
         anyone could otherwise replay them to exhaust this console's request quota at the nodes.
@@ -208,7 +214,9 @@ class ApproverApp(ConsoleApp):
         )
 
     def _challenge(self, age: int = 0) -> dict[str, str]:
-        """Return the sign-in challenge from `age` periods ago.
+        """Return the current sign-in challenge, or an earlier one if `age` is positive.
+
+        The challenge changes every `CHALLENGE_SECONDS`, and `age` is the number of such periods to go back.
 
         Challenges are derived from the time, so there is no table of challenges that anonymous clients could fill.
         """

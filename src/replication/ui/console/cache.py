@@ -110,18 +110,24 @@ class ConsoleCache:
         )
 
     async def ask(self, request: messages.Request[T]) -> T:
-        """Send a request to the voter's own node or, in the approver console, require f + 1 matching responses."""
+        """Send a request to the cluster, and return a response that the console can trust.
+
+        The voter console asks only its own node. The approver console requires f + 1 matching responses.
+        """
         response: T = await (self.client.call(request) if self.voter else self.client.call_confirmed(request))
         return response
 
     async def decisions(self, search: str, count: int, before: int = 0) -> messages.ProposalPage:
-        """Return decided proposals that match `search`, newest first, with numbers below `before` if it is given."""
+        """Return one page of the decided proposals that match `search`, newest first.
+
+        If `before` is given, only proposals with a lower number are returned.
+        """
         return await self.ask(
             messages.ListProposalsRequest(page_size=count, before=before or self._total + 1, search=search)
         )
 
     async def certificate(self, proposal_id: str) -> str:
-        """Return a proposal's decision certificate from the first voter whose certificate passes verification."""
+        """Fetch a proposal's decision certificate, trying each voter until one returns a valid certificate."""
         *others, last = (self.voter,) if self.voter or self.epochs is None else self.epochs.latest.ids
         for node in others:
             with contextlib.suppress(ReplicationError):
@@ -146,7 +152,10 @@ class ConsoleCache:
                 _, tasks = await asyncio.wait(tasks, timeout=CANCEL_RETRY_SECONDS)
 
     async def changes(self, timeout_seconds: float) -> AsyncIterator[None]:
-        """Yield immediately, after every change to the cache, and after `timeout_seconds` without a change."""
+        """Yield whenever a page should be rendered again.
+
+        The iterator yields immediately, after every change to the cache, and after `timeout_seconds` without a change.
+        """
         while True:
             changed = self._changed
             yield

@@ -30,7 +30,7 @@ class StoredToken(CanonicalStruct, frozen=True):
 
 
 class SessionStore:
-    """A directory of sign-in links and sessions, with one file per holder."""
+    """A store that keeps each console user's sign-in link or session in a separate file."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

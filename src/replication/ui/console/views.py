@@ -36,7 +36,10 @@ class VoterRow:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A stage in the progress from a vote to its execution. `state` is "done", "waiting" or "failed"."""
+    """One stage in the progress display of a vote: signed, committed, decided or executed.
+
+    `state` is "done", "waiting" or "failed".
+    """
 
     name: str
     state: str
@@ -108,7 +111,7 @@ def rows(
         vote = voted.get(voter_id)
         if vote is not None:
             label = VOTE_PAST_TENSE[vote.value]
-            source = vote.requested_by and f"reportedly for {vote.requested_by}"
+            source = vote.requested_by and f"on behalf of {vote.requested_by}"
             voter_rows.append(
                 VoterRow(voter_id, label, OUTCOME_CLASSES.get(label, "odd"), vote.reason, vote.voted_ms, source)
             )
@@ -158,7 +161,10 @@ def steps(
 
 
 def state(proposal: ProposalInfo) -> str:
-    """Return a proposal's outcome in the form that `replication.ui.html.outcome` renders."""
+    """Return the label for a proposal's outcome badge: "open", "expired" or the decision.
+
+    `replication.ui.html.outcome` renders the badge.
+    """
     if proposal.decision is Decision.PENDING:
         return "open"
     return "expired" if proposal.status == "expired" else proposal.decision.value

@@ -82,7 +82,10 @@ class NotificationService:
     """The events already sent, by proposal id."""
 
     def close(self, subject: str, proposal: ProposalInfo | None = None) -> list[Notification]:
-        """Stop tracking a finished subject, or return the notification that must first resolve its pager incident."""
+        """Stop tracking a proposal or outage that has ended, unless it still has an open pager incident.
+
+        If an incident is open, the result contains the notification that resolves it.
+        """
         if self.is_pager and subject in self.sent and EventType(self.sent[subject][-1]).severity != "success":
             return [Notification(EventType.RESOLVED, proposal)]
         self.sent.pop(subject, None)
@@ -240,7 +243,10 @@ class Notifier:
                 pause = min(2 * pause, MAX_BACKOFF_SECONDS)
 
     def _collect_due(self, service: NotificationService) -> list[Notification]:
-        """Return the notifications to send to a destination now, and stop tracking finished subjects."""
+        """Return the notifications to send to a destination now.
+
+        Proposals and outages that need no further notifications are no longer tracked.
+        """
         notifications = []
         if not self._outage:
             # The snapshot is None before the first poll.
@@ -293,7 +299,7 @@ class Notifier:
         return True
 
     async def _awaited_approvals(self, proposal: ProposalInfo) -> str:
-        """Describe the human approvals that the responding node reports it is waiting for, or return ""."""
+        """Describe the human approvals that the connected node needs before it votes, or return "" if none."""
         if proposal.decided or (status := await self._client.status()).approver_policy is None:
             return ""
         return describe_awaited_approvals(

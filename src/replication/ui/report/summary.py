@@ -120,7 +120,10 @@ class ProposalHistory:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether a receipt reports successful execution, or the cluster applied the proposal itself."""
+        """Whether the proposal is known to have taken effect.
+
+        Either a receipt reports successful execution, or the cluster applied the proposal itself.
+        """
         return self.is_applied or any(receipt.outcome == "succeeded" for receipt in self.receipts)
 
     @property
@@ -380,7 +383,10 @@ class ReportData:
             self._track_terminate(history)
 
     def _track_terminate(self, approved: ProposalHistory) -> None:
-        """Mark any terminate that an approved proposal supersedes, because executors no longer act on it."""
+        """Mark a `terminate` proposal as superseded when a release or a newer `terminate` is approved.
+
+        Executors no longer act on a superseded proposal.
+        """
         current = self._terminated.get(approved.target)
         if approved.action == RELEASE and current is not None and parse_proposal_id(current.id) <= approved.seen:
             self._terminated.pop(approved.target).is_superseded = True

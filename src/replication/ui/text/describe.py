@@ -158,7 +158,10 @@ def device_text(request: DeviceSigned[Device]) -> str:
 
 
 def _quote_name(text: str) -> str:
-    """Quote a name that could be mistaken for the surrounding text, such as "every agent" or "x: rejected"."""
+    """Put quotes around a name that contains whitespace or quotes, so that it stands out in a sentence.
+
+    Otherwise a name such as "every agent" or "x: rejected" could be mistaken for the surrounding text.
+    """
     return text if re.fullmatch(r"[^\s\"]*", text) else f'"{text.replace(chr(34), chr(39))}"'
 
 
@@ -173,7 +176,7 @@ def _differences(old: Mapping[str, str], new: Mapping[str, str]) -> tuple[Differ
 
 
 def _describe_rule_change(old: ClusterRules, new: ClusterRules) -> Description:
-    """Describe a change of the voting rules by its most important difference and the number of differences.
+    """Summarize a change of the voting rules: the most important changed setting, and how many settings differ.
 
     A dropped approval requirement is more important than any other difference.
     """

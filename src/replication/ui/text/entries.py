@@ -66,7 +66,7 @@ def read_change(change: ApprovedChange) -> Approvable:
 
 
 class ExportedEntries:
-    """A collector of the audit entries that a report needs from an export that is being verified.
+    """A collector that gathers audit entries for a report while an audit log export is being verified.
 
     It keeps the newest `last` entries and all entries of the `HISTORY_EVENT_TYPES`. A line is parsed only after the
     verifier has accepted it. Use `entries` only if the whole export passed verification.

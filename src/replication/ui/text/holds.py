@@ -33,12 +33,18 @@ def summarize(holds: Sequence[HoldInfo]) -> str:
 
 
 def release_scope(seen: int) -> str:
-    """Describe the holds that a release ends, using only the release's `seen` proposal number."""
+    """Describe which holds a release ends, such as "the holds up to prop-0007".
+
+    `seen` is the highest proposal number that the release covers.
+    """
     return f"the holds up to {format_proposal_id(seen)}" if seen else "no holds"
 
 
 def ended_holds(proposal: ProposalInfo) -> list[str]:
-    """Return one line for each hold that an open release would end, or the scope of a decided release."""
+    """Return lines that describe the holds that a release proposal ends.
+
+    An open release has one line for each hold. An approved release has one summary line from `release_scope`.
+    """
     if proposal.action != RELEASE:
         return []
     if proposal.decided:
@@ -101,7 +107,7 @@ def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
 
 
 def holds_ended_when_proposed(release: ProposalInfo, proposals: Sequence[ProposalInfo]) -> list[HoldInfo]:
-    """Reconstruct the holds that a release would have ended when it was committed.
+    """Return the holds that a release would have ended if it had been approved as soon as it was proposed.
 
     Args:
         release: A release, open or decided.

@@ -51,7 +51,7 @@ def on_behalf(voter: str, requested_by: str) -> str:
 
     The client's name is reported by the voter and cannot be verified.
     """
-    return f"{voter} (reportedly for {requested_by})" if requested_by else voter
+    return f"{voter} (on behalf of {requested_by})" if requested_by else voter
 
 
 def deadline(proposal: ProposalInfo) -> tuple[int, str]:
@@ -60,7 +60,10 @@ def deadline(proposal: ProposalInfo) -> tuple[int, str]:
 
 
 def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None = None) -> str:
-    """Describe what an open proposal still needs, or its outcome with the current votes. Return "" if it is decided."""
+    """Describe the votes that an open proposal still needs, or how it will end if no more votes are cast.
+
+    Return "" if it is decided.
+    """
     if proposal.decided:
         return ""
     if any(not item.is_possible for item in proposal.missing):
@@ -107,7 +110,10 @@ def describe_awaited_approvals(
 def _describe_group_shortfall(
     proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
 ) -> str:
-    """Describe the approvals that a group still needs, or return "" if it has enough approvals and trust domains."""
+    """Describe the approvals that a proposal still needs from a group of approvers.
+
+    Returns "" if enough approvers from enough different trust domains have approved.
+    """
     keys = {(approval.approver, approval.key) for approval in proposal.approvals if approval.value == "approve"}
     approving = [
         device.trust_domains for approver in group for device in approver.devices if (approver.name, device.key) in keys
