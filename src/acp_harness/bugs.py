@@ -270,7 +270,7 @@ BUGS: Final = (
          (_MESSAGES, "not len(signers) == len(justification.timeouts) == epoch.quorum", "len(signers) <= epoch.max_faulty")),
     _bug("commit-after-timeout", "a replica signs COMMIT in a view after it has timed out", "views", _SIGN_AFTER_TIMEOUT,
          (_REPLICA, "self.timed_out or not self._safety.may_sign(commit)", "not self._safety.may_sign(commit)"),
-         (_REPLICA, "record.view < self.view or self.timed_out:", "record.view < self.view:"), likely_seed=13),
+         (_REPLICA, "record.view < self.view or self.timed_out:", "record.view < self.view:"), likely_seed=6),
     _bug("prepare-after-timeout", "a replica signs PREPARE in a view after it has timed out", "views", _SIGN_AFTER_TIMEOUT,
          (_REPLICA, "self.timed_out or not self._safety.may_sign(prepare)", "not self._safety.may_sign(prepare)")),
     _bug("floor-ignored", "every view starts with a new block, regardless of the timeout certificate", TWINS,
@@ -411,7 +411,7 @@ BUGS: Final = (
     _bug("timeouts-not-adaptive", "each commit resets the timeouts, regardless of the measured block times", "slow",
          (_PACEMAKER, "return min(max(1.0, needed), 1 << self._settings.max_backoff)", "return 1.0")),
     _bug("missing-blocks-ignored", "a node ignores certificates for blocks that it lacks", "lossy",
-         (_CORE, "for peer, height in out.behind:", "for peer, height in ():"), likely_seed=8),
+         (_CORE, "for peer, height in out.behind:", "for peer, height in ():"), likely_seed=10),
     _bug("locked-block-rebuilt", "a locked block is proposed again with a new header", "views",
          (_REPLICA, "self._propose_block(self._bodies[floor.block])",
           "commands = tuple(self._application.admit(bytes(raw)) for raw in self._bodies[floor.block].commands)\n"
