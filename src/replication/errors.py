@@ -276,8 +276,8 @@ class ResponseError(PeerError, reason="BAD_RESPONSE"):
 class RemoteError(ReplicationError):
     """The base class of errors from a failed RPC to a node.
 
-    On an instance, `reason` is the node's specific error code, such as `ALREADY_VOTED`. If the node sent no code, it
-    is the default code of the class.
+    On an instance, `reason` is the node's specific error code, such as `ALREADY_VOTED`. If the node sent no code,
+    `reason` is the default code of the exception class.
 
     Attributes:
         metadata: Additional details of the error, as strings.
@@ -327,7 +327,7 @@ class ConflictError(RemoteError, CallerError, reason="FAILED_PRECONDITION"):
 class PermissionDeniedError(RemoteError, OperatorError, reason="PERMISSION_DENIED"):
     """The role in the client's TLS certificate does not allow the call.
 
-    Use a TLS certificate with a role that does.
+    Use a TLS certificate whose role allows the call.
     """
 
 
@@ -393,7 +393,7 @@ class ResourceExhaustedError(RemoteError, reason="RESOURCE_EXHAUSTED"):
 class UnimplementedError(RemoteError, OperatorError, reason="UNIMPLEMENTED"):
     """The node does not implement the RPC, because the client and the node run different versions.
 
-    Upgrade the older of the two.
+    Upgrade the client or the node, whichever runs the older version.
     """
 
 
@@ -429,7 +429,7 @@ class ReasonRequiredError(InvalidRequestError, reason="REASON_REQUIRED"):
 
 
 class TargetLockedError(InvalidRequestError, reason="TARGET_LOCKED"):
-    """The target already has an open proposal, and the voting rules allow only one per target.
+    """The proposer already has an open proposal on this target, and `lock_targets` forbids a second one.
 
     Wait until the open proposal is decided.
     """

@@ -59,7 +59,7 @@ def measure_sidecar(directory: Path) -> None:
     with (directory / "log").open("wb") as log:
         service = subprocess.Popen([sys.executable, "-m", "replication.cli", *command], stderr=log)
     try:
-        until(lambda: "answering" in (directory / "log").read_text(), "the sidecar is listening")
+        until(lambda: "listening on" in (directory / "log").read_text(), "the sidecar is listening")
         connection = HTTPConnection("127.0.0.1", port)
         times = []
         for _ in range(REQUESTS):

@@ -134,7 +134,7 @@ def test_compose_services_are_read_only_and_drop_capabilities() -> None:
     assert content["services"]["bootstrap"]["environment"]["NODES"].split() == nodes
 
 
-def test_compose_volumes_have_one_writer_and_keys_are_not_shared() -> None:
+def test_compose_services_share_no_keys_or_writable_volumes() -> None:
     """Check each volume's mounts. The `prepare` service is exempt, because it exits before any key exists."""
     services = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))["services"]
     del services["prepare"]
@@ -244,7 +244,7 @@ def test_notifier_pod_can_reach_nodes_but_mounts_no_node_volume(manifests: dict[
     assert {volume["name"] for volume in pod["spec"]["volumes"]} == {"node-dir", "tmp", "secret"}
 
 
-def test_systemd_units_do_not_restart_after_errors_that_need_an_operator() -> None:
+def test_systemd_units_do_not_restart_after_permanent_errors() -> None:
     text = (DEPLOY / "systemd" / "acp-node@.service").read_text(encoding="utf-8")
     assert "RestartPreventExitStatus=8 9\n" in text
     assert "ExecReload=/bin/kill -HUP $MAINPID\n" in text

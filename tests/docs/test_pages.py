@@ -35,7 +35,7 @@ def test_page_has_no_broken_links(page: Path) -> None:
 
 
 @pytest.mark.parametrize("link", ["missing.md", "concepts/glossary.md#missing", "#missing", "../../README.md"])
-def test_link_check_detects_missing_file_missing_heading_and_link_outside_site(link: str) -> None:
+def test_link_check_detects_broken_links(link: str) -> None:
     assert is_broken(link, DOCS / "index.md")
 
 

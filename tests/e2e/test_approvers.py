@@ -19,9 +19,7 @@ from replication.schema.voting_rules import ClusterRules
 pytestmark = pytest.mark.cluster
 
 
-def test_approvers_decide_proposal_with_device_keys_and_certificate_shows_their_votes(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
+def test_approvers_decide_proposal_with_device_keys(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = make_cluster(
         rules=ClusterRules(approval=rules_requiring_approvers(2)), policy=parse_policy("approvers:oncall:2:2")
     )

@@ -211,7 +211,7 @@ def assert_start_fails(node_dir: Path, code: ExitCode, *fragments: str) -> None:
     assert {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()} == before
 
 
-def test_node_with_invalid_directory_reports_cause_and_starts_after_repair(tmp_path: Path) -> None:
+def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:
     """A node says what is wrong, and starts once it is right again."""
     other = tmp_path / "other"
     provision_cluster(other, nodes=1)

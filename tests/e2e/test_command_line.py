@@ -136,7 +136,7 @@ def test_certificate_of_rejected_proposal_does_not_authorize(running: Path, tmp_
     assert (proof.code, proof.json["authorizes"], proof.json["decision"]) == (0, False, "rejected")
 
 
-def test_policy_test_compares_policy_votes_with_actual_votes_in_cluster_history(running: Path, tmp_path: Path) -> None:
+def test_policy_test_compares_policy_with_past_votes(running: Path, tmp_path: Path) -> None:
     first = decided(running, "agent-p", "approve", "approve", "approve")
     second = decided(running, "agent-q", "reject", "reject", "reject")
     rules = tmp_path / "rules.toml"

@@ -214,7 +214,7 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
         expect(page.get_by_role("status").get_by_role("listitem").nth(3)).to_contain_text("yes, reported by fence-1")
 
 
-def test_console_session_cookie_is_not_sent_to_other_port_on_same_host(
+def test_console_session_cookie_does_not_leak_to_other_ports(
     consoles: dict[str, RunningConsole], open_page: Callable[..., Page]
 ) -> None:
     """An agent's web page redirects the browser to the console's host name, at the agent's own port."""

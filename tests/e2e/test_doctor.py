@@ -52,7 +52,7 @@ def test_doctor_reports_stopped_nodes_lost_quorum_and_readable_keys(make_cluster
     until(reports_only_the_keys, "the doctor reports only the readable keys")
 
 
-def test_doctor_detects_diverging_audit_log_even_if_it_is_shorter_than_the_others(make_cluster: MakeCluster) -> None:
+def test_doctor_detects_divergence_on_lagging_node(make_cluster: MakeCluster) -> None:
     """The cluster runs twice from the same genesis, and node-4 returns with the shorter audit log of the first run."""
     cluster = make_cluster(approving=True, start=False)
     scratch = cluster.directory.parent

@@ -170,7 +170,7 @@ def test_executor_with_retry_option_repeats_abandoned_action(enforcement: Enforc
     assert enforcement.executed_targets() == ["agent-8", "agent-7"]
 
 
-def test_receipt_not_signed_by_executor_is_rejected_and_does_not_prevent_execution(
+def test_receipt_from_non_executor_does_not_prevent_execution(
     enforcement: Enforcement, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An operator who executes an action manually must sign the receipt with the executor's key, on its host."""

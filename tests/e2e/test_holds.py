@@ -54,7 +54,7 @@ def test_release_with_keep_option_ends_quarantine_but_keeps_restriction(cluster:
     assert gate.require("mover").restrictions == ({"deny": "shell"},)
 
 
-def test_policy_input_for_release_lists_the_holds_that_the_release_would_end(cluster: Cluster) -> None:
+def test_policy_input_for_release_lists_affected_holds(cluster: Cluster) -> None:
     quarantine = cluster.decide("ended")
     cluster.decide("ended", "terminate")
     cluster.settle()
@@ -70,7 +70,7 @@ def test_policy_input_for_release_lists_the_holds_that_the_release_would_end(clu
     assert [result["vote"] for result in replay.json["incidents"]] == ["reject", "approve"]
 
 
-def test_retrying_a_release_does_not_end_hold_approved_after_first_attempt(cluster: Cluster) -> None:
+def test_retried_release_does_not_end_newer_hold(cluster: Cluster) -> None:
     """With a new default for `seen`, the retry would end a hold that its caller has never seen."""
     cluster.decide("retried", node="node-1")
     with cluster.client() as client:
@@ -82,7 +82,7 @@ def test_retrying_a_release_does_not_end_hold_approved_after_first_attempt(clust
         assert [hold.proposal_id for hold in client.holds("retried")] == [newer.id]
 
 
-def test_release_ends_holds_even_if_another_node_already_used_its_request_id(cluster: Cluster) -> None:
+def test_release_succeeds_despite_request_id_collision(cluster: Cluster) -> None:
     """Request ids clash only within one proposer, so node-4 must not choose which holds node-1's release ends."""
     cluster.decide("shared-id", node="node-1")
     with cluster.client() as client:
@@ -121,7 +121,7 @@ def test_release_of_agent_without_holds_prints_warning(cluster: Cluster, options
     assert "Warning: this release ends no holds" in result.out + result.err
 
 
-def test_release_warns_of_remaining_hold_if_treated_as_duplicate_of_release_that_ends_fewer(cluster: Cluster) -> None:
+def test_deduplicated_release_warns_about_remaining_hold(cluster: Cluster) -> None:
     """A node cannot tell a faulty voter's copy with a lower `seen` from the caller's earlier attempt."""
     hold = cluster.decide("copied")
     cluster.settle()
@@ -153,7 +153,7 @@ def test_propose_with_misused_release_options_fails(cluster: Cluster, arguments:
     assert cluster.acp("propose", *arguments).code == ExitCode.USAGE
 
 
-def test_propose_rejects_seen_argument_that_is_too_high_or_used_without_release(cluster: Cluster) -> None:
+def test_propose_rejects_invalid_seen_argument(cluster: Cluster) -> None:
     with cluster.client() as client:
         with pytest.raises(InvalidArgumentError) as misplaced:
             client.propose("quarantine", "agent-7", seen=1)
@@ -162,7 +162,7 @@ def test_propose_rejects_seen_argument_that_is_too_high_or_used_without_release(
     assert (misplaced.value.reason, too_high.value.reason) == ("INVALID_SEEN", "SEEN_TOO_HIGH")
 
 
-def test_open_release_shows_the_holds_that_end_and_those_that_remain(manual_cluster: Cluster) -> None:
+def test_pending_release_shows_which_holds_it_would_end(manual_cluster: Cluster) -> None:
     with manual_cluster.client() as client:
         older = client.propose("quarantine", "crew/1", node="node-1")
         release = client.propose("release", "crew/1", node="node-1")

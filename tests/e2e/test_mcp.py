@@ -98,7 +98,7 @@ def test_mcp_voter_proposes_lists_votes_and_explains_decision(client: Client, as
     assert explanation["written_by_others"]["reasons"]["node-1"] == "a score of 0.97"
 
 
-def test_mcp_voter_isolates_prompt_injection_and_rejects_votes_that_misdescribe_the_proposal(
+def test_mcp_voter_resists_prompt_injection(
     manual_cluster: Cluster, client: Client, as_voter: Callable[..., Any]
 ) -> None:
     """Reading evidence changes no state. Untrusted text stays in its own field, with invisible characters escaped."""

@@ -137,7 +137,7 @@ def test_documented_systemd_units_and_nginx_mirror_deliver_status_list_to_gate(
     ]
 
 
-def test_status_list_from_https_mirror_is_read_only_for_unprivileged_agent(
+def test_unprivileged_agent_cannot_modify_mirrored_status_list(
     cluster: Cluster, stack: ExitStack, monkeypatch: pytest.MonkeyPatch, not_run: Callable[[str], NoReturn]
 ) -> None:
     if NGINX is None or shutil.which("openssl") is None or os.geteuid():

@@ -141,7 +141,7 @@ def test_quarantine_between_model_response_and_tool_call_blocks_tool(
     assert (len(checked), world.calls) == (2, [])
 
 
-def test_langgraph_skips_blocked_tool_and_continues_if_tool_error_handling_is_enabled(world: GatedWorld) -> None:
+def test_langgraph_error_handling_skips_blocked_tool(world: GatedWorld) -> None:
     world.decide("quarantine")
     message = langgraph_tools(world.gate, world.delete, handle_tool_errors=True)["messages"][-1]
     assert (message.status, world.calls) == ("error", [])
@@ -166,7 +166,7 @@ def mcp_call(world: GatedWorld, gate: Gate) -> Any:
     return asyncio.run(call())
 
 
-def test_mcp_server_rejects_tool_call_if_agent_is_terminated_or_gate_fails(world: GatedWorld) -> None:
+def test_mcp_server_rejects_tool_call_unless_gate_allows_it(world: GatedWorld) -> None:
     assert not mcp_call(world, world.gate).is_error
     assert world.calls == ["/x"]
     world.decide("terminate")
@@ -185,9 +185,7 @@ def claude_transcript(world: GatedWorld, gate: Gate, directory: Path) -> str:
     return str(run_claude(directory, script, world.delete, lambda options: with_gate(options, gate, AGENT)))
 
 
-def test_claude_code_hook_denies_allowed_tool_if_agent_is_quarantined_or_gate_fails(
-    world: GatedWorld, tmp_path: Path
-) -> None:
+def test_claude_code_hook_denies_tool_unless_gate_allows_it(world: GatedWorld, tmp_path: Path) -> None:
     assert "file deleted" in claude_transcript(world, world.gate, tmp_path)
     world.decide("quarantine")
     assert "agent-7 may not run: prop-0001 decided to quarantine it" in claude_transcript(world, world.gate, tmp_path)

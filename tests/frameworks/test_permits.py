@@ -211,13 +211,13 @@ def test_resuming_paused_run_without_approval_does_not_execute_call(bank: Cluste
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "tool_node", "openai", "pydantic", "claude"])
-def test_parallel_call_is_not_repeated_when_sibling_call_waits_for_approval(bank: Cluster, framework: str) -> None:
+def test_waiting_for_approval_does_not_repeat_parallel_call(bank: Cluster, framework: str) -> None:
     run = Run(bank, f"parallel/{framework}", 900, 2000)
     run_with_approver_votes(run, getattr(run, framework), "approve")
     assert run.paid == [900, 2000]
 
 
-def test_outer_call_is_not_repeated_when_nested_call_waits_for_approval(bank: Cluster) -> None:
+def test_waiting_for_approval_does_not_repeat_outer_call(bank: Cluster) -> None:
     def pay_all(amount: int) -> None:
         """Pay a fee, and let a sub-agent pay the remainder."""
         run.paid.append(amount)
@@ -237,7 +237,7 @@ def test_outer_call_is_not_repeated_when_nested_call_waits_for_approval(bank: Cl
 
 
 @pytest.mark.parametrize("options", [{"is_streamed": False}, {"prompt": "helper"}])
-def test_claude_code_hook_waits_for_approval_if_tool_call_cannot_be_deferred(
+def test_claude_code_hook_waits_for_approval_when_deferral_is_unavailable(
     bank: Cluster, options: dict[str, Any]
 ) -> None:
     run = Run(bank, f"in place/{next(iter(options))}", 2000, 3000)
@@ -268,7 +268,7 @@ def test_misconfigured_integration_runs_no_tool_without_permit(bank: Cluster) ->
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("package", "module"), [("autogen-agentchat", "autogen_agentchat"), ("crewai", "crewai")])
-def test_permit_client_works_without_grpc_beside_frameworks_that_need_other_protobuf_version(
+def test_permit_client_works_beside_frameworks_with_conflicting_protobuf(
     bank: Cluster, tmp_path: Path, package: str, module: str
 ) -> None:
     guide = (ROOT / "deploy/docs/get-started/install.md").read_text(encoding="utf-8")

@@ -37,9 +37,7 @@ def in_node(name: str, graph: Any) -> Any:
 
 
 @pytest.mark.parametrize("target", ["crew/team/researcher", "crew/team", "crew", "*"])
-def test_langgraph_subgraph_is_blocked_by_hold_on_itself_or_ancestor_but_not_sibling(
-    world: GatedWorld, target: str
-) -> None:
+def test_langgraph_subgraph_inherits_holds_only_from_ancestors(world: GatedWorld, target: str) -> None:
     def run() -> None:
         in_node("team", in_node("researcher", agent_calling(world.delete, GateMiddleware(world.gate, "crew")))).invoke(
             GO
@@ -97,7 +95,7 @@ def cleaner(world: GatedWorld, **options: Any) -> Any:
 
 @pytest.mark.parametrize("declared", [handoff, lambda agent: agent])
 @pytest.mark.parametrize(("is_detour", "name"), [(False, "crew/support/cleaner"), (True, "crew/cleaner")])
-def test_openai_handoff_target_is_gated_as_sub_agent_named_after_shortest_handoff_path(
+def test_openai_handoff_target_is_gated_as_sub_agent(
     world: GatedWorld, declared: Any, is_detour: bool, name: str
 ) -> None:
     def run() -> None:

@@ -27,9 +27,7 @@ MIRROR = f"{namespaces.SUBNET}.254:8080"
 AGENT = (sys.executable, "-m", "tests.frameworks.crew_agent")
 
 
-def test_terminating_parent_stops_sub_agents_and_their_processes_on_three_hosts(
-    tmp_path: Path, not_run: Callable[[str], NoReturn]
-) -> None:
+def test_terminating_parent_stops_sub_agents_on_three_hosts(tmp_path: Path, not_run: Callable[[str], NoReturn]) -> None:
     if problem := namespaces.namespaces_unavailable_reason() if NGINX else "nginx is not installed":
         not_run(problem)
     # A PID namespace ensures that no process survives a failure, and that /proc shows only this test's processes.

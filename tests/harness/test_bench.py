@@ -66,7 +66,7 @@ def test_benchmark_counts_every_decision_once(fake: FakeCluster, load_until: Loa
     assert {node for method, node in fake.calls if method == "Propose"} == set(fake.genesis.epoch.ids)
 
 
-def test_benchmark_sends_all_proposals_to_first_node_unless_spread_is_enabled(fake: FakeCluster) -> None:
+def test_benchmark_spreads_proposals_across_nodes_only_on_request(fake: FakeCluster) -> None:
     run(fake, spread=False)
     assert {node for method, node in fake.calls if method == "Propose"} == {"node-1"}
 

@@ -79,7 +79,7 @@ def enumerated_rows() -> dict[str, list[Case]]:
 
 
 @pytest.mark.parametrize("bug", [bug for bug in BUGS if "gossip" not in bug.family], ids=lambda bug: bug.name)
-def test_each_seeded_simulator_bug_selects_at_least_one_simulation_scenario(bug: Bug) -> None:
+def test_every_seeded_simulator_bug_has_a_scenario(bug: Bug) -> None:
     """The gossip row is excluded, because it exists only after its bug has added the message type."""
     if bug.family.startswith(ENUMERATED):
         wanted = bug.family.removeprefix(ENUMERATED)
@@ -94,7 +94,7 @@ def test_each_seeded_simulator_bug_selects_at_least_one_simulation_scenario(bug:
 
 
 @pytest.mark.parametrize("name", SCENARIO_BUGS)
-def test_table_of_bugs_and_fault_scenarios_names_only_existing_bugs_and_scenarios(name: str) -> None:
+def test_bug_table_names_only_existing_bugs_and_scenarios(name: str) -> None:
     scenario, _ = SCENARIO_BUGS[name]
     assert find_bug(name).name == name
     assert find_scenario(scenario, None).name == scenario
@@ -123,7 +123,7 @@ def test_child_process_imports_patched_source() -> None:
 
 
 @pytest.mark.slow
-def test_mutation_runner_raises_error_instead_of_counting_invalid_mutant_as_detected() -> None:
+def test_mutation_runner_raises_on_invalid_mutant() -> None:
     mutant = MUTANTS["command-delays/idle-commands-never-deferred"]
     broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.file, mutant.old, "if entry.no_such_field:")
     with pytest.raises(RuntimeError, match="AttributeError"):

@@ -133,7 +133,7 @@ def test_durability_and_immutability_checks_detect_changed_decision(run: Scenari
     assert "but the audit log has rejected" in violations_of(check_immutability, run_data)
 
 
-def test_phantom_proposal_check_detects_committed_proposal_without_accepted_request(run: ScenarioRun) -> None:
+def test_phantom_check_detects_proposal_that_nobody_submitted(run: ScenarioRun) -> None:
     first, *others = run.operations
     assert "no client requested it" in violations_of(check_no_phantom_proposals, run.run_data(operations=others))
     assert (
@@ -166,7 +166,7 @@ def test_immutability_check_detects_conflicting_responses_about_same_proposal(
     assert ("m1 voted reject" if field == "votes" else field) in violations_of(check_immutability, run.run_data())
 
 
-def test_immutability_check_allows_lagging_node_to_report_decided_proposal_as_pending(run: ScenarioRun) -> None:
+def test_immutability_check_allows_stale_response_from_lagging_node(run: ScenarioRun) -> None:
     run.add("read", {}, {**run.proposal_response(1), "decision": "pending", "votes": {}}, node="m4")
     assert check_immutability(run.run_data()).status is Status.PASSED
 
@@ -191,14 +191,12 @@ def test_idempotency_check_detects_duplicate_proposal_or_receipt(run: ScenarioRu
 
 
 @pytest.mark.parametrize("change", [{"audit_head": "ab" * 32}, {"audit_size": 1_000}, {"block_hash": "cd" * 32}])
-def test_read_consistency_check_detects_audit_log_head_that_was_never_committed(
-    run: ScenarioRun, change: dict[str, Any]
-) -> None:
+def test_read_consistency_check_detects_uncommitted_audit_log_head(run: ScenarioRun, change: dict[str, Any]) -> None:
     run.add("head", {}, {**run.head(5), **change}, node="m1")
     assert "m1" in violations_of(check_reads, run.run_data())
 
 
-def test_read_consistency_check_detects_shrinking_audit_log_unless_node_lost_its_data(run: ScenarioRun) -> None:
+def test_read_consistency_check_detects_shrinking_audit_log(run: ScenarioRun) -> None:
     run.add("head", {}, run.head(2), node="m2")
     assert "m2 returned" in violations_of(check_reads, run.run_data())
     assert check_reads(run.run_data(data_loss_voters=frozenset({"m2"}))).status is Status.PASSED, (
@@ -223,7 +221,7 @@ def test_read_consistency_check_allows_lagging_node_and_concurrent_reads(run: Sc
         ({"receipts": 2}, "returned 2 receipts"),
     ],
 )
-def test_read_consistency_check_detects_proposal_data_that_was_never_committed(
+def test_read_consistency_check_detects_uncommitted_proposal_data(
     run: ScenarioRun, change: dict[str, Any], fragment: str
 ) -> None:
     run.add("read", {}, {**run.proposal_response(0), **change}, node="m1")
@@ -285,7 +283,7 @@ def test_equivocation_check_detects_conflicting_signed_messages_from_one_voter(
     )
 
 
-def test_equivocation_check_uses_only_audit_logs_if_sent_messages_were_not_recorded(run: ScenarioRun) -> None:
+def test_equivocation_check_works_without_recorded_messages(run: ScenarioRun) -> None:
     result = check_no_equivocation(run.run_data(sent_statements={"m1": None}))
     assert result.status is Status.PASSED
     assert "audit logs only" in result.detail
@@ -343,7 +341,7 @@ def test_liveness_check_excludes_machine_pauses_from_stall_time(run: ScenarioRun
     )
 
 
-def test_view_change_check_enforces_minimum_and_maximum_number_of_view_changes(run: ScenarioRun) -> None:
+def test_view_change_check_enforces_expected_number_of_view_changes(run: ScenarioRun) -> None:
     entry = replace(run.export.entries[-1], event_type="coordinator")
     run_data = run.with_export(entries=[*run.export.entries, entry])
     for limits, status in (((1, 1), Status.PASSED), ((0, 0), Status.FAILED), ((2,), Status.FAILED)):

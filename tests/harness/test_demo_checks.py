@@ -129,7 +129,7 @@ def test_demo_submits_no_receipt_if_decision_certificate_is_invalid(verifier: Ve
     assert {"certificates verified offline", "executions with a signed receipt"} <= failed(result)
 
 
-def test_demo_submits_no_receipt_if_certificate_proves_a_different_decision(verifier: Verifier) -> None:
+def test_demo_submits_no_receipt_for_mismatched_certificate(verifier: Verifier) -> None:
     verifier.proves = "rejected"
     result = run_demo(verifier, incident())
     assert "does not match" in document(result)["incidents"][0]["problems"][0]

@@ -47,7 +47,7 @@ def test_seed_generates_same_input_in_every_process() -> None:
     assert there.stdout.strip() == here
 
 
-def test_fuzzing_seed_range_in_parts_gives_same_result_as_one_run_and_covers_every_target() -> None:
+def test_splitting_fuzz_run_into_parts_gives_same_result() -> None:
     whole = RunsSummary()
     parts = RunsSummary()
     for _, part in run_range(0, len(schedule())):
@@ -88,9 +88,7 @@ def test_fuzzer_reports_unexpected_exception_and_slow_decoder(monkeypatch: pytes
     assert slow[0] == "too slow"
 
 
-def test_fuzzer_finds_saves_and_replays_input_that_buggy_decoder_wrongly_accepts(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_fuzzer_saves_replayable_input_for_seeded_decoder_bug(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The patched decoder accepts non-canonical JSON."""
 
     def careless(raw: bytes, kind: type) -> object:

@@ -103,7 +103,7 @@ def duration_ms(log: FaultLog) -> float:
     return log.ended_ms - log.began_ms
 
 
-def test_fault_runs_for_its_full_duration_even_if_fault_phase_ends_first(tmp_path: Path) -> None:
+def test_timed_fault_can_outlast_the_fault_phase(tmp_path: Path) -> None:
     (log,) = run_schedule(tmp_path, PLANNED)
     assert log.took_effect
     assert 200 <= duration_ms(log) < UPPER_BOUND_MS
@@ -115,9 +115,7 @@ def test_fault_is_extended_until_it_has_an_observable_effect(tmp_path: Path) -> 
     assert 600 <= duration_ms(log) < UPPER_BOUND_MS
 
 
-def test_fault_that_never_takes_effect_is_extended_only_until_a_timeout(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ineffective_fault_ends_after_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(injector, "EFFECT_SECONDS", 0.3)
     (log,) = run_schedule(tmp_path, replace(PLANNED, fault=NEVER_SHOWS))
     assert not log.took_effect
@@ -159,7 +157,7 @@ def test_random_faults_respect_max_concurrent(tmp_path: Path) -> None:
     assert (third.began_ms or 0) >= (first.ended_ms or 0)
 
 
-def test_overdue_random_fault_is_skipped_if_fault_of_same_kind_already_took_effect(tmp_path: Path) -> None:
+def test_late_random_fault_is_skipped_if_its_kind_already_ran(tmp_path: Path) -> None:
     schedule = [
         replace(PLANNED, number=1, fault=SLOW_TO_HEAL, end_ms=50, is_random=True),
         replace(PLANNED, number=2, fault=SLOW_TO_HEAL, start_ms=50, end_ms=100, is_random=True),
@@ -188,7 +186,7 @@ def test_overdue_random_fault_is_skipped_if_fault_of_same_kind_already_took_effe
         ({0: ClusterState("node-1")}, 2.0, 1_000),
     ],
 )
-def test_fault_with_until_view_change_option_lasts_until_new_coordinator_commits(
+def test_fault_can_last_until_view_change_completes(
     states: dict[int, ClusterState], slowdown: float, min_end_ms: int, tmp_path: Path
 ) -> None:
     """The extension is limited to the planned duration, scaled by the slowdown."""
@@ -210,7 +208,7 @@ class StateSequence:
         return current_state
 
 
-def test_harness_clock_excludes_time_during_which_machine_was_paused(tmp_path: Path) -> None:
+def test_harness_clock_excludes_machine_pauses(tmp_path: Path) -> None:
     async def main() -> tuple[float, float]:
         cluster = stub_cluster(tmp_path)
         await asyncio.sleep(0.4)
@@ -222,7 +220,7 @@ def test_harness_clock_excludes_time_during_which_machine_was_paused(tmp_path: P
     assert active_ms <= 150 < 400 <= now_ms
 
 
-def test_fault_ends_before_another_only_if_scheduled_to_end_by_the_time_the_other_starts() -> None:
+def test_fault_ordering_compares_scheduled_end_and_start_times() -> None:
     later = replace(PLANNED, number=2, start_ms=200, end_ms=200)
     assert PLANNED.ends_before(later)
     assert not later.ends_before(later)

@@ -27,7 +27,7 @@ from acp_harness.faults.node_faults import (
 )
 
 
-def test_control_channel_sends_faults_to_node_and_reports_their_effects_to_harness(tmp_path: Path) -> None:
+def test_control_channel_delivers_faults_and_reports_their_effects(tmp_path: Path) -> None:
     directory = ControlDirectory(tmp_path / "node-1")
     control = FaultControl(directory.path, decode_faults)
     assert control.armed == []
@@ -93,9 +93,7 @@ def store(tmp_path: Path, fast_signatures: None) -> Path:
 @pytest.mark.parametrize(
     ("point", "kept"), [("before-safety-write", 1), ("during-safety-write", 1), ("after-safety-write", 2)]
 )
-def test_crash_fault_kills_process_at_configured_crash_point_and_logs_its_effect(
-    store: Path, point: str, kept: int
-) -> None:
+def test_crash_fault_kills_process_at_configured_crash_point(store: Path, point: str, kept: int) -> None:
     fault = Crash(point=point, occurrence=2)  # type: ignore[arg-type]  # the parameter is a valid literal
     process = run_instrumented(store, STORE + "write_state(1)\nwrite_state(2)\nprint('survived')", fault)
     assert process.returncode == -signal.SIGKILL, process.stderr
@@ -116,7 +114,7 @@ def test_disk_error_fault_makes_store_unusable(store: Path, error: str, fragment
     assert ControlDirectory(store).effects("disk-error") == [f"{error} on write"]
 
 
-def test_slow_disk_fault_delays_writes_and_store_works_after_fault_is_removed(store: Path) -> None:
+def test_slow_disk_fault_delays_writes_while_active(store: Path) -> None:
     assert float(run_instrumented(store, STORE + "print(write_state(1))", SlowDisk(sync_ms=300.0)).stdout) >= 0.3
     assert ControlDirectory(store).effects("slow-disk")
     assert run_instrumented(store, STORE + "write_state(1)\nprint('survived')").stdout == "survived\n"

@@ -36,9 +36,7 @@ def reach(start: str, links: set[tuple[str, str]]) -> set[str]:
 
 
 @given(st.sampled_from(SHAPES), sizes, seeds)
-def test_partition_cuts_links_in_both_directions_and_only_between_different_nodes(
-    shape: str, nodes: int, seed: int
-) -> None:
+def test_partition_cuts_links_in_both_directions(shape: str, nodes: int, seed: int) -> None:
     cuts = set(partition_links(shape, VOTERS[:nodes], VOTERS[:1], random.Random(seed)))
     assert cuts == {(target, source) for source, target in cuts}
     assert all(source != target for source, target in cuts)

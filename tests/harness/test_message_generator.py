@@ -60,7 +60,7 @@ def test_message_generator_builds_valid_variations_of_new_message_type(generator
         assert decode(encode(changed), Gossip) == changed, name
 
 
-def test_message_generator_signs_message_again_after_modifying_it(generator: MessageGenerator) -> None:
+def test_modified_generated_message_has_valid_signature(generator: MessageGenerator) -> None:
     message = generator.make(Gossip)
     later = generator.changes(Gossip, message)["statement.view at its next turn"]()
     assert later.statement.record.view == 9, "the next view that m1 coordinates"
@@ -102,7 +102,7 @@ def test_generated_message_of_every_type_can_be_decoded(generator: MessageGenera
         assert read_message(encode(message)) == message
 
 
-def test_generated_signed_message_is_classified_as_the_type_that_was_requested(generator: MessageGenerator) -> None:
+def test_generated_signed_message_has_requested_type(generator: MessageGenerator) -> None:
     for name, kind in kinds(Message).items():
         if "signed" in name:
             assert kind_of(generator.make(kind)) == name

@@ -68,7 +68,7 @@ def test_killed_node_restarts_only_after_all_faults_on_it_end(shell: ShellNode) 
     run(work)
 
 
-def test_node_exit_that_no_fault_explains_is_recorded_as_unexpected(node_dir: Path) -> None:
+def test_unexplained_node_exit_is_recorded_as_unexpected(node_dir: Path) -> None:
     async def work() -> None:
         shell = ShellNode(node_dir, "echo what went wrong; exit 9")
         shell.node.start()
@@ -138,7 +138,7 @@ def test_memory_and_state_are_reported_only_for_running_process(shell: ShellNode
 
 
 @pytest.mark.parametrize("marker", [SERVING_LOG_MARKER, CONNECTED_LOG_MARKER, STOPPING_LOG_MARKER])
-def test_every_log_message_that_harness_searches_for_exists_in_node_source(marker: bytes) -> None:
+def test_log_messages_expected_by_harness_exist_in_node_source(marker: bytes) -> None:
     """The harness reads these events from a node's log, so rewording a log message must update its marker."""
     source = inspect.getsource(server) + inspect.getsource(peers)
     messages = re.findall(r'_log\.info\(\s*"([^"]*)"', source)

@@ -72,7 +72,7 @@ def result(status: Status = Status.PASSED, **changes: Any) -> RunResult:
         ([FAILED], [log(effect=False)], Status.FAILED, "node-1 has lost"),
     ],
 )
-def test_run_status_and_reasons_are_derived_from_check_results_and_fault_effects(
+def test_run_status_reflects_check_results_and_fault_effects(
     checks: list[CheckResult], logs: list[FaultLog], status: Status, fragment: str | None
 ) -> None:
     actual, reasons = evaluate_run(checks, logs)
@@ -81,7 +81,7 @@ def test_run_status_and_reasons_are_derived_from_check_results_and_fault_effects
     assert bool(reasons) == (status is not Status.PASSED)
 
 
-def test_run_passes_despite_ineffective_random_fault_if_another_of_same_kind_took_effect() -> None:
+def test_run_needs_only_one_effective_random_fault_per_kind() -> None:
     absent = replace(PLANNED, number=2, is_random=True)
     assert evaluate_run([PASSED], [log(), absent])[0] is Status.PASSED
     assert evaluate_run([PASSED], [absent])[0] is Status.NOT_RUN

@@ -158,7 +158,7 @@ def test_read_scenario_with_missing_binary_or_oversized_file_fails(tmp_path: Pat
         read_scenario(tmp_path / "large.toml")
 
 
-def test_resizing_scenario_cluster_fails_if_too_large_or_if_fault_target_is_removed() -> None:
+def test_scenario_rejects_incompatible_cluster_size() -> None:
     scenario = parse_scenario(HEAD + KILL + 'target = "node-4"\n', "file")
     assert with_nodes(scenario, 7).cluster.nodes == 7
     with pytest.raises(ScenarioError, match="target 'node-4'"):

@@ -48,7 +48,7 @@ def test_flip_bits_changes_one_bit_in_nonzero_bytes_only(tmp_path: Path, rng: ra
     assert all((path.read_bytes()[index] ^ content[index]).bit_count() == 1 for index in changed)
 
 
-def test_flip_bits_with_count_above_file_size_changes_every_byte(tmp_path: Path, rng: random.Random) -> None:
+def test_flip_bits_with_excessive_count_changes_every_byte(tmp_path: Path, rng: random.Random) -> None:
     (tmp_path / "file").write_bytes(b"ab")
     assert "2 bytes" in storage_faults.flip_bits(tmp_path / "file", 1_000, rng)
 

@@ -112,7 +112,7 @@ def test_link_down_scenario_passes_with_network_namespaces(
     assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
 
 
-def test_scenario_is_reported_as_not_run_if_its_fault_has_no_effect(
+def test_scenario_with_ineffective_fault_is_reported_as_not_run(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scenario = tmp_path / "nothing.toml"

@@ -166,7 +166,7 @@ def growing(make_cluster: MakeCluster) -> GrowingCluster:
 
 
 @pytest.mark.timeout(900)  # The test makes six membership changes.
-def test_cluster_grows_to_seven_and_shrinks_to_four_under_load_without_losing_decisions(
+def test_resizing_cluster_under_load_loses_no_decisions(
     growing: GrowingCluster,
 ) -> None:
     cluster = growing.cluster

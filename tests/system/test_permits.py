@@ -109,7 +109,7 @@ def test_permit_is_redeemable_only_once_and_only_for_its_own_call(
                     requester.redeem(presented, "agent-7", "pay", SMALL)
 
 
-def test_concurrent_permit_requests_are_batched_and_malformed_request_does_not_fail_the_others(
+def test_malformed_permit_request_does_not_fail_its_batch(
     permits: PermitClient,
 ) -> None:
     async def many() -> list[Any]:
@@ -165,7 +165,7 @@ def test_call_allowed_by_two_voters_needs_only_one_manual_approval(cluster: Clus
     assert permits.permit("trusted", "pay", LARGE, **options).certificate
 
 
-def test_tool_call_is_reviewed_again_if_its_proposal_is_withdrawn_after_its_verdicts_expired(tmp_path: Path) -> None:
+def test_late_proposal_withdrawal_restarts_tool_call_review(tmp_path: Path) -> None:
     """A late withdrawal by the proposing voter must not deny the call."""
 
     def waiting() -> str:
@@ -187,9 +187,7 @@ def test_tool_call_is_reviewed_again_if_its_proposal_is_withdrawn_after_its_verd
         until(lambda: waiting() not in ("", first), "the call is under review again")
 
 
-def test_enforcement_point_gets_permits_only_for_agents_in_its_tls_certificate(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_tls_certificate_limits_enforcement_point_to_listed_agents(cluster: Cluster, tmp_path: Path) -> None:
     node_dir = tmp_path / "host"
     ca_dir = cluster.directory
     enrollment_request = enrollment.request(node_dir, ca_dir / "genesis.json", Role.ENFORCER, "host-1")
@@ -221,7 +219,7 @@ def request_approval(channel: Any, permit: Permit) -> None:
     channel.unary_unary(methods.CALLS[api_messages.RequestApprovalRequest].path)(message, timeout=60)
 
 
-def test_node_rejects_review_request_that_lacks_review_verdicts_or_exceeds_quota(cluster: Cluster) -> None:
+def test_node_rejects_unjustified_or_excessive_review_requests(cluster: Cluster) -> None:
     with (
         as_enforcer(cluster, "node-2") as two,
         as_enforcer(cluster, "node-3") as three,
@@ -246,7 +244,7 @@ def test_node_rejects_review_request_that_lacks_review_verdicts_or_exceeds_quota
         client.propose("permit", "agent-7")
 
 
-def test_voter_checks_holds_clock_and_identity_without_trusting_enforcement_point(cluster: Cluster) -> None:
+def test_voter_checks_request_without_trusting_enforcement_point(cluster: Cluster) -> None:
     with as_enforcer(cluster) as channel:
         assert request_verdicts(channel, request(cluster, agent="rogue/2").line).verdicts[0].value == "allow"
         cluster.decide("rogue", node="node-1")
@@ -331,9 +329,7 @@ def test_javascript_examples_get_permit_and_report_denial(
         assert (huge.returncode, "too much" in huge.stderr) == (1, True)
 
 
-def test_permit_audit_proves_verdicts_after_one_voter_deletes_its_verdict_log(
-    cluster: Cluster, permits: PermitClient, tmp_path: Path
-) -> None:
+def test_permit_audit_survives_loss_of_one_verdict_log(cluster: Cluster, permits: PermitClient, tmp_path: Path) -> None:
     def statuses(*arguments: str) -> dict[str, str]:
         return {item["voter"]: item["status"] for item in cluster.acp(*arguments, "--json").json["verdicts"]}
 

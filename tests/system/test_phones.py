@@ -167,7 +167,7 @@ def team(request: pytest.FixtureRequest, not_run: Callable[[str], NoReturn]) -> 
     return request.getfixturevalue("started") if shutil.which("chromium") else not_run("chromium is not installed")
 
 
-def test_approver_votes_on_phone_from_notification_and_gets_certificate_with_screenshot(team: Team) -> None:
+def test_approver_votes_on_phone_with_screenshot(team: Team) -> None:
     team.propose("quarantine", "agent-8")
     evidence = {"summary": "It sent 730 MB to a paste site.", "seen": {"log": "https://logs.example/8", "score": 0.99}}
     proposal = team.propose("terminate", "agent-8", evidence)
@@ -209,7 +209,7 @@ def test_approver_votes_on_phone_from_notification_and_gets_certificate_with_scr
         assert "(on behalf of admin)" in shown
 
 
-def test_two_devices_count_as_one_approver_and_removed_device_loses_access(team: Team) -> None:
+def test_approver_can_add_and_remove_second_device(team: Team) -> None:
     anna = team.phones["anna"]
     (tablet, _) = team.invite("anna", "tablet")
     anna.goto(f"{team.origin}/devices")
@@ -278,9 +278,7 @@ def test_console_rejects_misused_invitations_and_invalid_sign_ins(team: Team) ->
     assert visitor.request("/statements", statement).status == 303
 
 
-def test_approvers_at_two_consoles_decide_proposal_when_node_policies_follow_their_votes(
-    team: Team, tmp_path: Path
-) -> None:
+def test_approvers_at_two_consoles_decide_proposal(team: Team, tmp_path: Path) -> None:
     """The nodes only follow the approvers' votes, and the voting rules require no approver."""
     rules = ClusterRules(approval=ApprovalRules(groups=rules_requiring_approvers(2).groups))
     policy = parse_policy("approvers:oncall:2:2")

@@ -60,6 +60,6 @@ def test_operator_guide_commands_deploy_and_maintain_cluster_on_separate_hosts(
 
 
 @pytest.mark.parametrize("info", ["sh", 'sh title="On an unknown host"'])
-def test_guide_parser_rejects_code_block_whose_title_names_no_known_host(info: str) -> None:
+def test_guide_parser_rejects_code_block_for_unknown_host(info: str) -> None:
     with pytest.raises(ValueError, match="titles"):
         parse_block(info, "acp status\n")

@@ -97,9 +97,7 @@ def propose_the_next_version(cluster: Cluster, file: Path) -> str:
     return str(result.json["id"])
 
 
-def test_rolling_upgrade_loses_no_decisions_when_new_release_adds_field_and_record_type(
-    releases: list[dict[str, str]], tmp_path: Path
-) -> None:
+def test_rolling_upgrade_loses_no_decisions(releases: list[dict[str, str]], tmp_path: Path) -> None:
     old, new = releases
     decisions: dict[str, Decision] = {}
     is_over = threading.Event()

@@ -59,7 +59,7 @@ def test_public_module_exports_exactly_the_pinned_names(module: str) -> None:
     assert sorted(declared_names(module)) == sorted(PUBLIC_API[module].split())
 
 
-def test_public_api_names_are_unique_and_do_not_exceed_maximum_count() -> None:
+def test_public_api_names_are_unique_and_few() -> None:
     names = [name for module in PUBLIC_API for name in declared_names(module)]
     assert len(names) == len(set(names))
     assert len(names) <= MAX_PUBLIC_NAMES

@@ -64,7 +64,8 @@ class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_fie
     start_seconds: Seconds = 0.0
     """The earliest start of the fault, in seconds since the workload started.
 
-    The fault also waits until all faults that were scheduled to end earlier are healed and their nodes have restarted.
+    If other faults are scheduled to end before this time, the fault waits until they are healed and their nodes have
+    restarted.
     """
     duration_seconds: Duration | None = None
     """The minimum duration of the fault, in seconds. If omitted, the fault lasts until the end of the fault phase.
@@ -72,11 +73,15 @@ class Fault(Struct, kw_only=True, forbid_unknown_fields=True, dict=True, tag_fie
     A fault that has not taken effect yet is extended by up to 20 seconds.
     """
     permanent: bool = False
-    """Whether the fault is never healed. The target nodes are then exempt from the convergence check."""
+    """Whether the fault is never healed.
+
+    The target nodes of a permanent fault do not have to catch up with the other nodes.
+    """
     until_view_change: bool = False
     """Whether to extend the fault until a new coordinator commits a block. Requires `duration_seconds`.
 
-    The extension ends at the latest `duration_seconds`, scaled by the machine's slowdown, after the fault took effect.
+    The harness stops waiting for a new coordinator `duration_seconds` after the fault took effect. On a slow machine,
+    the harness multiplies this limit by the slowdown that it measured at startup.
     """
 
     requires: ClassVar[Requirement | None] = None

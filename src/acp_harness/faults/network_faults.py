@@ -80,8 +80,9 @@ class Partition(LinkFault):
     """The topology of the partition.
 
     `isolate` separates the target nodes from all other nodes. `halves` splits the cluster into two halves. `bridge`
-    splits the other nodes into two groups that can both reach only the first target node. `ring` and `chain` let each
-    node reach only its neighbors in a random closed or open order.
+    splits the other nodes into two groups that can both reach only the first target node. `ring` arranges the nodes in
+    a circle in random order, and `chain` arranges them in a line. In both shapes, each node can reach only its
+    neighbors.
     """
     mode: Literal["stall", "refuse"] = "stall"
     """The behavior of a cut link: `stall` holds back all bytes, and `refuse` resets connections."""

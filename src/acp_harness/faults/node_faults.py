@@ -245,12 +245,15 @@ class Crash(InProcessFault):
     ] = "after-safety-write"  # fmt: skip
     """The code point at which to crash.
 
-    The `*-safety-write` points surround the write of the safety state, which records what the voter has signed.
-    `during-safety-write` crashes inside the next database transaction, just before the sync. The `*-commit` points
-    surround the write of a committed block.
+    `before-safety-write` and `after-safety-write` crash just before or after the node saves its record of the messages
+    that it has signed. `during-safety-write` crashes inside the next database transaction, just before the sync.
+    `before-commit` and `after-commit` crash just before or after the node saves a committed block.
     """
     occurrence: Annotated[int, Meta(ge=1, le=10_000)] = 1
-    """The number of times that the node must reach the point. 1 crashes the node the first time."""
+    """The number of times that the node must reach the crash point before it crashes.
+
+    With 1, the node crashes the first time.
+    """
 
     def reached(self, point: str) -> None:
         self.count += point == ("sync" if self.point == "during-safety-write" else self.point)

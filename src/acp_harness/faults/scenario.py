@@ -70,8 +70,8 @@ else:
 class RandomFaults(ScenarioTable, frozen=True):
     """Faults that the harness chooses and schedules at random, based on the seed.
 
-    Random faults that have not started by the end of the fault phase are skipped if their kind has already taken
-    effect.
+    When the fault phase ends, some random faults may not have started yet. The harness skips such a fault if another
+    fault of the same kind has already taken effect.
     """
 
     faults: Annotated[tuple[AnyFault, ...], Meta(min_length=1)]

@@ -79,7 +79,9 @@ class Expectations(ScenarioTable, frozen=True):
     """
 
     recovery_seconds: Duration = 20.0
-    """The time after healing, in seconds, within which the cluster must make `decisions_after_healing` decisions.
+    """The time limit for recovery after all faults are healed, in seconds.
+
+    The cluster must make `decisions_after_healing` decisions within this time.
 
     The audit logs of all nodes must converge within twice this time.
     """

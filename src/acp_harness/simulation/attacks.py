@@ -504,7 +504,7 @@ class Certificates(Attack):
 
 
 class ChooseFloor(Attack):
-    """An attack that opens a view with the lowest available timeout certificate and proposes a new block on it."""
+    """An attack in which a new coordinator uses the most outdated timeout messages to justify a new block."""
 
     def incoming(self, sender: str, message: Message) -> None:
         if isinstance(message, TimeoutMessage) and self.rng.random() < 0.5:
@@ -600,7 +600,10 @@ class VoteAll(Attack):
 
 
 class HideLock(Attack):
-    """An attack whose timeouts omit the voter's lock or report an older height, differently for each recipient."""
+    """An attack that sends timeout messages that hide the voter's locked block or understate its block height.
+
+    Each recipient can get a different message.
+    """
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, TimeoutMessage) or self.rng.random() < 0.2:
@@ -619,7 +622,7 @@ class HideLock(Attack):
 
 
 class BadTimeout(Attack):
-    """An attack whose timeouts overstate the voter's height or lock, or include mismatched proofs."""
+    """An attack that sends timeout messages with a false block height, a false locked block or mismatched proofs."""
 
     def outgoing(self, to: str, message: Message) -> Sequence[Message]:
         if not isinstance(message, TimeoutMessage) or self.rng.random() < 0.3:
@@ -683,7 +686,10 @@ class Impersonate(Attack):
 
 
 class Witness(Attack):
-    """An attack that sends voters `LastSigned` messages with statements that they never signed."""
+    """An attack that tries to convince a voter that it signed messages that it never signed.
+
+    The attacker sends the forgeries in `LastSigned` messages.
+    """
 
     def act(self) -> None:
         self.fire()
@@ -923,7 +929,7 @@ class OtherCluster(Attack):
 
 
 class BadFetch(Attack):
-    """An attack that answers block fetches with corrupt, forged, reordered or empty pages."""
+    """An attack that answers requests for blocks with corrupt, forged or reordered blocks, or with none."""
 
     def serve(self, page: Pairs) -> Pairs:
         if not page:

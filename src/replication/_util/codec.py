@@ -101,7 +101,7 @@ def _encode_hook(value: Any) -> Any:
 def _decode_hook(kind: type[Any], value: Any) -> Any:
     if kind is Fraction and isinstance(value, str) and _FRACTION.fullmatch(value):
         return Fraction(value)
-    raise ValueError('must be an exact fraction as text, such as "2/3" or "0.5"')
+    raise ValueError('must be a fraction written as a string, such as "2/3" or "0.5"')
 
 
 _encoder: Final = msgspec.json.Encoder(order="sorted", enc_hook=_encode_hook)

@@ -43,8 +43,8 @@ _OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
 class KeyFileError(OperatorError, reason="KEY_FILE_REFUSED"):
     """A private key or another protected file is missing, damaged, or accessible to other users.
 
-    This error also reports a wrong or too short passphrase. Check the path, and correct the owner and permissions with
-    the command in the message. Replace a key that other users may have read.
+    This error also occurs if a passphrase is wrong or too short. Check the path, and correct the owner and permissions
+    with the command in the message. Replace a key that other users may have read.
     """
 
 
@@ -146,8 +146,8 @@ def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
     _require_owner(path, status)
     if status.st_mode & _OTHERS_WRITE and not is_unreachable:
         raise KeyFileError(
-            f"{path} can be changed by other users, who could take control of this program. Check that its "
-            f"contents are unmodified, then run: chmod go-w {shell_quote(path)}"
+            f"{path} can be changed by other users, who could use it to take control of this process. Check "
+            f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}"
         )
 
 

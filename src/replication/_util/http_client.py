@@ -24,9 +24,8 @@ REQUEST_HEADERS: Final = {"User-Agent": "acp", "Accept-Encoding": "identity"}
 MAX_HEADER_BYTES: Final = 16 * 1024
 """The most bytes that a server may send before the body, including any interim (1xx) responses."""
 
-_STREAM_OPENED: Final = tuple(
-    f"connection.{step}.complete" for step in ("connect_tcp", "connect_unix_socket", "start_tls")
-)
+_STREAM_OPENED: Final = (".connect_tcp.complete", ".connect_unix_socket.complete", ".start_tls.complete")
+"""The suffixes of the trace events that return a new network stream, either direct or through a proxy."""
 
 _header_bytes_left: ContextVar[int | None] = ContextVar("header_bytes_left", default=None)
 """The rest of `MAX_HEADER_BYTES` for the current task's response, or None if the task is not reading headers."""
@@ -81,7 +80,7 @@ async def fetch(
     async def trace(event: str, details: dict[str, Any]) -> None:
         if event == "connection.connect_tcp.started" and on_connect is not None:
             on_connect()
-        elif event in _STREAM_OPENED:
+        elif event.endswith(_STREAM_OPENED):
             _limit_headers(details["return_value"])
 
     request.extensions["trace"] = trace

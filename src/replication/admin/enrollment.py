@@ -323,8 +323,8 @@ def sign(
     ):
         raise EnrollmentError(
             f"{file}: the name {join_request.name} is already in use, and this request is not signed with the "
-            "holder's key. It may be an impersonation attempt. If you are replacing the node, or the "
-            "request's digest matches the digest on the holder's host, add --new-key."
+            "key registered for that name. It may be an impersonation attempt. Add --new-key only if you are "
+            "replacing the node, or if you have confirmed the request's digest with the owner of the name."
         )
     with wrap_write_errors(directory):
         return join_request, _write_bundle(genesis, ca, join_request, days, agents)
@@ -479,8 +479,9 @@ def _new_config(
     """Build the configuration of a new node. A CEL policy is validated now, but a Python policy only at startup."""
     if node_dir.lock.exists():
         raise EnrollmentError(
-            f"{node_dir.path} has been used by a node but has no config.toml. A new database would lose the "
-            "voter's signing state. Restore config.toml, or enroll with a new key in another directory."
+            f"{node_dir.path} has been used by a node but has no config.toml. Setting it up again would lose "
+            "the record of what the voter has signed. Restore config.toml, or enroll with a new key in "
+            "another directory."
         )
     if policy.file is not None:
         load_cel_policy(Path(policy.file))

@@ -46,9 +46,9 @@ SIGNING_ROLES: Final = frozenset({Role.NODE, Role.EXECUTOR})
 class EnrollmentError(OperatorError, reason="ENROLLMENT_REFUSED"):
     """An enrollment or TLS certificate operation was rejected.
 
-    An invitation, join request or bundle is invalid, was modified in transit, or belongs to another cluster or host, or
-    a directory is not in the expected state. Follow the advice in the message, and copy the file from its source again
-    if it is damaged.
+    An invitation, join request or bundle may be invalid, modified in transit, or meant for another cluster or host. The
+    error also occurs if a directory is not in the expected state. Follow the advice in the message, and copy the file
+    from its source again if it is damaged.
     """
 
 

@@ -195,7 +195,7 @@ class ProposalInfo(Struct, frozen=True):
     entry: int = 0
     """The sequence number of the audit entry that contains the signed proposal."""
     seen: Number = 0
-    """For a release: the highest proposal number whose hold on the target the release ends."""
+    """For a release, the proposal number of the newest hold to end. Older holds on the target end too."""
     ends: tuple[HoldInfo, ...] = ()
     """For an open release: the holds that its approval would end."""
     remaining: tuple[HoldInfo, ...] = ()

@@ -106,7 +106,7 @@ def sign(
         bool, "Allow a new key for a name that is already in use, to replace a node or renew a client."
     ] = False,
     agent: Annotated[
-        list[str] | None, "Agent, including its sub-agents, for which an enforcer may request permits. Can be repeated."
+        list[str] | None, "Allow the enforcer to request permits for this agent and its sub-agents. Can be repeated."
     ] = None,
 ) -> CommandResult:
     """Issue a TLS certificate for a join or renewal request.

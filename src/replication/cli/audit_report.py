@@ -41,7 +41,7 @@ MAX_OPEN = 50
 
 def report(
     options: ConnectionOptions,
-    html: Annotated[Path | None, "File to which the report is written as a self-contained HTML page."] = None,
+    html: Annotated[Path | None, "Write the report to this file as a self-contained HTML page."] = None,
     last: Annotated[int, typer.Option(help="Number of recent audit entries to include.", min=1)] = 20_000,
     exported: Annotated[
         Path | None,
@@ -49,7 +49,7 @@ def report(
     ] = None,
     genesis: GenesisOption = None,
     voter: Annotated[
-        str, typer.Option(help="Voter whose individual votes are listed.", metavar="ID", autocompletion=voter_ids)
+        str, typer.Option(help="List the individual votes of this voter.", metavar="ID", autocompletion=voter_ids)
     ] = "",
 ) -> CommandResult:
     """Summarize the cluster's decisions and each voter's participation.

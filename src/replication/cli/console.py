@@ -46,7 +46,12 @@ def console(
     tls_cert: Annotated[Path | None, "TLS certificate for --listen (PEM)."] = None,
     tls_key: Annotated[Path | None, "Private key for --tls-cert (PEM)."] = None,
     proxy_header: Annotated[
-        str, "HTTP header in which an authenticating proxy passes the user name. Grants read access.", "HEADER"
+        str,
+        (
+            "HTTP header that carries the user name from an authenticating proxy. Users identified this way get "
+            "read access."
+        ),
+        "HEADER",
     ] = "",
     proxy_cert: Annotated[
         Path | None, "Client TLS certificate of the proxy (PEM). All other clients are rejected."
@@ -99,9 +104,9 @@ def _approver_console_config(options: ConnectionOptions) -> tuple[ClientConfig, 
         or options.role not in (None, "viewer")
     ):
         raise CallerError(
-            "The approver console must run with a viewer certificate only, because its host can use the keys "
-            "of the approvers who open it. Run it on a separate host with --dir DIR, and omit --node-dir, "
-            "--node, --cert and --role."
+            "The approver console must run with a viewer certificate only. Whoever controls its host can "
+            "sign with approvers' device keys, so that host must not also hold voter credentials. Run it on "
+            "a separate host with --dir DIR, and omit --node-dir, --node, --cert and --role."
         )
     if any(options.directory.glob("*/keys/signing.pem")):
         note("warning: This host has voter keys. In production, run the approver console on a separate host.")

@@ -47,7 +47,11 @@ def gate(
         ),
     ] = None,
     header: Annotated[
-        str, "HTTP header that contains the agent name. The gateway must set it, never the agent."
+        str,
+        (
+            "HTTP header that contains the agent name. The gateway must set this header and must not let the "
+            "agent override it."
+        ),
     ] = "X-Agent-Id",
     health: Annotated[
         str | None, typer.Option(help="Address of the sidecar's health endpoint.", metavar="HOST:PORT")

@@ -58,8 +58,7 @@ def health(
     """Check the health of the node on this host.
 
     The command connects with the node's own TLS certificate and exits with code 6 if the node is unhealthy. Use it for
-    liveness and readiness probes. The live check passes without a quorum, because restarting a node does not restore a
-    quorum.
+    liveness and readiness probes. The liveness check ignores a lost quorum, which a restart would not fix.
 
     Examples:
         acp node health --node-dir cluster/node-1

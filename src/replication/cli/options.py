@@ -60,9 +60,10 @@ PolicyOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Voting policy: manual, cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. The approvers "
-            "policy requires device keys from f + 1 trust domains, so four nodes need two consoles if all "
-            "approvers use phones."
+            "Voting policy: manual, cel:FILE, python:MODULE:CALLABLE or approvers:GROUP:YES:NO. With the "
+            "approvers policy, the device keys must come from f + 1 trust domains, where f is the number of "
+            "tolerated faults. For example, four nodes need two approver consoles if all approvers use "
+            "phones."
         ),
         metavar="POLICY",
     ),
@@ -77,8 +78,8 @@ WaitOption = Annotated[bool, "Wait until the proposal is decided or its voting w
 WindowOption = Annotated[
     float | None,
     (
-        "Voting window in seconds, or 0 for no limit. With a window shorter than the cluster's, an undecided "
-        "proposal expires. Default: set by the voting rules."
+        "Voting window in seconds, or 0 for no limit. If you set a shorter window than the cluster's "
+        "default, a proposal that is still undecided at the end expires. Default: set by the voting rules."
     ),
 ]
 YesOption = Annotated[
@@ -165,7 +166,7 @@ class ConnectionOptions:
     directory: Annotated[Path | None, typer.Option("--dir", help="Cluster directory. Default: $ACP_DIR.")] = None
     node_dir: Annotated[
         Path | None,
-        "Directory of a node or executor on this host, whose credentials are used. Default: $ACP_NODE_DIR.",
+        "Use the credentials in this node or executor directory. Default: $ACP_NODE_DIR.",
     ] = None
     role: Annotated[
         Literal["viewer", "operator", "admin", "executor"] | None,
@@ -176,7 +177,7 @@ class ConnectionOptions:
     key: Annotated[Path | None, "Private key of the client TLS certificate (PEM)."] = None
     ca: Annotated[Path | None, "CA certificate of the cluster (PEM)."] = None
     node: Annotated[
-        str | None, typer.Option(help="ID of the only node to contact.", metavar="ID", autocompletion=voter_ids)
+        str | None, typer.Option(help="Contact only the node with this ID.", metavar="ID", autocompletion=voter_ids)
     ] = None
     timeout: Annotated[float, "Request timeout in seconds, including retries."] = 10.0
 

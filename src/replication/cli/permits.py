@@ -39,10 +39,8 @@ from replication.verify.permits import (
 
 def permits(
     options: ConnectionOptions,
-    agent: Annotated[
-        str, "Agent whose tool calls are shown, including those of its sub-agents. Default: all agents."
-    ] = "",
-    tool: Annotated[str, "Tool whose calls are shown. Default: all tools."] = "",
+    agent: Annotated[str, "Show only the tool calls of this agent and its sub-agents. Default: all agents."] = "",
+    tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
     since: Annotated[
         datetime | None,
         typer.Option(help="Start of the time range in UTC, as YYYY-MM-DD or YYYY-MM-DDTHH:MM:SS.", metavar="TIME"),
@@ -53,10 +51,11 @@ def permits(
     ] = None,
     last: Annotated[int, typer.Option(help="Number of recent tool calls to show.", min=1, max=10_000)] = 20,
     check: Annotated[
-        Path | None, "File with one permit per line to check against the audit log, instead of listing recent calls."
+        Path | None,
+        ("Check the permits in this file (one per line) against the audit log, instead of listing recent calls."),
     ] = None,
     output: Annotated[
-        Path | None, typer.Option("--output", "-o", help="File in which to save the proofs for 'acp verify'.")
+        Path | None, typer.Option("--output", "-o", help="Save the proofs to this file for 'acp verify'.")
     ] = None,
 ) -> CommandResult:
     """Show how each voter ruled on agents' tool calls.
@@ -87,10 +86,10 @@ def permits(
     audit, problems = asyncio.run(audit_permits(config, config.genesis, query, saved_permits, options.timeout))
     verdicts = verify_audit(audit, config.genesis)
     waiting = dict[str, str]()
-    if not saved_permits:
-        min_voters = min(config.genesis.epoch.max_faulty + 1, len({item.voter for item in verdicts}))
-        verdicts = latest_calls(verdicts, last, min_voters)
     responding = {item.voter for item in verdicts}
+    if not saved_permits:
+        max_faulty = epochs_of(audit, config.genesis, None).latest.max_faulty
+        verdicts = latest_calls(verdicts, last, min(max_faulty + 1, len(responding)))
     for voter in (
         sorted({endpoint.voter_id for endpoint in config.endpoints} - responding)
         if responding and not saved_permits

@@ -49,7 +49,7 @@ def run_policy_test(
     voter: Annotated[
         str | None,
         typer.Option(
-            help="ID of the voter for which the policy is evaluated. Default: the voter of --node-dir.",
+            help="Evaluate the policy as this voter. Default: the voter of --node-dir.",
             metavar="ID",
             autocompletion=voter_ids,
         ),
@@ -63,8 +63,8 @@ def run_policy_test(
         float | None,
         typer.Option(
             help=(
-                f"Timeout in seconds for a Python policy, per incident. Default: {EVALUATION_TIMEOUT_SECONDS:g}, as "
-                "in a node."
+                "Timeout in seconds for a Python policy, per incident. Default: "
+                f"{EVALUATION_TIMEOUT_SECONDS:g}, the same timeout that nodes use."
             ),
             min=0.1,
         ),

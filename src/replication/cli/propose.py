@@ -56,14 +56,17 @@ def propose(
     keep: Annotated[
         str | None,
         typer.Option(
-            help="Oldest hold that a release leaves in force. All newer holds also remain.",
+            help="For a release: keep this hold and all newer holds, and end only the older ones.",
             metavar="ID",
             callback=normalize_proposal_id,
         ),
     ] = None,
     seen: Annotated[
         int | None,
-        typer.Option(help="Highest proposal number whose hold a release ends. Default: the newest hold.", min=0),
+        typer.Option(
+            help="For a release: end only the holds with a proposal number up to this one. Default: all current holds.",
+            min=0,
+        ),
     ] = None,
     wait: WaitOption = False,
     request_id: RequestIdOption = None,

@@ -23,8 +23,8 @@ def supervise(
         float,
         typer.Option(
             help=(
-                "Time in seconds to keep the program suspended while no valid status list is available, before "
-                "killing it."
+                "Grace period in seconds when no valid status list is available. The program is suspended "
+                "during this period and killed when it ends."
             ),
             min=0,
         ),

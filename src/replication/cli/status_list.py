@@ -35,11 +35,17 @@ MetricsOption = Annotated[
 
 def publish(
     options: ConnectionOptions,
-    output_dir: Annotated[Path, typer.Argument(metavar="OUTPUT_DIR", help="Directory that the web server serves.")],
+    output_dir: Annotated[
+        Path,
+        typer.Argument(
+            metavar="OUTPUT_DIR", help="Output directory for the status list, to be served by a web server."
+        ),
+    ],
     watch: Annotated[
         list[str] | None,
         typer.Option(
-            help="URL of a published copy whose age is reported in the metrics. Can be repeated.", metavar="URL"
+            help="URL of a published status list to monitor. Its age is reported in the metrics. Can be repeated.",
+            metavar="URL",
         ),
     ] = None,
     epoch: EpochOption = "",

@@ -47,7 +47,10 @@ def verify(
     directory: DirectoryOption = None,
     epochs: Annotated[
         Path | None,
-        "Gate directory or newer decision certificate that proves later epochs, so that retired keys are rejected.",
+        (
+            "Gate directory or newer decision certificate from which to learn about later membership changes. "
+            "Signatures by keys that have since been retired are then rejected."
+        ),
         "PATH",
     ] = None,
 ) -> CommandResult:

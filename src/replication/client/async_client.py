@@ -113,10 +113,10 @@ class AsyncClient:
     * `node`: The ID of the only voter to call. By default, the client fails over between nodes.
 
     Writes have a request ID, which the client generates unless you pass one. A retry with the same ID takes effect only
-    once, even after a `DeadlineExceededError`. A vote, a close and a receipt are signed by the node that receives them,
-    so they never fail over.
+    once, even after a `DeadlineExceededError`. Requests to vote, close a proposal or record an execution never fail
+    over, because the receiving node signs them with its own key.
 
-    A response is the report of a single node, which may be compromised. Before you act on a decision, fetch it with
+    Each response comes from a single node, which may be compromised. Before you act on a decision, fetch it with
     `certificate`, which verifies it against the genesis file.
 
     In addition to the exceptions that it lists, any call can raise:
@@ -223,7 +223,9 @@ class AsyncClient:
             if not page.next:
                 return
             if page.next <= request.after:  # A Byzantine node could otherwise paginate forever.
-                raise ResponseError(f"the node repeated the page after {request.after}")
+                raise ResponseError(
+                    f"the node repeated the page after {request.after} instead of advancing to the next page"
+                )
             request = msgspec.structs.replace(request, after=page.next)
 
     # --------------------------------------------------------------------------------------------------------- voting
@@ -249,19 +251,19 @@ class AsyncClient:
             action: An action that the voting rules allow, such as `quarantine`, `terminate`, `restrict` or `release`.
             target: The agent that the action applies to, or `*` for every agent.
             evidence: A JSON object for the voters to evaluate.
-            window_ms: The length of the voting window, measured from the proposal's block time. Defaults to the voting
-                rules, and 0 means no window. If it is shorter than the window in the voting rules, a proposal whose
-                outcome is not yet certain expires when the window ends.
+            window_ms: The length of the voting window, measured from the proposal's block time. The default comes from
+                the voting rules, and 0 means no window. If you shorten the default window, the proposal expires unless
+                its outcome is certain by the end of the window.
             expiry_ms: The lifetime of the proposal, measured from its block time. Defaults to the voting rules, and 0
                 means the maximum of one week.
             request_id: The idempotency key. Defaults to a random ID.
             salt: 32 hexadecimal digits. The audit log stores a digest of the salt and the evidence, so a retry needs
-                the same salt. By default, the salt is derived from the request ID and the client's private key, so that
-                any process with that key can retry with the ID alone. With a random salt, not even the holder of that
-                key can confirm a guess about erased evidence.
-            seen: For a release: the highest proposal number whose hold on `target` the release ends (7 for
-                `prop-0007`). The default covers every current hold on `target`. To retry a release that failed without
-                a response, pass the `request_id` and `seen` from the error's `metadata`.
+                the same salt. By default, the salt is derived from the request ID and the client's private key, so a
+                retry needs only the request ID. However, anyone with that key can then check guesses about erased
+                evidence against the digest. Pass a random salt to prevent such guessing.
+            seen: For a release, the proposal number of the newest hold to end (7 for `prop-0007`). Older holds on
+                `target` end too. The default covers every current hold on `target`. To retry a release that failed
+                without a response, pass the `request_id` and `seen` from the error's `metadata`.
             wait_for_decision: Whether to wait until the proposal is decided or has expired. By default, the method
                 returns when the proposal is committed.
             timeout_seconds: The time limit of the whole call. Defaults to the client's time limit or, with
@@ -410,8 +412,8 @@ class AsyncClient:
         Only the proposer can close a proposal. Without the `node` option, the client looks up the proposer and calls
         its node.
 
-        If the outcome was not yet certain and a retry had also delivered the same request to another voter, that voter
-        then proposes it under a new ID. Close that proposal too.
+        A retry of `propose` may have delivered the same request to a second voter. If you close the proposal before its
+        outcome is certain, the second voter proposes the request again under a new ID. Close that proposal too.
 
         Args:
             proposal_id: The ID of the proposal.
@@ -535,14 +537,16 @@ class AsyncClient:
     async def holds(self, target: str, **options: Unpack[CallOptions]) -> tuple[messages.HoldInfo, ...]:
         """List the holds on an agent and on its parents, including those that are still being voted on.
 
-        This is one node's report. To enforce an agent's status, use a gate, which verifies the signed status list.
+        The result comes from a single node and is not verified. To enforce an agent's status, use a gate, which
+        verifies the signed status list.
 
         Args:
             target: An agent's name, or `*`.
             **options: The call options `timeout_seconds` and `node`.
 
         Returns:
-            The holds, the nearest name first, and for each name the oldest proposal first.
+            The agent's own holds, followed by the holds on each parent, nearest parent first. Holds on the same target
+            are ordered oldest first.
 
         Raises:
             InvalidArgumentError: `target` is not a valid name.
@@ -606,7 +610,7 @@ class AsyncClient:
             **options: The call options `timeout_seconds` and `node`.
 
         Returns:
-            The matrix of agreement rates, as `voter_ids` and one of `rows` for each voter.
+            The matrix of agreement rates. `rows` has one row for each voter, in the order of `voter_ids`.
         """
         return await self._call(messages.GetAgreementRequest(), **options)
 
@@ -644,8 +648,8 @@ class AsyncClient:
 
         Args:
             proposal_id: The ID of the decided proposal.
-            known: The verified epochs to check against, which the call extends. Defaults to all epochs that this client
-                has verified.
+            known: Previously verified epochs to check the certificate against. The call adds new epochs to this chain.
+                Defaults to all epochs that this client has verified.
             **options: The call options `timeout_seconds` and `node`.
 
         Returns:
@@ -685,9 +689,9 @@ class AsyncClient:
         return epochs.latest
 
     async def epochs_for(self, *proposals: ProposalInfo, **options: Unpack[CallOptions]) -> EpochChain | None:
-        """Return the verified epoch history, if it is needed to describe any of the given proposals.
+        """Return the verified epoch history if any of the given proposals is a governance proposal.
 
-        Only governance proposals need the epoch history.
+        The history is needed to show what a governance proposal changes.
 
         Args:
             *proposals: The proposals to describe.
@@ -749,7 +753,7 @@ class AsyncClient:
             The content of the file.
 
         Raises:
-            NotFoundError: No recent head file refers to the file.
+            NotFoundError: The file is not part of a recent status list.
         """
         return (await self._call(messages.GetStatusListFileRequest(name, if_none_match, wait_ms), **options)).content
 
@@ -869,8 +873,8 @@ class AsyncClient:
 
         This is a low-level method. The request must be idempotent.
 
-        At least one of those voters is honest, although it may lag behind. The voters are polled until such a response
-        is acceptable.
+        At least one of the f + 1 agreeing voters is honest, although it may lag behind. The method polls the voters
+        until f + 1 of them return the same response and that response satisfies `is_wanted`.
 
         Args:
             request: A request from `replication.api.messages`, which is internal.
@@ -882,8 +886,8 @@ class AsyncClient:
 
         Raises:
             UnavailableError: No acceptable response was confirmed in time.
-            CallerError: A commit quorum rejected the request, f + 1 of them with this error. Also raised if the client
-                has no genesis file or can call only one node.
+            CallerError: A commit quorum of voters rejected the request, and at least f + 1 returned this error. Also
+                raised if the client has no genesis file or can call only one node.
         """
         epochs = self.epoch_chain()
         request = _checked(request)
@@ -987,8 +991,8 @@ class AsyncClient:
 
         Args:
             timeout_seconds: The time limit for each node.
-            up_to_date: Whether to keep polling, for up to 2.5 more seconds, while nodes report an unresponsive voter as
-                reachable on the basis of stale information.
+            up_to_date: Whether to wait up to 2.5 more seconds for the nodes to notice that an unresponsive voter is
+                down. Otherwise, the nodes may still report that voter as reachable.
 
         Returns:
             The statuses, by voter ID.

@@ -170,8 +170,8 @@ class ClientConfig:
         if len(self.endpoints) > 1:
             names = ", ".join(endpoint.voter_id for endpoint in self.endpoints)
             raise UsageError(
-                f"Cannot determine which voter should vote: {names}. Select one with --node ID, or use "
-                "--node-dir on its host."
+                f"Cannot determine which of these voters should vote: {names}. Select one with --node ID, or "
+                "use --node-dir on its host."
             )
         return self.endpoints[0]
 
@@ -197,8 +197,8 @@ def parse_endpoint(text: str) -> Endpoint:
     voter_id, _, address = text.rpartition("=")
     if not is_voter_id(voter_id) or not is_address(address):
         raise UsageError(
-            f"{text!r:.200} is not a valid endpoint. Use ID=HOST:PORT, such as node-1=127.0.0.1:7001, where "
-            "ID is the voter that the node must prove to be. You can omit the ID only if the cluster "
+            f"{text!r:.200} is not a valid endpoint. Use ID=HOST:PORT, such as node-1=127.0.0.1:7001, where ID "
+            "is the voter name in the node's TLS certificate. You can omit the ID only if the cluster "
             "directory lists the address."
         )
     return Endpoint(address, voter_id)

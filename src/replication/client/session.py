@@ -81,13 +81,13 @@ class ClusterSession(VotingSession):
     To move a program from one process to a cluster, replace `ConsensusProtocol(...)` with `connect(...)`. The session
     behaves differently in these ways:
 
-    * **Voting ends automatically**, as soon as the outcome is certain or the time is up. Until then, `tally` returns
-      `PENDING`. Afterward, `vote` raises `ProposalNotOpenError`.
+    * **Voting ends automatically.** It ends as soon as the outcome is certain or the time is up. Until then, `tally`
+      returns `PENDING`. Afterward, `vote` raises `ProposalNotOpenError`.
     * **Each voter signs for itself.** A node proposes and votes only for clients that it authorizes. For other clients,
       `propose` and `vote` raise `PermissionDeniedError`.
     * **Executors execute decisions.** If the cluster has executors, `execute` waits for a receipt.
     * **Decisions are verified.** `tally` verifies the decision certificate against the genesis file. Most other results
-      are the report of a single node.
+      come from a single node and are not verified.
     * **Results are snapshots.** Fetch a `Proposal` again to see changes.
 
     Any call can raise a `RemoteError` if the cluster is unavailable. Call `close` when you are done, or use the session
@@ -230,7 +230,7 @@ class ClusterSession(VotingSession):
         Raises:
             UnknownProposalError: The proposal does not exist.
             VerificationError: The decision certificate is invalid.
-            ResponseError: The decision certificate contradicts the node's report.
+            ResponseError: The decision certificate contradicts the result that the node returned.
         """
         proposal = self._require_proposal(proposal_id)
         if proposal.tally is None:
@@ -293,7 +293,7 @@ class ClusterSession(VotingSession):
     def list_proposals(self, status: ProposalStatus | str | None = None) -> list[Proposal]:
         """Return the proposals, oldest first.
 
-        This makes one call for each proposal that the session has not already seen decided.
+        The method makes one RPC per proposal, except for decided proposals that the session has already fetched.
 
         Args:
             status: The status to filter by. Defaults to all proposals.
@@ -327,7 +327,7 @@ class ClusterSession(VotingSession):
         """Return how often each pair of voters voted the same way on decided proposals.
 
         Returns:
-            The agreement rates from 0 to 1, as `{voter_a: {voter_b: rate}}`.
+            A nested dictionary in which `matrix[a][b]` is the agreement rate of voters `a` and `b`, from 0 to 1.
         """
         agreement = self.client.agreement()
         rows = zip(agreement.voter_ids, agreement.rows, strict=True)

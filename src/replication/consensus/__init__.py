@@ -25,8 +25,8 @@ The configured quorum and threshold apply in addition, and more weight must appr
 approves. A proposal that misses its quorum or expires ends in `NO_QUORUM`, which authorizes nothing and is not a
 rejection.
 
-**Exact arithmetic.** A float in the configuration stands for the simplest fraction that rounds to it. A share that
-meets the threshold exactly therefore passes on every machine.
+**Exact arithmetic.** Floats in the configuration are converted to exact fractions, so `2 / 3` means exactly two thirds.
+Rounding errors therefore never change the result of a vote.
 
 **Audit log.** Every event is an entry in a hash chain: the SHA-256 of the canonical JSON (RFC 8785) of its fields and
 the previous hash.

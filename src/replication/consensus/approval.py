@@ -63,7 +63,7 @@ class ActionRules:
     """The voting rule overrides for one action. A field that is None keeps the general rule."""
 
     threshold: Fraction | None = None
-    """The share of the non-abstaining weight that must approve the action, at least its usual threshold."""
+    """The share of the non-abstaining weight that must approve the action. It cannot be below the default threshold."""
     requires: Mapping[str, int] = field(default_factory=dict)
     """The number of approvals that the action needs from each group, in addition to the general requirements."""
     reason_required: bool | None = None

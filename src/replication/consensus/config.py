@@ -15,8 +15,8 @@ from replication.errors import InvalidConfigError, short_repr
 class ConsensusConfig:
     """The quorum, thresholds and limits of a voting session.
 
-    A float share stands for the simplest fraction that rounds to it, so the default supermajority is exactly two
-    thirds. Meeting a threshold exactly is enough.
+    The quorum and thresholds are converted from floats to exact fractions, so `2 / 3` means exactly two thirds. A vote
+    count that equals a threshold meets that threshold.
 
     Attributes:
         quorum_fraction: The share of all voters that must approve or reject, in (0, 1]. At least 2f + 1 voters are
@@ -26,7 +26,8 @@ class ConsensusConfig:
         default_expiry_seconds: The lifetime of a proposal that does not set its own, in seconds. 0 means no expiry.
         allow_vote_change: Whether a voter may vote again while the proposal is open. The last vote counts.
         max_active_proposals: The maximum number of open proposals, at least 1.
-        approval: Additional requirements, such as approvals from a group. Its time limits apply only to clusters.
+        approval: Additional requirements, such as approvals from a group. An in-process session ignores the voting
+            windows and expiry times in `approval`.
 
     Raises:
         InvalidConfigError: A field is invalid. The message names the field, its value and the valid range.

@@ -256,7 +256,7 @@ class Proposal:
 
     @property
     def is_critical(self) -> bool:
-        """Whether the proposal needs a supermajority in every session, because of its action or target.
+        """Whether the proposal's action or target always requires a supermajority, regardless of configuration.
 
         The session's `critical_actions` are not considered.
         """

@@ -51,17 +51,17 @@ class ConsensusProtocol(VotingSession):
     """A voting session that runs proposals, votes and tallies among a fixed set of voters in one process.
 
     Every event is recorded in a hash-chained audit log. A proposal expires when the clock is later than its
-    `expires_at`; a vote at exactly that time still counts. Every method that involves proposals first records any
-    expiries, so an expired proposal never appears open or counts toward `max_active_proposals`. A rejected request
-    changes nothing else.
+    `expires_at`; a vote at exactly that time still counts. Every method that involves proposals first marks overdue
+    proposals as expired. An expired proposal therefore never appears open or counts toward `max_active_proposals`.
+    Apart from this step, a call that raises an error leaves the session unchanged.
 
     `propose`, `vote`, `tally` and `execute` take constant time, regardless of the number of past proposals. A session
     is not thread-safe.
 
     Args:
         voter_ids: The IDs of the voters, as distinct non-empty strings.
-        weights: Positive weights by voter ID. Omitted voters have weight 1. A float stands for the simplest fraction
-            that rounds to it.
+        weights: Positive weights by voter ID. Omitted voters have weight 1. A float weight is converted to an exact
+            fraction, so 0.1 means exactly one tenth.
         config: The quorum, thresholds and limits. Defaults to `ConsensusConfig()`.
         clock: A function that returns the time in seconds, read once per call. Pass your own to replay or test a
             session.
@@ -103,7 +103,7 @@ class ConsensusProtocol(VotingSession):
 
     @property
     def audit_log(self) -> list[AuditEntry]:
-        """The audit entries, oldest first. The list is a copy, but the entries are the session's own."""
+        """The audit entries, oldest first. The list is a shallow copy, so do not modify the entries."""
         return list(self._chain.entries)
 
     # -- proposal life cycle
@@ -295,7 +295,7 @@ class ConsensusProtocol(VotingSession):
             proposal_id: The ID of the proposal.
 
         Returns:
-            The session's own `Proposal` object, which later calls update, or None if the ID is unknown.
+            The proposal, or None if the ID is unknown. The object is not a copy, so it reflects later votes.
         """
         self._catch_up()
         return self._proposals.get(proposal_id) if isinstance(proposal_id, str) else None
@@ -338,8 +338,9 @@ class ConsensusProtocol(VotingSession):
         Every proposal counts with its latest votes, including open proposals.
 
         Returns:
-            A mapping `{a: {b: rate}}`. The rate is the share of agreements among the proposals on which both voters
-            approved or rejected. It is 1.0 for a voter with itself, and 0.0 for voters with no such proposal.
+            A nested dictionary in which `matrix[a][b]` is the fraction of proposals on which voters `a` and `b` agreed.
+            Only proposals that both voters approved or rejected are counted. The rate is 0.0 if there is no such
+            proposal, and 1.0 if `a` and `b` are the same voter.
         """
         counts = self._agreement.copy()
         for poll in self._polls.values():

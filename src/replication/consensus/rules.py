@@ -54,8 +54,8 @@ def approvals_required(is_critical: bool, voter_count: int) -> int:
 def exact_fraction(value: object) -> Fraction:
     """Convert a number to a `Fraction`, without floating-point rounding error.
 
-    A float stands for the simplest fraction that rounds to it, so that 2 / 3 and 0.1 mean two thirds and one tenth and
-    a share of exactly two thirds meets the threshold.
+    For example, `2 / 3` becomes exactly two thirds, and 0.1 becomes exactly one tenth. Of all the fractions that round
+    to the given float, the function returns the one with the smallest denominator.
 
     Raises `InvalidRequestError` (a `ValueError`) for booleans, NaN, infinities and other types.
     """
@@ -139,8 +139,8 @@ class VotingRules:
 class Electorate:
     """The immutable set of voters in a voting session, with their weights.
 
-    Weights must be positive, and omitted voters have weight 1. A float stands for the simplest fraction that rounds to
-    it.
+    Weights must be positive, and omitted voters have weight 1. A float weight is converted to an exact fraction, so 0.1
+    means exactly one tenth.
 
     Raises:
         InvalidConfigError: There are no voters, an ID is duplicated or not non-empty text, a weight is not positive, or

@@ -196,6 +196,6 @@ def validate_public_key(raw: bytes) -> None:
         raise KeyRefusedError(f"a public key must be {PUBLIC_KEY_SIZE} raw bytes, not {raw!r:.80}")
     if not nacl.bindings.crypto_core_ed25519_is_valid_point(raw):
         raise KeyRefusedError(
-            f"public key {raw.hex()} is not the canonical encoding of a point of prime order, so its "
-            "signatures would be ambiguous. Generate a new key."
+            f"public key {raw.hex()} is not a valid Ed25519 key (not the canonical encoding of a point of "
+            "prime order). Generate a new key."
         )

@@ -45,8 +45,9 @@ _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlit
 class JournalError(OperatorError, reason="JOURNAL_UNUSABLE"):
     """The executor's journal is damaged, or another executor is using it.
 
-    Give each executor its own directory. If the journal is damaged, check the disk and move the file away. The
-    executor may then repeat actions whose receipts were not delivered, with the same idempotency keys.
+    Give each executor its own directory. If the journal is damaged, check the disk and move the file away. Without its
+    journal, the executor may repeat actions whose receipts never reached the cluster. A repeated action has the same
+    idempotency key as the first attempt.
     """
 
 

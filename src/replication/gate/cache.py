@@ -41,7 +41,7 @@ class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
     The status list is missing, too old or dated in the future, or it could not be written.
 
     Check that `acp service follow` (or `acp up`) is running and can write to its directory, and that the host's clock
-    is correct. `cause` is one of `CAUSES`.
+    is correct. The exception's `cause` attribute is "missing", "stale", "ahead" or "unwritable".
     """
 
     CAUSES: Final = ("missing", "stale", "ahead", "unwritable")

@@ -71,7 +71,9 @@ class GateResult:
     reason: str
     """A human-readable explanation of the status."""
     holds: tuple[Hold, ...] = ()
-    """The holds on the agent and on its parents, ordered by strictness and then by the nearest name.
+    """The holds on the agent and on its parents, strictest first.
+
+    Among equally strict holds, the agent's own holds come first, followed by those of the nearest parent.
 
     Each hold has a `proposal_id`, an `action`, a `target` and the `time_ms` of its decision.
     """

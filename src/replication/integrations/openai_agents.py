@@ -41,10 +41,10 @@ HANDOVER_SECONDS: Final = 5.0
 
 
 class GateHooks(RunHooks[Any]):
-    """Run hooks that continue a run only while the gate allows `agent` and the current sub-agent.
+    """OpenAI Agents SDK hooks that stop a run when the gate blocks `agent` or the current sub-agent.
 
-    `first` is the agent with which the run began. It is needed only to resume a saved run with new hooks: the SDK does
-    not replay past handoffs, so the resuming agent would be mistaken for the first agent.
+    `first` is the agent with which the run began. Pass `first` only when you resume a saved run with new hooks. The SDK
+    does not replay past handoffs, so the hooks would otherwise mistake the resuming agent for the first agent.
     """
 
     def __init__(
@@ -102,7 +102,11 @@ class GateHooks(RunHooks[Any]):
         )
 
     def name_of(self, agent: Agent[Any], parent: Agent[Any] | None = None) -> str:
-        """Return an agent's name at the gate. A new agent and its handoff targets become descendants of `parent`."""
+        """Return the hierarchical name under which the gate checks an agent.
+
+        An agent that has no name yet is named as a child of `parent`. Its handoff targets are named as its own
+        children.
+        """
         if agent.name not in self._names:
             self._names[agent.name] = descendant(self.name_of(parent), agent.name) if parent else self._agent
         # Breadth first over what is declared, not along the way that the model took: otherwise it could reach a

@@ -124,7 +124,9 @@ def _is_change(leaf: Leaf) -> bool:
 def require_valid_proposal(proposal: Proposal, proposer: str) -> None:
     """Raise `CommandError` unless a proposal is well-formed and was signed by its proposer."""
     if proposal.proposer != proposer:
-        raise CommandError(f"voter {proposer} signed a proposal whose proposer is {proposal.proposer}")
+        raise CommandError(
+            f"voter {proposer} signed a proposal that names another voter, {proposal.proposer}, as its proposer"
+        )
     if not is_action(proposal.action):
         raise CommandError(f"action must be {ACTION_FORM}, not {proposal.action!r:.80}")
     if proposal.action == PERMIT and not is_agent(proposal.target):

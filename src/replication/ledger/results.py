@@ -25,7 +25,7 @@ class Reason(StrEnum):
     PROPOSAL_TOO_OLD = "PROPOSAL_TOO_OLD"
     """The proposal is more than 10 minutes old, or was already rejected when its batch was committed.
 
-    Create a new proposal. If the proposal was new, correct the clock of the proposing node.
+    Create a new proposal. If the rejected proposal had only just been created, correct the clock of the proposing node.
     """
     PROPOSAL_TOO_NEW = "PROPOSAL_TOO_NEW"
     """The proposal's creation time is more than 1 minute in the future. Correct the clock of the proposing node."""
@@ -57,7 +57,7 @@ class Reason(StrEnum):
     Correct the value, or try again after the node has caught up.
     """
     EARLY_VOTE_MISSED = "EARLY_VOTE_MISSED"
-    """An early vote was not committed in the block for which it was cast, or has expired.
+    """A vote that was cast before its proposal was committed has expired or missed its intended block.
 
     No action is needed. The voter votes again after the proposal is committed.
     """
@@ -80,7 +80,10 @@ class Reason(StrEnum):
     `allow_vote_change`.
     """
     REVISION_OUT_OF_ORDER = "REVISION_OUT_OF_ORDER"
-    """A changed vote skips a revision number. Wait until the previous revision is committed, then vote again."""
+    """A voter changed its vote before the previous version of that vote was committed.
+
+    Wait until the previous vote is committed, then vote again.
+    """
     NOT_PROPOSER = "NOT_PROPOSER"
     """A voter tried to close another voter's proposal. Close the proposal through the node that proposed it."""
     NOT_APPROVED = "NOT_APPROVED"
@@ -94,7 +97,9 @@ class Reason(StrEnum):
     No further receipt is needed.
     """
     TOO_MANY_RECEIPTS = "TOO_MANY_RECEIPTS"
-    """The executor already submitted 8 receipts for the decision, so only a success can still be reported.
+    """The executor has reached the limit of 8 receipts for this decision.
+
+    The cluster now accepts only a receipt that reports success.
 
     Fix the cause of the failures, then run the action again.
     """
@@ -106,7 +111,9 @@ class Reason(StrEnum):
     Correct the problem that the message names, then propose the change again.
     """
     REJOIN_REFUSED = "REJOIN_REFUSED"
-    """A voter that lost its database cannot rejoin, because it is proven faulty or rejoined less than 60 seconds ago.
+    """The cluster refused to readmit a voter that lost its database.
+
+    Either the voter has been proven faulty, or it was last readmitted less than 60 seconds ago.
 
     A node that rejoined recently retries automatically. Give a faulty voter a new key with `acp admin voters replace`.
     """
@@ -121,9 +128,10 @@ class Reason(StrEnum):
     Correct the problem that the message names, then sign a new request.
     """
     VERDICTS_OUT_OF_ORDER = "VERDICTS_OUT_OF_ORDER"
-    """A segment of a voter's verdict log has numbers that are already committed or are too large.
+    """A voter tried to commit verdicts whose sequence numbers are already committed or are too large.
 
-    The node skips the segment. Check that the node's clock is correct and that no second node uses the same voter key.
+    The node skips those verdicts. Check that the node's clock is correct and that no second node uses the same voter
+    key.
     """
     INTERNAL_RULE_ERROR = "INTERNAL_RULE_ERROR"
     """The ledger raised an unexpected exception while processing the command.

@@ -510,13 +510,18 @@ def declared_fields(state_class: type) -> dict[str, tuple[Any, FieldKind]]:
     for name, hint in get_type_hints(state_class, include_extras=True).items():
         field_type, kind = get_args(hint)[:2] if get_origin(hint) is Annotated else (hint, None)
         if not isinstance(kind, FieldKind):
-            raise TypeError(f"State field {name!r} declares no kind. Write its type as Annotated[type, FieldKind...].")
+            raise TypeError(
+                f"State field {name!r} has no FieldKind annotation. Write its type as Annotated[type, FieldKind...]."
+            )
         container = get_origin(field_type) or field_type
         is_mutable = isinstance(container, type) and issubclass(
             container, MutableMapping | MutableSequence | MutableSet
         )
         if is_mutable and not kind.is_copied:
-            raise TypeError(f"State field {name!r} is mutable, but drafts would share it. Use an immutable type.")
+            raise TypeError(
+                f"State field {name!r} is mutable, so changing a draft state would also change the original. Use "
+                "an immutable type."
+            )
         declared[name] = (field_type, kind)
     return declared
 

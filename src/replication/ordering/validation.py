@@ -36,7 +36,10 @@ def check_sender(sender: str, message: Message, epoch: Epoch) -> None:
         return
     # Otherwise a replica could replay the old SUSPECTs of other replicas and reach f + 1 alone (§5).
     if statement.signer != sender:
-        raise PeerError(f"{sender} relayed a statement signed by {statement.signer}; a node may send only its own")
+        raise PeerError(
+            f"{sender} relayed a statement signed by {statement.signer}; a node may send only statements that it "
+            "signed itself"
+        )
     needs_coordinator = MESSAGES[type(message)].sender is AllowedSender.COORDINATOR
     if needs_coordinator and statement.record.epoch == epoch.number:
         view = statement.record.view

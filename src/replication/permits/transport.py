@@ -135,7 +135,7 @@ class _VoterStream:
         async for message in call:
             self._outstanding -= self._on_verdicts(RequestPermitsResponse.FromString(message).verdicts)
             if self._outstanding < 0:  # Otherwise one voter could flood the enforcer.
-                raise ResponseError("there are more verdicts than requests")
+                raise ResponseError("the voter sent more verdicts than were requested")
             if not self._outstanding:
                 self._flush()
 

@@ -13,7 +13,8 @@ def decide(proposal: PolicyInput) -> PolicyResult | None:
     return None
 ```
 
-A policy never has access to the voter's key. The node schedules the evaluations and signs the votes.
+The node schedules the evaluations and signs the votes. A Python policy runs as the node's user and is not sandboxed, so
+run only code that you trust with the voter's key.
 
 The modules of this package are internal:
 

@@ -90,7 +90,7 @@ class ExecutorIdentity:
 
 def _require_key(owner: str, public_key: bytes) -> None:
     if owner in (".", ".."):
-        raise EpochError(f"{owner!r} is not a valid name, because names are used as directory names")
+        raise EpochError(f"{owner!r} is not a valid name: '.' and '..' are reserved")
     if len(public_key) != PUBLIC_KEY_SIZE:
         raise EpochError(f"public_key of {owner} must have {PUBLIC_KEY_SIZE} bytes, not {len(public_key)}")
 
@@ -355,8 +355,8 @@ def admit(identity: Voter | ExecutorIdentity, nonce: str) -> None:
     validate_public_key(identity.public_key)
     if not verify(identity.public_key, identity.possession, _possession(identity.id, identity.public_key, nonce)):
         raise EpochError(
-            f"the proof of possession of {identity.id} does not verify: the holder of the private key must "
-            "sign this name, this public key and this cluster's nonce"
+            f"the proof of possession of {identity.id} does not verify: it must be a signature by the new key "
+            "over the name, the public key and this cluster's nonce"
         )
 
 

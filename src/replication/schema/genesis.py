@@ -23,7 +23,7 @@ from replication.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
 
-_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2)?",?$', re.MULTILINE)
+_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2)?",?\r?$', re.MULTILINE)
 """The type tags of the genesis files that earlier development builds wrote."""
 
 
@@ -145,7 +145,8 @@ def _check_host_names(voters: tuple[Voter, ...]) -> None:
         host = split_address(voter.address)[0].lower() if voter.address else ""
         if ids.get(host, voter.id) != voter.id:
             raise GenesisError(
-                f"{voter.id} has the address {voter.address}, whose host is the name of another voter, {ids[host]}"
+                f"the address {voter.address} of {voter.id} is misleading: its host is the name of another "
+                f"voter, {ids[host]}"
             )
 
 

@@ -146,9 +146,9 @@ class ClusterRules:
         least_ms = 4 * max(self.max_clock_skew_ms, self.attestation_interval_ms)
         if self.max_status_list_age_ms < least_ms:
             raise ValueError(
-                f"max_status_list_age_ms must be at least {least_ms} (four times attestation_interval_ms and "
-                f"max_clock_skew_ms); with {self.max_status_list_age_ms}, gates could deny agents while the "
-                "cluster is healthy"
+                f"max_status_list_age_ms must be at least {least_ms} (four times the larger of "
+                f"attestation_interval_ms and max_clock_skew_ms); with {self.max_status_list_age_ms}, gates "
+                "could deny agents while the cluster is healthy"
             )
 
     def _require_times(self) -> None:
@@ -161,8 +161,8 @@ class ClusterRules:
         for limit, value in (("window", self.window_ms(GOVERNANCE)), ("expiry", self.expiry_ms(GOVERNANCE))):
             if 0 < value < MIN_GOVERNANCE_WINDOW_MS:
                 raise ValueError(
-                    f"governance proposals would have only {value} ms for voting, which is too short to undo "
-                    f"this setting. Set approval.actions.{GOVERNANCE}.{limit}_ms to at least "
+                    f"governance proposals would have only {value} ms for voting, so voters might be unable "
+                    f"to change the rules again. Set approval.actions.{GOVERNANCE}.{limit}_ms to at least "
                     f"{MIN_GOVERNANCE_WINDOW_MS}, or to 0"
                 )
 
@@ -214,7 +214,8 @@ class ClusterRules:
             if quorum > count - lost:
                 raise ValueError(
                     f"quorum_fraction requires {quorum} of {count} voters to approve or reject; after losing "
-                    f"{lost}, the cluster could decide nothing, not even a replacement. Lower quorum_fraction"
+                    f"{lost} of them, the cluster could not decide any proposal, including one to replace a "
+                    "voter. Lower quorum_fraction"
                 )
         if not self.approval.proposer_counts and n <= max(voting.quorum_required(n), commit_quorum(n)):
             raise ValueError(

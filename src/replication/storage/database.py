@@ -144,8 +144,9 @@ class StoreDamagedError(StorageError, reason="DATABASE_CORRUPT"):
 class StoreMissingError(OperatorError, reason="DATABASE_MISSING"):
     """The node's database file is missing, so the node cannot determine which statements its voter has signed.
 
-    The voter must not sign anything until it has rejoined the cluster. Check that the right disk is mounted. If the
-    file is lost, start the node so that it rejoins.
+    Check that the right disk is mounted. If the database file is permanently lost, start the node without it. The node
+    then creates an empty database and fetches the audit log from its peers. It signs nothing until the other voters
+    have readmitted it.
     """
 
 
@@ -303,8 +304,8 @@ class Store:
         """
         if os.path.lexists(path):
             raise StoreError(
-                f"{path} already exists and records what this voter has signed. Move it away only to make the "
-                "voter rejoin."
+                f"{path} already exists and records what this voter has signed. If you move it away, the "
+                "voter must rejoin the cluster."
             )
         temporary = path.with_name(f".{path.name}.new")
         for leftover in (

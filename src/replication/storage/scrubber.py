@@ -61,7 +61,7 @@ class _Scrubber:
         entries = store.entries_of(height)
         draft = replay_block(self._state, header, entries)
         if store.query("SELECT first FROM blocks WHERE height = ?", height) != [(self._state.size,)]:
-            raise ValueError(f"block {height} is indexed under the wrong first audit entry")
+            raise ValueError(f"the index has the wrong first audit entry for block {height}")
         if (header.height, header.parent) != (height, self._parent) or not block.is_whole:
             raise ValueError(f"block {height} does not match its header")
         if certificate is None or not isinstance(certificate.record, Commit) or certificate.record.header != header:

@@ -139,9 +139,9 @@ class VerdictLog:
         return since_ms is not None and now_ms - since_ms > MAX_UNCOMMITTED_VERDICT_MS
 
     def has_room(self, enforcer: str, max_bytes: int) -> bool:
-        """Return whether an enforcement point may use more disk space in the verdict log.
+        """Return whether an enforcement point is within its disk quota in the verdict log.
 
-        Its quota is three times the remaining free space, which always leaves room for other enforcement points
+        The quota is three times the log's remaining free space, which always leaves room for other enforcement points
         (dynamic thresholds, Choudhury and Hahne, 1998).
         """
         return self._usage[enforcer] < 3 * (max_bytes - self._total)

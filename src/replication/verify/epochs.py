@@ -72,7 +72,8 @@ class EpochChain:
         genesis: The cluster's genesis file.
 
     Attributes:
-        epochs: The verified epochs that differ in voters, executors or voting rules, oldest first.
+        epochs: The verified epochs, oldest first. An epoch is omitted if it has the same voters, executors and voting
+            rules as the previous epoch.
         ends: The last block header of each finished epoch; `ends[i]` precedes `epochs[i + 1]`.
         proofs: The proof of each epoch change.
     """
@@ -119,9 +120,9 @@ class EpochChain:
     def pins(self) -> list[str]:
         """A fingerprint (pin) of each verified epoch, in the form `NUMBER:DIGEST`, oldest first.
 
-        Give the newest pin to a new host together with the genesis file. The digest covers every block that ended an
-        earlier epoch. A digest of the voters alone would not suffice: retired keys could sign another last block that
-        makes the same change but has a different status list.
+        Give the newest pin to a new host together with the genesis file. The digest covers the last block of every
+        earlier epoch, and not only the voters. Otherwise, an attacker with retired keys could forge a last block that
+        has the same membership change but a different status list.
         """
         pins = [f"0:{self.genesis.cluster}"]
         for end, epoch in zip(self.ends, self.epochs[1:], strict=True):
@@ -131,7 +132,7 @@ class EpochChain:
     def at(self, number: int) -> Epoch:
         """Return the voters and voting rules of epoch `number`, as far as the chain knows them.
 
-        `check_commit` detects a change that is missing from the chain.
+        If the chain is out of date, the result may describe an earlier epoch. `check_commit` detects that case.
         """
         return next(epoch for epoch in reversed(self.epochs) if epoch.number <= number)
 
@@ -159,7 +160,7 @@ class EpochChain:
     def end(self, header: Header, epoch: Epoch) -> None:
         """Record that the current epoch ended with the block `header`, and that `epoch` follows it.
 
-        The caller has verified both.
+        The caller must already have verified `header` and `epoch`.
         """
         self.ends.append(header)
         self.epochs.append(epoch)
@@ -210,7 +211,10 @@ class EpochChain:
         return header
 
     def check_quorum(self, certificate: QuorumCertificate[Commit | HeadAttestation], where: str) -> None:
-        """Check that a commit quorum of the record's epoch signed the record. `where` prefixes the error message."""
+        """Check that a quorum certificate has valid signatures from a commit quorum of its epoch's voters.
+
+        `where` prefixes the error message.
+        """
         count = len(certificate.signatures)
         needed = commit_quorum_size(self.at(certificate.record.epoch).n)
         require(count >= needed, f"{where} has {count} signatures, but needs {needed}")

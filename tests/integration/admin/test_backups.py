@@ -192,7 +192,7 @@ def test_backup_rejects_a_short_passphrase(setup: BackupSetup, tmp_path: Path) -
     assert not (tmp_path / "file").exists()
 
 
-def test_backup_command_states_whether_the_backup_can_replace_a_lost_host(
+def test_backup_command_reports_whether_backup_can_replace_host(
     setup: BackupSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node_dir = ["--node-dir", str(setup.node_dir)]

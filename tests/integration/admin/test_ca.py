@@ -86,7 +86,7 @@ def test_ca_rotation_invalidates_certificates_from_the_old_ca(cluster: EnrolledC
         check_node_dir(cluster.node)
 
 
-def test_ca_rotation_step_is_rejected_if_it_would_invalidate_a_local_certificate(cluster: EnrolledCluster) -> None:
+def test_ca_rotation_refuses_to_invalidate_local_certificate(cluster: EnrolledCluster) -> None:
     rotate(cluster.ca_dir)
     both = cluster.file.read_bytes()
     with pytest.raises(OperatorError, match=r"admin\.crt was not issued by any CA"):
@@ -123,9 +123,7 @@ def test_ca_rotation_succeeds_when_retried_after_a_crash(
     assert install(cluster.node, cluster.bundle(cluster.node)).renewed
 
 
-def test_ca_trust_and_rotate_commands_reject_invalid_input_without_changing_files(
-    cluster: EnrolledCluster, tmp_path: Path
-) -> None:
+def test_ca_commands_change_no_files_on_invalid_input(cluster: EnrolledCluster, tmp_path: Path) -> None:
     before = (cluster.node / "tls" / "ca.crt").read_bytes()
     bad = tmp_path / "bad.crt"
     for data in (b"", b"nothing", cluster.certificate(cluster.node), before * 5):

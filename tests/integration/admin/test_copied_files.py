@@ -66,9 +66,7 @@ def test_enrollment_accepts_files_with_changed_line_endings(change: Callable[[by
 
 
 @each_way
-def test_ca_detects_duplicate_name_after_line_endings_of_its_certificate_log_change(
-    change: Callable[[bytes], bytes], tmp_path: Path
-) -> None:
+def test_ca_reads_certificate_log_with_changed_line_endings(change: Callable[[bytes], bytes], tmp_path: Path) -> None:
     """If a new line were appended to an unterminated last line, its name could be issued a second time."""
     ca_dir = tmp_path / "ca-dir"
     invitation = invite(ca_dir, "test")

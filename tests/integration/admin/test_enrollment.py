@@ -203,9 +203,7 @@ def test_parse_request_rejects_malformed_input(raw: bytes) -> None:
         parse_request(raw)
 
 
-def test_create_genesis_rejects_existing_cluster_request_for_other_cluster_and_duplicate_name(
-    setup: EnrollmentSetup, tmp_path: Path
-) -> None:
+def test_create_genesis_rejects_conflicting_inputs(setup: EnrollmentSetup, tmp_path: Path) -> None:
     with pytest.raises(OperatorError, match="already exists"):
         create_genesis(setup.ca_dir, setup.requests)
     other = EnrollmentSetup(tmp_path / "other")
@@ -283,9 +281,7 @@ def test_sign_rejects_a_request_for_a_different_role(setup: EnrollmentSetup, rol
     assert (setup.ca_dir / "ca" / "issued.txt").read_bytes() == before
 
 
-def test_node_cannot_impersonate_another_voter_by_using_its_name_as_host_name(
-    setup: EnrollmentSetup, tmp_path: Path
-) -> None:
+def test_node_cannot_impersonate_voter_through_host_name(setup: EnrollmentSetup, tmp_path: Path) -> None:
     """A host chooses its own address, so it could use another voter's name as its host name."""
     impostor = tmp_path / "impostor"
     request_file = request(impostor, setup.invitation, Role.NODE, "node-5", "node-1:7004")
@@ -296,7 +292,7 @@ def test_node_cannot_impersonate_another_voter_by_using_its_name_as_host_name(
     fresh = EnrollmentSetup(tmp_path / "fresh")
     request_file = request(tmp_path / "node-4", fresh.invitation, Role.NODE, "node-4", "Node-1:7004")
     with pytest.raises(
-        OperatorError, match="node-4 has the address Node-1:7004, whose host is the name of another voter"
+        OperatorError, match="Node-1:7004 of node-4 is misleading: its host is the name of another voter"
     ):
         create_genesis(fresh.ca_dir, [*fresh.requests, request_file])
 
@@ -359,7 +355,7 @@ def test_ca_logs_every_issued_certificate(setup: EnrollmentSetup) -> None:
     assert len(set(lines)) == len(lines) == 6
 
 
-def test_signing_join_request_for_existing_voter_name_requires_new_key_option(setup: EnrollmentSetup) -> None:
+def test_reenrolling_existing_voter_requires_new_key_option(setup: EnrollmentSetup) -> None:
     thief = setup.ask(1, "thief")
     issued = setup.ca_dir / "ca" / "issued.txt"
     issued.write_bytes((b"x" * 99 + b"\n") * 50_000 + issued.read_bytes())  # Simulates years of certificates.
@@ -398,9 +394,7 @@ def test_sign_rejects_a_name_that_is_in_use_in_any_role(setup: EnrollmentSetup, 
     assert install(tmp_path / "alice", sign(setup.ca_dir, alice, Role.OPERATOR, new_key=True)[1]).renewed
 
 
-def test_replacement_node_enrolled_with_genesis_file_is_configured_to_join_existing_cluster(
-    setup: EnrollmentSetup, tmp_path: Path
-) -> None:
+def test_replacement_node_is_configured_to_join_existing_cluster(setup: EnrollmentSetup, tmp_path: Path) -> None:
     node_dir = tmp_path / "new"
     request_file = request(node_dir, setup.ca_dir / "genesis.json", Role.NODE, "node-1", "10.0.0.9:7001")
     _, bundle = sign(setup.ca_dir, request_file, Role.NODE, new_key=True)

@@ -22,7 +22,7 @@ print(*(name for name in {*sys.modules} - before if name.startswith("replication
     assert run_python(program) == "replication.errors"
 
 
-def test_importing_gate_and_permit_client_loads_neither_grpc_nor_an_http_client() -> None:
+def test_gate_and_permit_client_import_no_network_libraries() -> None:
     program = """
 import sys
 from replication import Gate, PermitClient
@@ -32,7 +32,7 @@ print(*{"grpc", "google", "httpx2", "typer"} & {*sys.modules})
     assert run_python(program) == ""
 
 
-def test_permit_client_without_grpc_raises_import_error_instead_of_using_the_sidecar() -> None:
+def test_permit_client_does_not_fall_back_when_grpc_is_missing() -> None:
     program = """
 import sys
 sys.modules["grpc"] = None

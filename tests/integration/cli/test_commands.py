@@ -90,7 +90,7 @@ def test_status_json_contains_cluster_and_voter_fields(acp: Run, fake: FakeClust
     assert all(item["height"] == 3 and item["audit_head"] == HEAD for item in document["voters"])
 
 
-def test_status_shows_height_of_stopped_node_as_last_seen_by_its_peers(acp: Run, fake: FakeCluster) -> None:
+def test_status_shows_last_known_height_of_stopped_node(acp: Run, fake: FakeCluster) -> None:
     fake.stop("node-1")
     try:
         document = acp("status", "--json").json
@@ -100,7 +100,7 @@ def test_status_shows_height_of_stopped_node_as_last_seen_by_its_peers(acp: Run,
     assert [item["responded"] for item in document["voters"]] == [False, True, True, True]
 
 
-def test_status_reports_latest_epoch_even_if_some_nodes_withhold_epoch_proofs(
+def test_status_reports_latest_epoch_despite_withheld_epoch_proofs(
     acp: Run, fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     builder = fake.recorder().builder
@@ -207,9 +207,7 @@ def test_vote_on_terminal_shows_proposal_and_requires_confirmation(
     )
 
 
-def test_interactive_receipt_command_warns_that_it_does_not_execute_the_action(
-    acp: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_receipt_command_warns_that_it_executes_nothing(acp: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     acp("propose", "terminate", "agent-42", "--wait")
     record = ("proposal", "receipt", "prop-0001", "--outcome", "succeeded", "--detail", "by hand")
     simulate_terminal(monkeypatch, "\n")
@@ -279,7 +277,7 @@ def test_inbox_lists_unvoted_proposals_and_suggests_working_commands(
     assert "acp vote prop-0001 approve --node ID" in default_inbox.err
 
 
-def test_long_inbox_shows_most_urgent_proposals_and_a_command_that_lists_the_rest(acp: Run, fake: FakeCluster) -> None:
+def test_long_inbox_shows_only_most_urgent_proposals(acp: Run, fake: FakeCluster) -> None:
     with Client.from_directory(fake.directory) as client:
         for number in range(60):
             client.propose("restrict", f"agent-{number}", window_ms=0, expiry_ms=1_000_000 - number)
@@ -313,7 +311,7 @@ def test_status_json_includes_proposal_summary(acp: Run) -> None:
     assert acp("status", "--json").json["summary"]["bft_quorum"] == 3
 
 
-def test_audit_log_command_filters_entries_and_audit_export_writes_all_lines(acp: Run, tmp_path: Path) -> None:
+def test_audit_commands_filter_and_export_entries(acp: Run, tmp_path: Path) -> None:
     assert [item["sequence"] for item in acp("audit", "log", "--json").json] == list(range(7))
     chosen = acp("audit", "log", "--from", "2", "--limit", "3", "--json").json
     assert [item["sequence"] for item in chosen] == [2, 3, 4]

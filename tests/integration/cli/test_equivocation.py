@@ -72,7 +72,7 @@ def test_equivocations_command_fails_on_false_accusation(
     assert "node-1" in proofs[which]["problem"]
 
 
-def test_equivocations_command_fails_on_proof_from_epoch_that_it_cannot_verify(
+def test_equivocations_command_fails_on_proof_from_unverifiable_epoch(
     run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster.state, "epochs", ())

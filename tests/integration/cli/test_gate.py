@@ -40,9 +40,7 @@ def test_gate_reports_agent_status_in_output_and_exit_code(tmp_path: Path, capsy
     assert (document["allowed"], document["proposal_ids"]) == (False, ["prop-0002", "prop-0001"])
 
 
-def test_verify_rejects_signatures_of_retired_keys_when_given_newer_epoch_proofs(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_verify_command_rejects_signatures_of_retired_keys(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Check that signatures of retired keys verify with the genesis file alone, but not with --epochs."""
     record = Recorder()
     attacker = Recorder()

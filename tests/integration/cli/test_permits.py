@@ -24,7 +24,7 @@ def verdicts_of(voter: str, *times_ms: int, status: LogStatus = LogStatus.COMMIT
     ]
 
 
-def test_listing_latest_tool_calls_omits_older_calls_reported_by_lagging_voter() -> None:
+def test_tool_call_listing_omits_old_calls_from_lagging_voter() -> None:
     verdicts = verdicts_of("node-1", 3, 4, 5) + verdicts_of("node-2", 3, 4, 5) + verdicts_of("node-3", 1, 2, 4)
     selected = latest_calls(verdicts, count=2, min_voters=2)
     assert [(item.voter, item.verdict.requested_ms) for item in selected] == [
@@ -36,12 +36,12 @@ def test_listing_latest_tool_calls_omits_older_calls_reported_by_lagging_voter()
     ]
 
 
-def test_listing_latest_tool_calls_keeps_real_calls_when_one_voter_invents_newer_ones() -> None:
+def test_one_voter_cannot_hide_tool_calls_by_inventing_newer_ones() -> None:
     verdicts = verdicts_of("node-1", 1, 2) + verdicts_of("node-2", 1, 2) + verdicts_of("node-4", 8, 9)
     assert {item.verdict.requested_ms for item in latest_calls(verdicts, count=1, min_voters=2)} == {2, 8, 9}
 
 
 @pytest.mark.parametrize("status", [LogStatus.MISSING, LogStatus.CONTRADICTED])
-def test_listing_latest_tool_calls_keeps_unproven_verdict_even_if_it_is_old(status: LogStatus) -> None:
+def test_tool_call_listing_always_shows_missing_or_contradicted_verdicts(status: LogStatus) -> None:
     verdicts = [*verdicts_of("node-1", 8, 9), *verdicts_of("node-2", 8, 9), *verdicts_of("node-3", 1, status=status)]
     assert {item.voter for item in latest_calls(verdicts, count=1, min_voters=2)} == {"node-1", "node-2", "node-3"}

@@ -97,7 +97,7 @@ def test_example_policies_cast_the_expected_votes(run_policy: RunPolicy, node: s
         ("evidence.note == 'evidence.a * 2'", False),
     ],
 )
-def test_policy_test_warns_about_arithmetic_on_evidence_without_type_conversion(
+def test_policy_test_warns_about_arithmetic_on_unconverted_evidence(
     run_policy: RunPolicy, tmp_path: Path, when: str, is_raw: bool
 ) -> None:
     rules = tmp_path / "rules.toml"
@@ -156,7 +156,7 @@ def test_policy_json_output_describes_each_incident(run_policy: RunPolicy, tmp_p
     assert result["unused_rules"] == [{"rule": 1, "when": "evidence.size > 10"}]
 
 
-def test_policy_test_fails_on_rule_evaluation_error_only_with_strict_option(
+def test_strict_option_makes_policy_test_fail_on_rule_errors(
     run_policy: RunPolicy, tmp_path: Path, rules: Path
 ) -> None:
     missing = LINE
@@ -227,9 +227,7 @@ def test_invalid_policy_exits_with_operator_code(run_policy: RunPolicy, tmp_path
 @pytest.mark.parametrize(
     "arguments", [[], ["--file", "a"], ["x", "--file", "a", "--entry", "b:c"], ["x"]], ids=" ".join
 )
-def test_policy_test_requires_exactly_one_policy_and_a_source_of_incidents(
-    run_policy: RunPolicy, arguments: list[str]
-) -> None:
+def test_policy_test_requires_one_policy_and_incident_source(run_policy: RunPolicy, arguments: list[str]) -> None:
     assert run_policy(*arguments) == (ExitCode.USAGE, None)
 
 
@@ -277,7 +275,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
         yield fake
 
 
-def test_policy_test_on_cluster_history_first_lists_votes_that_differ_from_actual_votes(
+def test_policy_test_on_history_lists_changed_votes_first(
     run_policy: RunPolicy, rules: Path, cluster: FakeCluster
 ) -> None:
     where = ("--dir", str(cluster.directory))

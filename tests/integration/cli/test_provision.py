@@ -223,7 +223,7 @@ def test_init_reports_the_cluster_and_refuses_to_overwrite_it(
     assert main(["init", str(directory)]) == ExitCode.OPERATOR
 
 
-def test_process_is_recognized_as_node_only_if_its_command_line_names_the_node_directory(tmp_path: Path) -> None:
+def test_node_process_is_identified_by_its_command_line(tmp_path: Path) -> None:
     node_dir = tmp_path / "node-1"
     other = tmp_path / "node-2"
     node_dir.mkdir()
@@ -319,7 +319,7 @@ def test_load_incidents_reads_the_built_in_examples() -> None:
     assert len(load_incidents(file)) >= 20
 
 
-def test_foreground_up_stops_status_list_publisher_after_last_node_exits(tmp_path: Path) -> None:
+def test_foreground_up_command_stops_publisher_when_nodes_exit(tmp_path: Path) -> None:
     node_dir = tmp_path / "gate"
     node_dir.mkdir()
     publisher = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", str(node_dir)])

@@ -32,7 +32,7 @@ def test_signal_interrupts_async_runner_even_if_coroutine_suppresses_exceptions(
 
 
 @pytest.mark.parametrize("number", SIGNALS)
-def test_signal_received_while_async_runner_is_idle_interrupts_its_later_runs(number: signal.Signals) -> None:
+def test_signal_between_async_runs_interrupts_later_runs(number: signal.Signals) -> None:
     with StoppableRunner() as runner:
         runner.run(asyncio.sleep(0))
         signal.raise_signal(number)

@@ -157,7 +157,7 @@ def test_python_m_replication_cli_runs_acp() -> None:
     assert (done.returncode, done.stdout.startswith("acp ")) == (0, True)
 
 
-def test_top_level_commands_match_expected_list_and_stay_within_count_limit() -> None:
+def test_top_level_commands_match_expected_list() -> None:
     top_level = {name for name in ENTRIES if " " not in name}
     assert top_level == {
         *("up", "down", "init", "status", "doctor", "propose", "vote", "show", "verify", "gate", "permits", "console"),
@@ -196,7 +196,7 @@ def test_help_has_examples_that_parse(name: str, root: Any) -> None:
 
 
 @pytest.mark.parametrize("name", COMMAND_NAMES)
-def test_command_summary_matches_docstring_and_all_parameters_have_help(name: str, root: Any) -> None:
+def test_every_command_and_parameter_is_documented_in_help(name: str, root: Any) -> None:
     command, _ = find_command(root, name.split())
     assert parse_help(command.help).summary == ENTRIES[name][1]
     assert [parameter.name for parameter in command.params if not parameter.help] == []
@@ -236,7 +236,7 @@ def test_all_commands_load_without_optional_dependencies() -> None:
 
 
 @pytest.mark.parametrize(("name", "extra"), [("service notify", "notify"), ("mcp voter", "mcp")])
-def test_command_names_the_package_extra_to_install_when_it_is_missing(name: str, extra: str) -> None:
+def test_command_names_missing_package_extra(name: str, extra: str) -> None:
     process = run_without_extras(f"sys.exit(cli.main({[*name.split(), '--node-dir', 'missing']!r}))")
     assert process.returncode == ExitCode.OPERATOR
     assert f"pip install '.[{extra}]'" in process.stderr

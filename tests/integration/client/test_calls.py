@@ -150,7 +150,7 @@ def test_blocking_watch_is_interrupted_by_sigint(client: Client, monkeypatch: py
         next(client.watch())
 
 
-def test_propose_fails_over_to_next_node_and_later_reads_follow(fake: FakeCluster, client: Client) -> None:
+def test_client_keeps_using_new_node_after_failover(fake: FakeCluster, client: Client) -> None:
     fake.fail_next("Propose", grpc.StatusCode.UNAVAILABLE, reason="SHUTTING_DOWN", node="node-1")
     assert client.propose("restrict").proposer_id == "node-2"
     client.get_proposal("prop-0001")
@@ -181,9 +181,7 @@ def test_client_sends_next_read_to_another_node_after_a_timeout(fake: FakeCluste
     assert called_nodes(fake, "GetSummary") == ["node-1", "node-2"]
 
 
-def test_client_sends_reads_but_not_writes_to_additional_nodes_when_nodes_hang(
-    fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_client_hedges_reads_but_not_writes(fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.2)
     fake.state.hanging |= {"node-1", "node-2"}
     assert client.summary(timeout_seconds=60).bft_quorum == 3
@@ -238,7 +236,7 @@ def test_vote_never_fails_over_to_another_node(fake: FakeCluster, client: Client
     assert called_nodes(fake, "CastVote") == ["node-2", "node-2"]
 
 
-def test_vote_must_name_a_node_unless_client_has_only_one_endpoint(fake: FakeCluster, client: Client) -> None:
+def test_vote_with_several_endpoints_requires_explicit_node(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict")
     with pytest.raises(UsageError, match="should vote: node-1, node-2, node-3, node-4"):
         client.vote("prop-0001", "approve")
@@ -260,7 +258,7 @@ def test_record_execution_retries_at_same_node(fake: FakeCluster, client: Client
     assert called_nodes(fake, "RecordExecution") == ["node-1", "node-1"]
 
 
-def test_record_execution_uses_next_node_if_first_is_known_to_be_down(fake: FakeCluster, client: Client) -> None:
+def test_record_execution_skips_node_known_to_be_down(fake: FakeCluster, client: Client) -> None:
     client.propose("restrict", wait_for_decision=True)
     fake.stop("node-1")
     client.summary()  # Detect the outage with a read, so that the receipt is not sent on a dead connection.
@@ -315,7 +313,7 @@ def test_propose_timeout_reports_request_id_for_retry(fake: FakeCluster, client:
 
 
 @pytest.mark.parametrize(("seen", "expected"), [(7, "7"), (None, "0")])
-def test_release_timeout_error_includes_the_seen_argument_to_reuse_in_a_retry(
+def test_release_timeout_error_includes_arguments_for_safe_retry(
     fake: FakeCluster, client: Client, seen: int | None, expected: str
 ) -> None:
     """A retry with a newer default for `seen` would be a second release."""
@@ -411,9 +409,7 @@ def test_client_rejects_valid_decision_certificate_of_different_proposal(
         client.certificate("prop-0001")
 
 
-def test_fetching_certificate_uses_callers_epoch_chain_instead_of_clients_when_given_one(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_certificate_fetch_prefers_explicit_epoch_chain(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node can present a decision certificate signed by retired keys, so only the chosen chain is extended."""
     chains: list[EpochChain] = []
 
@@ -497,7 +493,7 @@ def test_invalid_arguments_raise_usage_error_without_calling_a_node(fake: FakeCl
     assert fake.calls == []
 
 
-def test_client_asks_all_nodes_about_unknown_voter_before_raising_error(fake: FakeCluster, client: Client) -> None:
+def test_client_queries_all_nodes_before_reporting_unknown_voter(fake: FakeCluster, client: Client) -> None:
     """The voter may have joined recently, unless voter discovery is disabled."""
     with pytest.raises(UnknownNodeError, match="'node-9'"):
         client.summary(node="node-9")

@@ -68,9 +68,7 @@ def test_config_repr_omits_private_key(cluster_dir: Path) -> None:
     assert "PRIVATE" not in repr(ClientConfig.from_directory(cluster_dir))
 
 
-def test_client_config_needs_no_cluster_directory_when_given_explicit_arguments(
-    cluster_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_explicit_client_config_needs_no_cluster_directory(cluster_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ACP_DIR", str(cluster_dir))  # Only the CLI reads this variable.
     config = explicit(cluster_dir)
     assert config.endpoints == (Endpoint("localhost:9", "node-9"),)
@@ -86,7 +84,7 @@ def test_resolve_prefers_explicit_arguments_to_directory(cluster_dir: Path, othe
     assert config.ca_certificate == (other_dir / "ca" / "ca.crt").read_bytes()
 
 
-def test_restricting_config_to_one_voter_keeps_its_endpoint_and_rejects_unknown_voter(cluster_dir: Path) -> None:
+def test_config_can_be_restricted_to_one_known_voter(cluster_dir: Path) -> None:
     assert ClientConfig.from_directory(cluster_dir).only("node-3").endpoints == (Endpoint("127.0.0.1:7103", "node-3"),)
     with pytest.raises(UnknownNodeError, match="node-1, node-2, node-3, node-4"):
         ClientConfig.from_directory(cluster_dir).only("node-5")

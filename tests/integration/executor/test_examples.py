@@ -183,7 +183,7 @@ def test_token_example_reports_success_only_after_verifying_revocation(
     assert act("*") == (0, "revoked and checked")
 
 
-def test_example_terminate_script_reports_failure_while_unsupervised_agent_process_runs() -> None:
+def test_example_terminate_script_fails_if_agent_process_survives() -> None:
     crew = f"crew-{os.getpid()}"
 
     def act(target: str) -> tuple[int, str]:

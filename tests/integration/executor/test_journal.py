@@ -49,7 +49,7 @@ def test_journal_after_reopening_returns_earlier_attempts(path: Path) -> None:
         assert journal.attempts(SECOND) == ()
 
 
-def test_journal_deletes_attempts_and_shrinks_once_success_receipt_is_delivered(path: Path) -> None:
+def test_journal_prunes_attempts_after_success_receipt_is_delivered(path: Path) -> None:
     with Journal(path) as journal:
         add_attempt(journal, FIRST, FAILED, "no", 4)
         for digest in (FIRST, SECOND):
@@ -84,7 +84,7 @@ def test_journal_reset_deletes_attempts_of_only_that_decision(path: Path) -> Non
         assert [attempt.outcome for attempt in journal.attempts(FIRST)] == [SUCCEEDED]
 
 
-def test_journal_lists_undelivered_receipt_only_for_latest_attempt_of_each_decision(path: Path) -> None:
+def test_journal_lists_undelivered_receipts_of_latest_attempts_only(path: Path) -> None:
     with Journal(path) as journal:
         for digest in (FIRST, SECOND):
             add_attempt(journal, digest, SUCCEEDED, "yes", 7)
@@ -169,7 +169,7 @@ def test_journal_on_read_only_disk_does_not_start_attempt(path: Path) -> None:
         assert journal._select("TRUE") == []
 
 
-def test_journal_on_full_disk_raises_storage_error_and_keeps_earlier_state(path: Path) -> None:
+def test_journal_on_full_disk_fails_without_losing_state(path: Path) -> None:
     with Journal(path) as journal:
         journal.start_attempt(FIRST)
         journal._connection.execute("PRAGMA max_page_count = 1")

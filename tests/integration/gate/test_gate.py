@@ -144,7 +144,7 @@ FORGERIES: dict[str, Callable[[LedgerBuilder, Any], Any]] = {
 
 
 @pytest.mark.parametrize("reason", FORGERIES)
-def test_gate_reports_agent_as_unverifiable_if_status_list_has_forged_head_file(reason: str, tmp_path: Path) -> None:
+def test_gate_rejects_status_list_with_forged_head_file(reason: str, tmp_path: Path) -> None:
     builder = LedgerBuilder()
     gate = gate_after(builder, tmp_path, "release agent-7", "quarantine agent-7")
     (tmp_path / HEAD_FILE).write_bytes(

@@ -130,9 +130,7 @@ def test_sync_fetches_only_changed_files(host: Host) -> None:
     assert (host.status(), host.status("agent-2")) == ("quarantined", "restricted")
 
 
-def test_sync_keeps_statuses_correct_when_many_agent_names_hash_to_same_bucket(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sync_handles_many_agents_in_one_hash_bucket(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.schema.status_list.MAX_BUCKET_ITEMS", 2)
     monkeypatch.setitem(status_list._MAX_BYTES, "bucket", 2000)
     names = names_in_same_bucket("agent-7", 30)
@@ -174,7 +172,7 @@ def test_sync_ignores_rolled_back_mirror_even_after_restart(host: Host) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_faulty_mirror_cannot_keep_quarantined_agent_active_beyond_status_list_max_age(host: Host, seed: int) -> None:
+def test_faulty_mirror_cannot_hide_quarantine_beyond_max_age(host: Host, seed: int) -> None:
     rng = random.Random(seed)
     history = [host.publish()]
     seen = set()
@@ -217,7 +215,7 @@ def test_agent_is_blocked_while_mirrors_withhold_its_restriction_file(host: Host
     assert host.status() == "restricted"
 
 
-def test_sync_fetches_restriction_from_lagging_mirror_if_newer_mirror_withholds_it(host: Host) -> None:
+def test_sync_fetches_withheld_restriction_from_another_mirror(host: Host) -> None:
     older = host.publish("restrict agent-7")
     newer = host.publish("quarantine agent-8")
     host.pull({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
@@ -225,7 +223,7 @@ def test_sync_fetches_restriction_from_lagging_mirror_if_newer_mirror_withholds_
     assert (host.status(), host.status("agent-8")) == ("restricted", "quarantined")
 
 
-def test_sync_keeps_downloaded_restriction_when_newer_status_list_arrives_during_download(host: Host) -> None:
+def test_concurrent_status_list_update_keeps_downloaded_restriction(host: Host) -> None:
     older = host.publish("restrict agent-7")
     newer = host.publish("quarantine agent-8")
     withholding = Mirror({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
@@ -285,7 +283,7 @@ def test_sync_with_malformed_http_response_reports_error(host: Host, response: b
     assert problem in host.pull({}, lambda _: response)
 
 
-def test_mirror_client_neither_decompresses_responses_nor_uses_proxy_from_environment(
+def test_mirror_client_disables_decompression_and_environment_proxies(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
@@ -341,7 +339,7 @@ def test_sync_rejects_status_list_signed_by_retired_keys(host: Host, knows_by: s
     assert (host.pull(genuine), host.status()) == ("", "quarantined")
 
 
-def test_sync_rejects_forked_history_with_same_epoch_number_as_pinned_epoch(host: Host) -> None:
+def test_sync_rejects_fork_of_pinned_epoch(host: Host) -> None:
     """The retired keys make the same voter change in a history without the quarantine. No new key signs."""
     attacker = LedgerBuilder(5)
     host.builder.decide("quarantine", "agent-7")
@@ -360,7 +358,7 @@ def test_cache_does_not_write_through_symbolic_link(host: Host) -> None:
     assert (host.pull(host.publish()), (host.directory / "elsewhere").exists()) == ("", False)
 
 
-def test_future_timestamp_signed_by_retired_keys_does_not_make_status_list_stale(host: Host) -> None:
+def test_future_timestamp_from_retired_keys_does_not_block_agents(host: Host) -> None:
     attacker = LedgerBuilder(5)
     attacker.block(after_ms=10**9)
     host.builder.change(Remove("m5"))
@@ -392,7 +390,7 @@ def test_gate_without_usable_clock_file_measures_elapsed_time_itself(host: Host)
     assert not host.gate.check("agent-7").allowed
 
 
-def test_gate_blocks_agents_if_status_list_is_dated_ahead_by_over_twice_the_max_clock_skew(host: Host) -> None:
+def test_gate_rejects_status_list_dated_far_in_future(host: Host) -> None:
     """A coordinator can date a block 5 s ahead of the voters, and a host can be 5 s behind them."""
     host.pull(host.publish())
     for host.set_back_ms, state in ((10_000, "active"), (10_001, UNVERIFIABLE), (0, "active")):
@@ -424,9 +422,7 @@ def test_sync_is_not_delayed_by_hanging_lagging_or_empty_mirrors(
     assert caplog.text.count("cannot fetch head.json: HTTP 404") == 1
 
 
-def test_sync_logs_pinned_epoch_mismatch_even_after_logging_an_http_error(
-    host: Host, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_earlier_http_error_does_not_hide_epoch_mismatch_in_log(host: Host, caplog: pytest.LogCaptureFixture) -> None:
     host.restart(f"1:{'0' * 64}")
     mirror = Mirror({})
 
@@ -457,9 +453,7 @@ def test_slow_mirror_does_not_overwrite_newer_status_list(host: Host) -> None:
     assert host.status() == "quarantined"
 
 
-def test_mirror_client_does_not_reuse_etag_that_is_less_than_a_second_old(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mirror_client_ignores_etag_younger_than_one_second(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     mirror = Mirror({})
 
     async def run() -> None:
@@ -484,9 +478,7 @@ def test_failed_status_list_write_blocks_agents_immediately(host: Host) -> None:
     assert (host.pull(files), host.status(), host.sync.problem()) == ("", "quarantined", None)
 
 
-def test_cache_repairs_corrupt_files_and_deletes_unused_files_after_an_hour(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cache_repairs_corrupt_files_and_prunes_unused_ones(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def names() -> set[str]:
         return {path.name for path in host.directory.glob("*.json")}
 

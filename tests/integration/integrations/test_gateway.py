@@ -34,7 +34,7 @@ def service(fleet: Fleet, address: str, *more: str) -> Iterator[Path]:
         command = [sys.executable, "-m", "replication.cli", "gate", "--listen", address, *fleet.options, *more]
         process = subprocess.Popen(command, stderr=file)
     try:
-        until(lambda: process.poll() is not None or "answering" in log.read_text(), "the service answers")
+        until(lambda: process.poll() is not None or "listening on" in log.read_text(), "the sidecar is listening")
         yield log
     finally:
         process.send_signal(signal.SIGTERM)
@@ -61,7 +61,7 @@ def ask(
     return response.status, response.headers["X-Acp-Decision"] or "", text
 
 
-def test_sidecar_allows_request_only_if_it_names_exactly_one_agent_that_is_not_blocked(fleet: Fleet) -> None:
+def test_sidecar_allows_only_requests_naming_one_unblocked_agent(fleet: Fleet) -> None:
     hold_id = fleet.decide("quarantine", "agent-7")
     restricted = fleet.decide("restrict", "agent-8")
     port, health = pick_free_ports(2)
@@ -109,7 +109,7 @@ def test_sidecar_supports_unix_socket_and_custom_agent_header(fleet: Fleet) -> N
         assert f"X-Acp-Decision: {hold_id}" in response
 
 
-def test_sidecar_exempts_gateway_connections_from_idle_timeout_for_anonymous_clients(fleet: Fleet) -> None:
+def test_sidecar_keeps_idle_gateway_connections_open(fleet: Fleet) -> None:
     """Anonymous connections are closed after a few idle seconds, but gateways keep their connections open."""
     sent: list[Any] = []
 

@@ -133,7 +133,7 @@ def test_check_node_dir_succeeds_while_a_node_holds_the_lock(node_dir: NodeDirec
 
 
 @pytest.mark.parametrize("unit", ["acp-notify@.service", "acp-publish@.service"])
-def test_auxiliary_service_can_load_its_config_without_paths_hidden_by_its_systemd_unit(
+def test_auxiliary_service_loads_config_inside_systemd_sandbox(
     unit: str, node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = (Path(__file__).parents[3] / "deploy" / "systemd" / unit).read_text(encoding="utf-8")
@@ -221,7 +221,7 @@ def test_check_node_dir_with_file_writable_by_other_users_raises(node_dir: NodeD
     check_node_dir(node_dir.path)  # Other users cannot reach the file.
 
 
-def test_check_node_dir_rejects_world_writable_parent_unless_node_listens_on_loopback(node_dir: NodeDirectory) -> None:
+def test_network_exposed_node_rejects_world_writable_parent_directory(node_dir: NodeDirectory) -> None:
     """Loopback clusters are local tests, which users create in any directory."""
     node_dir.path.parent.chmod(0o777)
     check_node_dir(node_dir.path)
@@ -232,9 +232,7 @@ def test_check_node_dir_rejects_world_writable_parent_unless_node_listens_on_loo
     check_node_dir(node_dir.path)
 
 
-def test_check_node_dir_with_external_policy_writable_by_other_users_raises(
-    node_dir: NodeDirectory, tmp_path: Path
-) -> None:
+def test_check_node_dir_rejects_policy_writable_by_others(node_dir: NodeDirectory, tmp_path: Path) -> None:
     rules = tmp_path / "rules.toml"
     rules.write_text("", encoding="utf-8")
     write_config(node_dir.config, NodeConfig("node-1", "127.0.0.1:7001", PolicySettings(PolicyKind.CEL, str(rules))))
@@ -273,9 +271,7 @@ def test_check_node_dir_accepts_peers_missing_from_genesis(node_dir: NodeDirecto
     assert check_node_dir(node_dir.path).config.peers == {"node-7": "a:1"}
 
 
-def test_check_node_dir_with_join_existing_skips_the_genesis_key_check(
-    node_dir: NodeDirectory, cluster: Cluster
-) -> None:
+def test_joining_node_skips_genesis_key_check(node_dir: NodeDirectory, cluster: Cluster) -> None:
     newcomer = SigningKey.generate()
     node_dir.signing_key.unlink()
     newcomer.save(node_dir.signing_key)
@@ -368,7 +364,7 @@ def test_open_node_dir_with_group_writable_data_directory_raises(node_dir: NodeD
         pass
 
 
-def test_open_node_dir_with_file_in_place_of_data_directory_raises(node_dir: NodeDirectory) -> None:
+def test_open_node_dir_rejects_file_as_data_directory(node_dir: NodeDirectory) -> None:
     node_dir.data.touch()
     with pytest.raises(NodeDirectoryError, match=r"Cannot open .*data: File exists"), open_node_dir(node_dir.path):
         pass

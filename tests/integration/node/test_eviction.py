@@ -29,7 +29,7 @@ WATCH = "/replication.v1.VotingService/Watch"
 
 
 @given(st.lists(st.integers(0, 5), max_size=60), st.integers(0, 60))
-def test_eviction_closes_oldest_connections_of_caller_with_most_connections(holders: list[int], count: int) -> None:
+def test_connection_eviction_targets_caller_with_most_connections(holders: list[int], count: int) -> None:
     """The remaining connections are distributed as evenly as possible."""
     held = {f"c{number}": f"h{holder}" for number, holder in enumerate(holders)}
     closed = select_evictions(held, count)
@@ -103,7 +103,7 @@ def test_idle_unauthenticated_connections_are_evicted_before_authenticated_calle
     asyncio.run(work())
 
 
-def test_caller_with_too_many_connections_loses_its_oldest_without_affecting_other_callers() -> None:
+def test_caller_over_connection_limit_loses_its_oldest_connection() -> None:
     """One viewer makes a call on each of many connections, and keeps them open."""
 
     async def work() -> None:

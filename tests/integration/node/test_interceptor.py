@@ -253,7 +253,7 @@ def test_unauthorized_call_is_rejected_before_its_request_is_parsed() -> None:
     asyncio.run(work())
 
 
-def test_concurrent_calls_are_limited_per_client_and_never_lock_out_voters(
+def test_concurrent_calls_are_limited_per_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(quotas, "CALLS", ConcurrencyQuota(per_client=2, guaranteed=1, total=2, per_voter=4))
@@ -360,7 +360,7 @@ def test_incomplete_request_does_not_block_other_callers(monkeypatch: pytest.Mon
     asyncio.run(asyncio.wait_for(work(), 60))
 
 
-def test_concurrent_streams_are_limited_per_client_with_separate_quota_for_voters(
+def test_concurrent_streams_are_limited_per_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(quotas, "STREAMS", ConcurrencyQuota(per_client=2, guaranteed=1, total=2, per_voter=4))
@@ -409,7 +409,7 @@ def test_concurrent_streams_are_limited_per_client_with_separate_quota_for_voter
     asyncio.run(work())
 
 
-def test_node_delays_error_responses_only_to_caller_that_sends_many_invalid_requests(
+def test_node_throttles_caller_that_sends_many_invalid_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(quotas, "REJECTIONS_PER_SECOND", 0.1)  # A low rate, because the calls can be slow.
@@ -430,9 +430,7 @@ def test_node_delays_error_responses_only_to_caller_that_sends_many_invalid_requ
 
 
 @pytest.mark.parametrize("method", ["Propose", "GetProposal", "Watch"])
-def test_caller_that_uses_too_much_cpu_is_throttled_without_affecting_others(
-    method: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_throttles_caller_that_uses_too_much_cpu(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quotas, "thread_time_ns", itertools.count(step=10**10).__next__)  # each step takes 10 s
 
     async def work() -> None:
@@ -476,7 +474,7 @@ def test_exception_in_stream_handler_becomes_a_grpc_status() -> None:
     asyncio.run(work())
 
 
-def test_vote_allowlist_admits_only_listed_names_and_the_nodes_own_certificate() -> None:
+def test_vote_allowlist_rejects_unlisted_callers() -> None:
     authority = create_ca("test")
     certificates = {
         (role, name): issue(*authority, CLUSTER, role, name)[0]
@@ -506,7 +504,7 @@ def test_vote_allowlist_admits_only_listed_names_and_the_nodes_own_certificate()
             assert caught.value.reason == "VOTE_NOT_ALLOWED"
 
 
-def test_vote_allowlist_after_renewal_rejects_the_previous_node_certificate() -> None:
+def test_vote_allowlist_rejects_old_node_certificate_after_renewal() -> None:
     """The previous TLS certificate has not expired yet, but no longer counts as the node's own."""
     authority = create_ca("test")
     old, new = (issue(*authority, CLUSTER, Role.NODE, "node-1")[0] for _ in range(2))

@@ -137,7 +137,7 @@ def test_evidence_is_fetched_while_a_peer_stalls_a_block_request() -> None:
     world.until(lambda: victim.store.disclosures.get(item.number) is not None, within_ms=withheld[0].timeout_ms // 2)
 
 
-def test_node_keeps_evidence_when_peer_serves_same_block_without_evidence() -> None:
+def test_block_sync_does_not_discard_known_evidence() -> None:
     """Otherwise all correct nodes could lose the evidence, and none of them could ever vote."""
     world = new_world(0)
     strip_pages(world.host(0))
@@ -173,7 +173,7 @@ def test_votes_are_combined_into_few_ballots_while_ballots_are_delayed() -> None
     assert world.core(3).replica.pending_count == 2
 
 
-def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> None:
+def test_new_coordinator_that_proposes_nothing_is_replaced() -> None:
     """Nodes that signed COMMIT in the previous view attest no head until a block commits, so gates would deny all
     agents.
     """
@@ -200,7 +200,7 @@ def test_coordinator_that_opens_a_view_and_proposes_nothing_is_replaced() -> Non
         assert host.local_ms() - signed_ms < limit_ms
 
 
-def test_honest_coordinator_is_not_replaced_when_faulty_voter_sends_each_node_a_different_batch() -> None:
+def test_conflicting_batches_from_faulty_voter_cause_no_view_change() -> None:
     """A block takes one batch from each author, so the last batch has to wait for several blocks."""
     world = new_world(5, 6, voters=7, ways_ms=(40,) * 7)
     author = world.host(6)
@@ -219,7 +219,7 @@ def test_honest_coordinator_is_not_replaced_when_faulty_voter_sends_each_node_a_
     assert world.core(0).application.state.proposals == 1 + len(world.correct)
 
 
-def test_node_reports_missing_evidence_of_open_proposal_until_it_is_fetched() -> None:
+def test_node_reports_evidence_as_missing_until_fetched() -> None:
     world = new_world(0)
     for index in (0, 1, 2):
         strip_pages(world.host(index))

@@ -71,9 +71,7 @@ def test_node_metrics_report_the_values_of_the_snapshot() -> None:
 @pytest.mark.parametrize(
     ("size", "head", "diverges"), [(20, 1, 0), (20, 2, 1), (19, 2, 0)], ids=["same", "other", "behind"]
 )
-def test_diverged_metric_is_set_only_if_audit_logs_have_same_length_but_different_hashes(
-    size: int, head: int, diverges: int
-) -> None:
+def test_diverged_metric_flags_conflicting_audit_logs_of_equal_length(size: int, head: int, diverges: int) -> None:
     state = snapshot(summary(size, f"0{head}" * 32))
     assert value(state, "acp_voter_diverged", voter="node-2") == diverges
 
@@ -215,9 +213,7 @@ def test_metrics_request_with_origin_or_unknown_host_is_forbidden(
     ("claims", "is_ready"),
     [((7, 7, 7), True), ((9_000, 7, 7), True), ((57, 57, 7), True), ((58, 58, 7), False)],
 )
-def test_readiness_reports_catching_up_only_if_enough_peers_are_far_ahead(
-    claims: tuple[int, ...], is_ready: bool
-) -> None:
+def test_readiness_reports_catching_up_when_node_lags_its_peers(claims: tuple[int, ...], is_ready: bool) -> None:
     own, *others = status().voters
     voters = (own, *(replace(other, height=height) for other, height in zip(others, claims, strict=True)))
     reason = not_ready_reason(status(voters=voters))

@@ -27,9 +27,7 @@ REQUIRED_FILES = MAX_CONNECTIONS + RESERVED_FILES
         (4000, 4096, MAX_CONNECTIONS, 4000),
     ],
 )
-def test_node_raises_its_open_file_limit_and_derives_connection_limit_from_it(
-    soft: int, hard: int, limit: int, after: int
-) -> None:
+def test_node_derives_connection_limit_from_open_file_limit(soft: int, hard: int, limit: int, after: int) -> None:
     run = subprocess.run(
         [sys.executable, "-c", PROGRAM, str(soft), str(hard)], capture_output=True, text=True, check=True
     )

@@ -267,9 +267,7 @@ def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["cluster", "version", "voter"])
-def test_peer_stream_is_rejected_if_handshake_has_wrong_cluster_version_or_voter(
-    wrong: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_peer_stream_with_mismatched_handshake_is_rejected(wrong: str, caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         net = Net()
         if wrong == "cluster":
@@ -303,7 +301,7 @@ def test_peer_stream_without_handshake_is_rejected() -> None:
     asyncio.run(work())
 
 
-def test_messages_from_a_node_that_is_not_a_voter_are_delivered() -> None:
+def test_messages_from_non_voting_node_are_delivered() -> None:
     """Such a node must be able to learn about epoch changes."""
 
     async def work() -> None:

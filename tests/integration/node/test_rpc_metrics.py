@@ -239,7 +239,7 @@ def late_caller_lookups(source: str) -> list[str]:
     return violations
 
 
-def test_no_stream_handler_looks_up_its_caller_after_the_first_yield() -> None:
+def test_stream_handlers_identify_caller_before_first_response() -> None:
     """Such a lookup crashes the process if the call has already ended."""
     directory = Path(counters.__file__).parent
     assert (
@@ -262,7 +262,7 @@ def test_rpc_metrics_ignore_unknown_methods() -> None:
     asyncio.run(work())
 
 
-def test_call_id_is_taken_from_the_client_if_valid_and_generated_otherwise(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_generates_call_id_unless_client_sends_valid_one(caplog: pytest.LogCaptureFixture) -> None:
     lines: list[str] = []
     caplog.handler.setFormatter(LineFormatter("n"))
 

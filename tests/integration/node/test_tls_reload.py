@@ -14,7 +14,7 @@ from replication.node.tls_reload import CertificateReloader
 from replication.verify.genesis_file import load_genesis
 
 
-def test_tls_reloader_returns_new_server_configuration_only_when_certificates_change(tmp_path: Path) -> None:
+def test_tls_reloader_reloads_only_when_certificates_change(tmp_path: Path) -> None:
     """Returning a configuration for every handshake corrupts gRPC's heap under hundreds of connections."""
     directory = tmp_path / "cluster"
     provision_cluster(directory, nodes=1)
@@ -29,7 +29,7 @@ def test_tls_reloader_returns_new_server_configuration_only_when_certificates_ch
         assert reloader._new_server_configuration() is None
 
 
-def test_tls_reloader_loads_new_trusted_cas_and_ignores_an_invalid_file(tmp_path: Path) -> None:
+def test_tls_reloader_loads_only_valid_ca_files(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     provision_cluster(directory, nodes=1)
     with open_node_dir(directory / "node-1") as opened:

@@ -272,14 +272,14 @@ def test_protocol_model_can_fork_with_five_voters_and_quorum_of_three() -> None:
     assert forks(RULES | {"two quorums share a correct voter": no_constraint}, 2, voters=5, quorum=3)
 
 
-def test_protocol_model_makes_progress_and_cannot_fork_with_all_safety_rules() -> None:
+def test_unmodified_protocol_model_commits_without_forking() -> None:
     """A block that was locked in view 0 can be committed in view 2, which shows that the rules are not too strict."""
     progress = And(committed(2, 1, X), commit(z3.Const("m0", Voter), 0, 1, X), timeout(z3.Const("m0", Voter), 0))
     assert is_possible(*small_cluster(RULES, 3), progress)
     assert not forks(RULES, 4)
 
 
-def test_view_change_constraint_inferred_from_prepared_block_is_at_least_as_strict_as_original() -> None:
+def test_inferred_view_change_constraint_is_never_weaker_than_original() -> None:
     """`Replica._learn_floor` derives the floor of a view from a block that other replicas have prepared in it."""
     heights = range(1, 5)
     blocks = ("a", "b")
@@ -335,7 +335,7 @@ def is_false_attestation(h: Any, a: Any, v: Any, later: Any, b: Any) -> Any:
     return And(certified_fresh(h, a, S), Or(is_stale, Not(committed(final_in(h, a), h, a))))
 
 
-def test_freshness_attestation_cannot_omit_block_that_was_committed_before_it() -> None:
+def test_freshness_attestation_covers_all_earlier_commits() -> None:
     """A gate therefore allows an agent after a hold for at most the maximum status list age plus the clock skew."""
     quorums = [fresh_signers(H, A, S), committers(V, G, B)]
     terms = {"m": [shared(*quorums)], "q": quorums, "t": (), "v": [V], "h": [H, G], "b": [A, B], "s": [S]}
@@ -362,12 +362,12 @@ ATTESTATION_BUGS: Final[dict[str, dict[str, Rule]]] = {
 
 
 @pytest.mark.parametrize("bug", ATTESTATION_BUGS)
-def test_protocol_model_allows_false_freshness_attestation_if_a_rule_is_weakened(bug: str) -> None:
+def test_weakened_protocol_model_allows_false_freshness_attestation(bug: str) -> None:
     cluster = small_cluster(RULES | ATTESTATION_RULES | ATTESTATION_BUGS[bug], 2, heights=2)
     assert is_possible(*cluster, is_false_attestation(1, X, 0, 2, Y))
 
 
-def test_protocol_model_allows_only_true_freshness_attestations_with_all_rules() -> None:
+def test_unmodified_protocol_model_prevents_false_freshness_attestation() -> None:
     cluster = small_cluster(RULES | ATTESTATION_RULES, 2, heights=2)
     assert is_possible(*cluster, certified_fresh(1, X, S), committed(0, 2, Y))
     assert not is_possible(*cluster, is_false_attestation(1, X, 0, 2, Y))

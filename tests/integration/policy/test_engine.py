@@ -127,7 +127,7 @@ def test_cel_rule_with_supported_expression_matches(when: str) -> None:
         ("evidence.list[-1] == 1", "index"),
     ],
 )
-def test_cel_rule_with_evaluation_error_does_not_match_and_is_reported(when: str, expected: str) -> None:
+def test_cel_rule_with_evaluation_error_is_skipped_and_reported(when: str, expected: str) -> None:
     evaluation = policy(rule(when)).evaluate(incident({"s": "true", "n": 1, "list": []}))
     assert evaluation.result is None
     assert [diagnostic.rule for diagnostic in evaluation.diagnostics] == [1]
@@ -144,7 +144,7 @@ def test_cel_rule_with_missing_evidence_key_is_skipped_without_error(when: str) 
 
 
 @pytest.mark.parametrize("vote", ["reject", "abstain", "none"])
-def test_cel_policy_does_not_approve_after_error_in_rule_that_could_block_approval(vote: str) -> None:
+def test_error_in_blocking_cel_rule_prevents_approval(vote: str) -> None:
     """A proposer that writes "lots" for a number must not bypass the rule that would have rejected."""
     subject = policy(rule("evidence.risk > 5", vote), rule("true"))
     evaluation = subject.evaluate(incident({"risk": "lots"}))
@@ -166,7 +166,7 @@ def test_cel_policy_does_not_approve_after_error_in_rule_that_could_block_approv
         "{y} > 1 || (type({x}) == string && {x}) || {y} > 2",
     ],
 )
-def test_cel_policy_does_not_approve_when_missing_key_masks_type_error_in_reject_rule(when: str) -> None:
+def test_cel_type_error_masked_by_missing_key_prevents_approval(when: str) -> None:
     subject = policy(rule(when.format(x="evidence.x", y="evidence.y"), "reject"), rule("true"))
     assert subject.evaluate(incident({"x": "1000"})).result is None
     for harmless in ({"x": 5}, {}):
@@ -183,17 +183,17 @@ def test_cel_policy_does_not_approve_when_missing_key_masks_type_error_in_reject
         "(evidence.x > 100 || evidence.y > 1) == true",
     ],
 )
-def test_cel_policy_does_not_approve_after_type_error_in_loop_or_nested_expression(when: str) -> None:
+def test_nested_cel_type_error_prevents_approval(when: str) -> None:
     evidence = {"x": "1000", "l": [{}, {"n": "1000"}, {}]}
     assert policy(rule(when, "reject"), rule("true")).evaluate(incident(evidence)).result is None
 
 
-def test_cel_policy_still_approves_when_short_circuit_avoids_type_error() -> None:
+def test_short_circuited_cel_type_error_does_not_prevent_approval() -> None:
     when = "(type(evidence.x) == int && (evidence.x > 100 || evidence.y > 1)) || evidence.z"
     assert policy(rule(when, "reject"), rule("true")).evaluate(incident({"x": "1000"})).result is not None
 
 
-def test_cel_policy_does_not_approve_by_default_after_error_in_reject_rule() -> None:
+def test_error_in_cel_reject_rule_prevents_default_approval() -> None:
     subject = policy(rule("evidence.x > 1", "reject"), head="default = { vote = 'approve', reason = 'fine' }\n")
     assert subject.evaluate(incident({"x": "?"})).result is None
     assert subject.evaluate(incident({"x": 0})).result == PolicyResult(APPROVE, "fine")
@@ -344,7 +344,7 @@ GOOD = rule("true")
         (GOOD * 257, "257 rules; at most 256"),
     ],
 )
-def test_parse_cel_policy_with_invalid_file_names_rule_key_and_reason(text: str, expected: str) -> None:
+def test_cel_policy_parse_error_names_rule_key_and_reason(text: str, expected: str) -> None:
     with pytest.raises(PolicyError) as caught:
         parse_cel_policy(text, "test.toml")
     assert expected in str(caught.value)
@@ -357,7 +357,7 @@ def test_policy_error_is_operator_error_with_stable_code() -> None:
     assert PolicyError.reason == "POLICY_INVALID"
 
 
-def test_load_cel_policy_with_missing_oversized_or_non_utf8_file_raises(tmp_path: Path) -> None:
+def test_load_cel_policy_rejects_unreadable_file(tmp_path: Path) -> None:
     with pytest.raises(PolicyError, match="cannot be read"):
         load_cel_policy(tmp_path / "absent.toml")
     (tmp_path / "latin.toml").write_bytes(b"# caf\xe9\n")
@@ -489,13 +489,13 @@ def test_log_evaluation_errors_with_missing_evidence_key_logs_nothing(caplog: py
     assert caplog.records == []
 
 
-def test_rule_error_message_is_one_short_line_even_with_hostile_evidence_key() -> None:
+def test_rule_error_for_hostile_evidence_is_one_short_line() -> None:
     evaluation = policy(rule("evidence[evidence.k] == 1")).evaluate(incident({"k": "a\nb" + "c" * 1000}))
     assert str(evaluation.diagnostics[0]).isprintable()
     assert len(str(evaluation.diagnostics[0])) < 300
 
 
-def test_loading_cel_policy_imports_cel_engine_even_if_policy_has_no_rules() -> None:
+def test_loading_empty_cel_policy_imports_cel_engine() -> None:
     """Importing the CEL engine during an evaluation would use up the CPU time limit."""
     code = (
         "import sys; from replication.policy.engine import parse_cel_policy; "

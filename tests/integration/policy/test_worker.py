@@ -67,9 +67,7 @@ def rules(tmp_path: Path) -> PolicySettings:
     return PolicySettings(PolicyKind.CEL, file=str(tmp_path / "rules.toml"))
 
 
-def test_policy_worker_after_hang_or_exit_casts_no_vote_and_restarts(
-    code: PolicySettings, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_policy_worker_restarts_after_hang_or_exit(code: PolicySettings, capfd: pytest.CaptureFixture[str]) -> None:
     with policy_evaluator(code, Path(), 60.0) as (evaluate, _):
         first = evaluate(incident(do="pid"))
         gone = evaluate(incident(do="exit"))
@@ -122,9 +120,7 @@ def test_policy_worker_with_unloadable_python_policy_raises_policy_error(
         asyncio.run(process.start())
 
 
-def test_policy_worker_with_missing_or_invalid_cel_file_raises_policy_error(
-    tmp_path: Path, rules: PolicySettings
-) -> None:
+def test_policy_worker_rejects_missing_or_invalid_cel_file(tmp_path: Path, rules: PolicySettings) -> None:
     with pytest.raises(PolicyError, match="cannot be read"):
         PolicyProcess(PolicySettings(PolicyKind.CEL, file="none"), tmp_path)
     (tmp_path / "rules.toml").write_text('[[rule]]\nwhen = "no_name"\nvote = "none"\n', encoding="utf-8")
@@ -132,9 +128,7 @@ def test_policy_worker_with_missing_or_invalid_cel_file_raises_policy_error(
         asyncio.run(PolicyProcess(rules, tmp_path).start())
 
 
-def test_policy_worker_with_slow_cel_rule_casts_no_vote_without_blocking_event_loop(
-    rules: PolicySettings, tmp_path: Path
-) -> None:
+def test_slow_cel_rule_does_not_block_event_loop(rules: PolicySettings, tmp_path: Path) -> None:
     """A regular expression runs in native code that holds the interpreter lock: here, for half a minute."""
 
     async def scenario() -> tuple[int, list[Evaluation], list[Evaluation]]:
@@ -245,14 +239,12 @@ def process_of(directory: Path, *conditions: str) -> PolicyProcess:
         "evidence.a + evidence.a",
     ],
 )
-def test_cel_policy_with_unbounded_cost_is_not_evaluated_in_node_process(
-    tmp_path: Path, place: str, costly: str
-) -> None:
+def test_expensive_cel_policy_runs_outside_node_process(tmp_path: Path, place: str, costly: str) -> None:
     assert process_of(tmp_path, "true", place % "evidence.a").inline is not None
     assert process_of(tmp_path, "true", place % costly).inline is None
 
 
-def test_in_process_policy_evaluation_of_small_input_matches_worker_process(tmp_path: Path) -> None:
+def test_in_process_policy_evaluation_matches_worker_process(tmp_path: Path) -> None:
     assert process_of(tmp_path, *["evidence.a > 1"] * 250, "true || " * 80 + "true").inline is None
     process = process_of(tmp_path, "evidence.a > 1000")
     assert process.inline is not None

@@ -37,7 +37,7 @@ NESTINGS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any], Callable[[
 
 
 @pytest.mark.parametrize("nesting", NESTINGS)
-def test_normalized_arguments_are_never_coerced_to_different_number_or_boolean(nesting: str) -> None:
+def test_argument_normalization_preserves_numbers_and_booleans(nesting: str) -> None:
     """Try each value against the union of each pair of types, using pydantic as most agent frameworks do."""
     constrained = [(str, Field(pattern="^all$")), (str, Field(max_length=1)), (int, Field(ge=5)), (float, Field(lt=0))]
     kinds: list[Any] = [bool, int, float, str, None, date, UUID, Literal["on", 7], Literal[True], list[int]]

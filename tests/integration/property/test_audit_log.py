@@ -358,7 +358,7 @@ def test_final_outcome_of_command_never_changes(seed: int) -> None:
                 assert late.accepted == early.accepted
 
 
-def test_random_command_generator_covers_every_tally_cause_and_audit_event_type() -> None:
+def test_random_commands_cover_all_tally_causes_and_audit_events() -> None:
     """The other properties in this module are meaningful only if the streams exercise every kind of command."""
     entries = [entry for seed in range(40) for entry in CommandStream(seed).run(14).entries()]
     causes = {entry.data.cause for entry in entries if isinstance(entry.data, Tally)}

@@ -48,9 +48,7 @@ def simulate_sync(responses: dict[str, Callable[[], Response]], pages: int) -> t
 
 
 @given(faulty=st.lists(faulty_responses, min_size=1, max_size=3), page_ms=st.integers(1, 900))
-def test_block_sync_spends_no_more_time_on_faulty_peer_than_on_correct_peer(
-    faulty: list[list[Response]], page_ms: int
-) -> None:
+def test_faulty_peer_cannot_monopolize_block_sync(faulty: list[list[Response]], page_ms: int) -> None:
     """The peers are f faulty nodes and 2f up-to-date nodes, as in a cluster of 3f + 1."""
 
     responses = {f"bad {number}": cycle(moves).__next__ for number, moves in enumerate(faulty)}

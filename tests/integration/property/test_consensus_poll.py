@@ -212,7 +212,7 @@ def test_changing_vote_to_approve_never_removes_approval(
 
 
 @given(situations(voters=6))
-def test_after_quorum_extra_approval_never_causes_rejection_and_vice_versa(
+def test_extra_vote_after_quorum_never_favors_opposite_decision(
     situation: tuple[PollSetup, Votes],
 ) -> None:
     setup, votes = situation

@@ -34,7 +34,7 @@ def test_agent_name_is_covered_by_its_ancestors_and_wildcard() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_nodes_and_verifier_agree_on_validity_of_every_short_agent_name() -> None:
+def test_nodes_and_verifier_accept_same_agent_names() -> None:
     proposal = LedgerBuilder().proposal()
     short = ("".join(letters) for length in range(6) for letters in product("a/.* ", repeat=length))
     for name in (*short, "a/" * 7 + "a", "a/" * 8 + "a"):
@@ -65,7 +65,7 @@ LABELS = st.text() | st.sampled_from([*BAD_FAMILIES, "*", "\ud800", "x" * 300])
 
 
 @given(st.lists(LABELS, max_size=10), LABELS)
-def test_descendant_name_is_valid_and_covered_by_parent_for_any_label(labels: list[str], last: str) -> None:
+def test_any_label_produces_valid_sub_agent_name(labels: list[str], last: str) -> None:
     name = descendant("crew-7", *labels, last)
     assert is_agent(name)
     assert covers(descendant("crew-7", *labels), name)

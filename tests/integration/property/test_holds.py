@@ -225,7 +225,7 @@ def test_hold_and_release_guarantees_survive_random_event_orders(
     assert min(reached.values()) >= 20, reached
 
 
-def test_agent_status_is_strictest_of_own_ancestor_and_wildcard_holds(tmp_path: Path) -> None:
+def test_strictest_applicable_hold_determines_agent_status(tmp_path: Path) -> None:
     statuses = set[str]()
     for seed in range(6):
         adversary = Adversary(seed, Counter())

@@ -58,7 +58,7 @@ def to_pem(der: bytes) -> bytes:
 
 
 @given(st.data())
-def test_tls_certificate_with_flipped_bit_is_rejected_unless_signed_content_is_unchanged(data: st.DataObject) -> None:
+def test_bit_flip_in_signed_content_invalidates_tls_certificate(data: st.DataObject) -> None:
     der = bytearray(leaf_der())
     bit = data.draw(st.integers(0, 8 * len(der) - 1))
     der[bit // 8] ^= 1 << bit % 8

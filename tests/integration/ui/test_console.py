@@ -57,7 +57,7 @@ def visitor(served: RunningConsole) -> Visitor:
     return served.visitor()
 
 
-def test_sign_in_link_works_once_and_is_not_consumed_by_get(served: RunningConsole) -> None:
+def test_get_request_does_not_consume_one_time_sign_in_link(served: RunningConsole) -> None:
     visitor = Visitor(served.url)
     secret = served.sessions.invite("alice")
     assert visitor.request("/").status == visitor.request(PAGE).status == visitor.request("/live").status == 403
@@ -84,7 +84,7 @@ def test_console_rejects_wrong_host_origin_or_csrf_token(visitor: Visitor) -> No
     assert "agent-7" not in "".join(response.text for response in rejected)
 
 
-def test_session_cookie_is_not_sent_to_other_servers_on_the_same_host(served: RunningConsole) -> None:
+def test_session_cookie_does_not_leak_to_other_local_servers(served: RunningConsole) -> None:
     """An agent may run a web server on all local addresses, and a signed-in user may visit it."""
     jar = CookieJar()
     url = urlsplit(served.url)
@@ -102,7 +102,7 @@ def test_session_cookie_is_not_sent_to_other_servers_on_the_same_host(served: Ru
         assert (rejected.status, url.path in rejected.text) == (403, False), "the secret path must not leak"
 
 
-def test_console_closes_idle_anonymous_connections_but_keeps_signed_in_connections(
+def test_console_closes_idle_connections_only_for_anonymous_users(
     visitor: Visitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener, "REQUEST_SECONDS", 0.1)
@@ -151,7 +151,7 @@ def test_console_rejects_invalid_vote_oversized_form_and_unknown_proposal(visito
     assert visitor.request("/proposals/prop-9999", form).status == visitor.request("/proposals/x").status == 404
 
 
-def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(cluster: FakeCluster) -> None:
+def test_console_disables_buttons_when_voting_is_not_allowed(cluster: FakeCluster) -> None:
     with served_console(ClientConfig.from_directory(cluster.directory).only("node-3")) as served:
         visitor = served.visitor()
         denied = grpc.StatusCode.PERMISSION_DENIED
@@ -164,9 +164,7 @@ def test_console_shows_reason_and_disables_buttons_if_voting_is_not_allowed(clus
         assert page.count("disabled") == 3
 
 
-def test_console_casts_and_displays_one_vote_even_if_form_is_resubmitted(
-    visitor: Visitor, cluster: FakeCluster
-) -> None:
+def test_resubmitting_console_form_casts_only_one_vote(visitor: Visitor, cluster: FakeCluster) -> None:
     vote = {"key": visitor.key(PAGE), "vote": "approve", "reason": f" {EVIL} "}
     assert visitor.request(PAGE, vote).headers["location"] == urlsplit(visitor.url).path + PAGE
     assert [cast.voter_id for cast in cluster.state.proposals["prop-0001"].votes] == ["node-2"]
@@ -178,7 +176,7 @@ def test_console_casts_and_displays_one_vote_even_if_form_is_resubmitted(
     assert len(cluster.state.proposals["prop-0001"].votes) == 1
 
 
-def test_console_keeps_connection_open_after_signed_in_user_requests_static_file(
+def test_static_file_request_keeps_authenticated_connection_open(
     visitor: Visitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     parts = urlsplit(visitor.url)
@@ -241,9 +239,7 @@ def test_console_command_rejects_unsafe_options(
     assert fragment in capsys.readouterr().err
 
 
-def test_proxy_header_is_trusted_only_over_unix_socket_or_with_proxy_certificate(
-    cluster: FakeCluster, tmp_path: Path
-) -> None:
+def test_console_trusts_proxy_header_only_from_trusted_proxy(cluster: FakeCluster, tmp_path: Path) -> None:
     tls = cluster.directory / "node-1" / "tls"
     clients = cluster.directory / "clients"
     handle = ClientConfig.from_directory(cluster.directory, "viewer")
@@ -272,11 +268,11 @@ def test_proxy_header_is_trusted_only_over_unix_socket_or_with_proxy_certificate
         assert "Voting requires an enrolled device" in read("socket")
         assert "<h1>Sign in" in read("socket", "")
         assert (tmp_path / "s").stat().st_mode & 0o777 == 0o660
-    with pytest.raises(OperatorError, match="work only there"):
+    with pytest.raises(OperatorError, match="work only at that URL"):
         directory.pin_origin("https://other.example")
 
 
-def test_approver_invite_prints_a_qr_code_and_fails_when_the_link_expires(
+def test_approver_invite_shows_qr_code_until_link_expires(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ui.console.sessions.LINK_SECONDS", 0)

@@ -119,7 +119,7 @@ def test_notifier_sends_each_event_once_across_restarts(client: FakeClient, tmp_
     assert "127.0.0.1" not in state.read_text()
 
 
-def test_failing_notification_destination_does_not_delay_others_and_catches_up_later(
+def test_failing_notification_destination_does_not_delay_others(
     client: FakeClient, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)

@@ -93,7 +93,7 @@ def test_verify_certificate_with_field_from_another_decision_fails() -> None:
                 assert is_same(forged, first) or name == "epochs" or not passes(forged), name
 
 
-def test_verify_certificate_rejects_tally_that_contradicts_votes_even_if_quorum_signed_it() -> None:
+def test_verify_certificate_rejects_signed_tally_that_contradicts_votes() -> None:
     """Even a quorum of voters cannot certify a decision that the votes do not support."""
     for certificate in certificates():
         tally = certificate.tally.data

@@ -103,7 +103,7 @@ def forged(rng: random.Random, text: str) -> str:
     return encode(changed_at(document, path, rng.choice(other_values(value, {"approved", "m2"})))).decode()
 
 
-def test_verify_page_agrees_with_python_verifier_on_genuine_and_forged_certificates(page: Page) -> None:
+def test_verify_page_matches_python_verifier_on_certificates(page: Page) -> None:
     rng = random.Random(7)
     builder = sample_ledger(real_key)
     good = certificates(builder)
@@ -119,7 +119,7 @@ def test_verify_page_agrees_with_python_verifier_on_genuine_and_forged_certifica
     print(f"{len(good)} good, {results.count('')} refused by both")
 
 
-def test_verify_page_agrees_with_python_verifier_on_random_votes_and_rules(page: Page) -> None:
+def test_verify_page_matches_python_verifier_on_random_tallies(page: Page) -> None:
     """The browser verifier counts random votes under random voting rules like the Python verifier."""
     for seed in range(15):
         builder = CommandStream(seed, real_key).run(14)
@@ -127,7 +127,7 @@ def test_verify_page_agrees_with_python_verifier_on_random_votes_and_rules(page:
         assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts], seed
 
 
-def test_verify_page_agrees_with_python_verifier_on_superseded_and_released_proposals(page: Page) -> None:
+def test_verify_page_matches_python_verifier_on_canceled_proposals(page: Page) -> None:
     builder = LedgerBuilder(5, key=real_key)
     builder.block(builder.batch(builder.proposal("governance", "", by="m2", evidence=Remove("m5"))))
     builder.change(Remove("m5"))
@@ -139,7 +139,7 @@ def test_verify_page_agrees_with_python_verifier_on_superseded_and_released_prop
 
 
 @pytest.mark.parametrize("rule_window_ms", [0, 3_600_000])
-def test_verify_page_rejects_approval_tallied_before_required_voting_window_ended(
+def test_verify_page_rejects_prematurely_tallied_approval(
     page: Page, rule_window_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.apply.deadline_of", lambda _, start_ms, __: (start_ms + 200, "window"))
@@ -152,9 +152,7 @@ def test_verify_page_rejects_approval_tallied_before_required_voting_window_ende
     assert page(builder, [text])[0] == [python_decision(builder, text)] == [""]
 
 
-def test_verify_page_rejects_release_of_holds_that_did_not_exist_yet(
-    page: Page, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_verify_page_rejects_release_of_future_holds(page: Page, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.ledger.validate._check_seen", lambda *_: None)
     builder = LedgerBuilder(key=real_key)
     builder.decide("release", seen=1)
@@ -180,9 +178,7 @@ def test_verify_page_counts_votes_of_voters_named_like_javascript_properties(pag
     assert results == ["approved"] * 4 + ["rejected"] * 2 + ["approved"] * 6
 
 
-def test_verify_page_agrees_with_gate_on_genuine_and_forged_status_lists(
-    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_verify_page_matches_gate_on_status_lists(page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(7)
     builder = LedgerBuilder(5, key=real_key)
     signed_ms = builder.now_ms + 3_600_000  # so that only the attestation is recent
@@ -250,7 +246,7 @@ def test_verify_page_loads_no_network_resources() -> None:
     assert not re.search(r"https?:|\bsrc=|@import|fetch\(|import\(", page)
 
 
-def test_verify_page_and_python_verifier_reject_missing_or_wrong_approver_signature(page: Page) -> None:
+def test_both_verifiers_reject_missing_or_wrong_approver_signature(page: Page) -> None:
     builder = sample_approver_ledger()
     text = builder.certificate(4).decode()
     whole = json.loads(text)

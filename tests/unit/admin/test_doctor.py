@@ -110,7 +110,7 @@ def test_doctor_warns_about_quorum_when_one_of_four_nodes_is_down() -> None:
     assert "one more failure" in findings[0].message
 
 
-def test_doctor_reports_critical_finding_when_two_of_four_nodes_are_down() -> None:
+def test_doctor_reports_lost_quorum_as_critical() -> None:
     findings = diagnose(observations(unreachable("node-3", "node-4")))
     assert (findings[0].severity, findings[0].subject) == ("critical", "cluster")
     assert "2 of 4 voters are online and signing (quorum: 3)" in findings[0].message
@@ -204,7 +204,7 @@ def test_doctor_reports_expired_client_certificate_when_no_node_responds() -> No
     assert {item.subject for item in findings} == {"node-1", "this client"}
 
 
-def test_doctor_reports_unexecuted_proposals_whether_or_not_cluster_has_executors() -> None:
+def test_doctor_reports_unexecuted_proposals() -> None:
     voters = tuple(voter(name) for name in NODES)
     for executors in ((ExecutorInfo("fence-1", b"\x02" * 32, NOW_MS),), ()):
         observed = observations(membership=Membership(0, 0, voters, executors), summary=summary(3))
@@ -228,13 +228,13 @@ def with_size(node: str, size: int, head: str = "ab" * 32) -> ClusterStatus:
     return replace(base, voters=voters)
 
 
-def test_doctor_compares_each_audit_log_at_the_length_of_every_shorter_log() -> None:
+def test_doctor_compares_audit_logs_at_common_lengths() -> None:
     sizes = {"node-1": 20, "node-2": 17, "node-3": 1, "node-4": 0}
     statuses = {node: with_size(node, size) for node, size in sizes.items()}
     assert prefixes_to_compare(statuses) == {"node-1": [1, 17], "node-2": [1], "node-3": [], "node-4": []}
 
 
-def test_doctor_reports_divergence_when_shorter_audit_log_is_not_a_prefix_of_the_others() -> None:
+def test_doctor_detects_divergence_of_shorter_audit_log() -> None:
     statuses = statuses_with("node-2") | {"node-2": with_size("node-2", 17, "cd" * 32)}
     same = {17: dict.fromkeys(("node-1", "node-3", "node-4"), "cd" * 32)}
     assert diagnose(observations(statuses, hashes=same)) == []
@@ -246,7 +246,7 @@ def test_doctor_reports_divergence_when_shorter_audit_log_is_not_a_prefix_of_the
     assert f"node-1, node-3, node-4: {'ee' * 8}; node-2: {'cd' * 8}" in message
 
 
-def test_doctor_reports_each_audit_log_divergence_once_even_if_one_node_is_far_behind() -> None:
+def test_doctor_reports_each_audit_log_divergence_once() -> None:
     statuses = {
         "node-1": with_size("node-1", 20),
         "node-2": with_size("node-2", 18, "cd" * 32),

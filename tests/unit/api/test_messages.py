@@ -137,7 +137,7 @@ def test_protobuf_parsing_error_names_the_invalid_field_and_its_problem(
         assert caught.value.field == field
 
 
-def test_read_rpcs_allow_every_role_except_enforcer_and_write_rpcs_are_restricted() -> None:
+def test_read_and_write_rpcs_allow_expected_roles() -> None:
     for call in CALLS.values():
         assert call.roles
         writes = call.method.startswith(("Propose", "Cast", "Close", "Record", "Report", "Set", "RequestApproval"))

@@ -27,7 +27,7 @@ def test_endpoint_list_keeps_configured_endpoints_first() -> None:
     assert list(endpoint_list.endpoints) == [*CONFIGURED, Endpoint("d.example:7001", "node-4")]
 
 
-def test_endpoint_list_keeps_verified_voter_address_when_a_node_reports_a_false_one() -> None:
+def test_node_cannot_override_verified_voter_address() -> None:
     endpoint_list = EndpointList(CONFIG)
     voters = [Voter(f"node-{n}", bytes([n] * 32), b"", address=f"{'abc'[n - 1]}.example:7001") for n in (1, 2, 3)]
     endpoint_list.know(Epoch(4, tuple(voters), ClusterRules()))
@@ -49,7 +49,7 @@ def test_endpoint_list_skips_malformed_and_excess_reported_endpoints() -> None:
     assert len(endpoint_list.endpoints) == 2 + MAX_VOTERS
 
 
-def test_endpoint_list_learns_address_of_new_voter_when_a_node_reports_it() -> None:
+def test_endpoint_list_discovers_address_of_new_voter() -> None:
     endpoint_list = EndpointList(CONFIG)
     assert (endpoint_list.lacks("node-1"), endpoint_list.lacks("node-3")) == (False, True)
     with pytest.raises(UnknownNodeError, match="Known voters: node-1, node-2"):

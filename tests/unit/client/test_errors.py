@@ -77,7 +77,7 @@ def test_translating_grpc_error_does_not_mutate_default_error_code() -> None:
     assert errors.NotFoundError("x").reason == "NOT_FOUND"
 
 
-def test_translated_error_names_node_and_problem_when_grpc_error_has_no_details() -> None:
+def test_grpc_error_without_details_still_names_node_and_problem() -> None:
     error = translate(failure(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
     assert str(error) == "the call timed out (from n at h:1)"
     assert error.reason == "DEADLINE_EXCEEDED"

@@ -35,7 +35,7 @@ def status_of(node: str, voters: list[VoterState], view: int = 0, coordinator: s
     )
 
 
-def test_cluster_overview_prefers_the_block_height_that_each_node_reports_for_itself() -> None:
+def test_cluster_overview_prefers_self_reported_block_height() -> None:
     statuses = {node: status_of(node, [voter(name, 5 if name == node else 3) for name in NODES]) for node in NODES}
     overview = merge(statuses)
     assert [item.height for item in overview.voters] == [5, 5, 5]
@@ -43,7 +43,7 @@ def test_cluster_overview_prefers_the_block_height_that_each_node_reports_for_it
     assert overview.all_connected
 
 
-def test_cluster_overview_takes_status_of_unresponsive_node_from_a_connected_peer() -> None:
+def test_cluster_overview_uses_peer_report_for_unresponsive_node() -> None:
     statuses = {
         "a": status_of("a", [voter("a"), voter("b"), voter("c", 3)]),
         "b": status_of("b", [voter("a"), voter("b"), voter("c", 4, reachable=False)]),
@@ -55,7 +55,7 @@ def test_cluster_overview_takes_status_of_unresponsive_node_from_a_connected_pee
     assert overview.settled
 
 
-def test_cluster_counts_as_fully_connected_only_if_every_node_reaches_every_peer() -> None:
+def test_fully_connected_status_requires_every_peer_link() -> None:
     statuses = {name: status_of(name, [voter("a"), voter("b"), voter("c")]) for name in "abc"}
     assert merge(statuses).all_connected
     statuses["c"] = status_of("c", [voter("a"), voter("b", reachable=False), voter("c")])
@@ -84,9 +84,7 @@ def test_cluster_overview_shows_newest_view_unless_caller_selects_a_node() -> No
 @pytest.mark.parametrize(
     ("silent_ms", "reachable", "is_old"), [(400, True, False), (600, True, True), (600, False, False)]
 )
-def test_peer_reports_about_unresponsive_voter_are_stale_if_all_predate_the_query(
-    silent_ms: int, reachable: bool, is_old: bool
-) -> None:
+def test_reachability_reports_older_than_query_are_stale(silent_ms: int, reachable: bool, is_old: bool) -> None:
     silent = replace(voter("c", reachable=reachable), silent_ms=silent_ms)
     older = replace(silent, silent_ms=1_900)
     statuses = {
@@ -104,7 +102,7 @@ def test_merging_zero_node_statuses_raises_value_error() -> None:
         merge({})
 
 
-def test_cluster_overview_does_not_count_non_signing_nodes_toward_commit_quorum() -> None:
+def test_cluster_overview_excludes_non_signing_nodes_from_quorum() -> None:
     states = [voter(name) for name in NODES]
     statuses = {name: status_of(name, states) for name in NODES}
     assert merge(statuses).can_decide

@@ -224,7 +224,7 @@ def test_find_blocs_marks_result_incomplete_when_search_reaches_step_limit() -> 
     assert 0 < lengths[-2] < lengths[-1] == 3**5
 
 
-def test_find_blocs_marks_result_complete_when_search_ends_on_last_allowed_step() -> None:
+def test_find_blocs_can_complete_exactly_at_step_limit() -> None:
     matrix = random_matrix(1, "abcdef", 0.5)
     completes = [find_blocs(matrix, limit=limit)[1] for limit in range(100)]
     steps = completes.index(True)

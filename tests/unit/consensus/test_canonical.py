@@ -148,7 +148,7 @@ def test_copy_evidence_beyond_max_evidence_depth_raises(kind: type) -> None:
         copy_evidence({"k": _nested(MAX_EVIDENCE_DEPTH, kind)})
 
 
-def test_canonical_json_parser_rejects_large_integers_that_a_float_round_trip_would_change() -> None:
+def test_canonical_json_parser_rejects_integers_that_lose_precision() -> None:
     """Silent rounding would make the audit log differ from the client's request."""
     for number in (2.0**53, 1.7e18, 2.0**60, -(2.0**64)):
         assert parse_canonical(canonical_json({"n": number})) == {"n": number}

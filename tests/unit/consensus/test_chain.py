@@ -215,7 +215,7 @@ def edit_last(session: ConsensusProtocol) -> None:
     session.audit_log[-1].actor_id = "e"
 
 
-def test_tally_reports_invalid_audit_chain_when_a_recent_entry_was_tampered_with() -> None:
+def test_tally_detects_tampering_with_recent_audit_entry() -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())
     assert decide(session, "AAA").hash_chain_valid
     proposal_id = session.propose("a", "release")
@@ -246,7 +246,7 @@ def test_only_full_verification_detects_tampering_with_previously_verified_entry
 
 
 @pytest.mark.parametrize("change", SHAPES)
-def test_audit_chain_verification_fails_after_list_of_entries_is_tampered_with(
+def test_audit_chain_with_tampered_entry_list_fails_verification(
     change: Callable[[list[AuditEntry], int], None],
 ) -> None:
     session = ConsensusProtocol(FIVE, clock=Clock())

@@ -11,7 +11,7 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_proposals_expire_in_deadline_order_even_if_others_are_tallied_in_between(seed: int) -> None:
+def test_interleaved_tallies_do_not_change_expiry_order(seed: int) -> None:
     generator = random.Random(seed)
     clock = Clock(0)
     session = ConsensusProtocol(["a"], config=ConsensusConfig(max_active_proposals=1000), clock=clock)

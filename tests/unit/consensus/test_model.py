@@ -80,7 +80,7 @@ def test_custom_action_is_not_critical() -> None:
     assert ProposalAction.is_critical("reboot") is False
 
 
-def test_vote_hash_is_sha256_over_canonical_json_of_the_other_fields() -> None:
+def test_vote_hash_is_sha256_of_canonical_json() -> None:
     vote = Vote("a", VoteValue.APPROVE, 12.5, "seen")
     text = '{"reason":"seen","timestamp":12.5,"value":"approve","voter_id":"a"}'
     assert vote.hash == hashlib.sha256(text.encode()).hexdigest() == vote.compute_hash()
@@ -154,7 +154,7 @@ ERRORS = [
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_session_errors_inherit_from_caller_error_and_from_key_error_or_value_error(name: str) -> None:
+def test_session_errors_have_expected_base_classes(name: str) -> None:
     error_class = getattr(errors, name)
     assert issubclass(error_class, CallerError)
     assert issubclass(error_class, KeyError if name == "UnknownProposalError" else ValueError)

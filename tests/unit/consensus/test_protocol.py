@@ -125,7 +125,7 @@ def test_propose_stores_proposal_and_writes_audit_entry() -> None:
     }
 
 
-def test_propose_copies_evidence_so_later_changes_do_not_reach_audit_log() -> None:
+def test_propose_stores_a_copy_of_the_evidence() -> None:
     session = ConsensusProtocol(FIVE)
     evidence: dict[str, Any] = {"signals": ["first"]}
     proposal = require_proposal(session, session.propose("a", "release", evidence=evidence))
@@ -280,7 +280,7 @@ def test_tally_uses_configured_quorum_and_thresholds() -> None:
     assert decide(session, "AAAR", "terminate").decision is Decision.REJECTED
 
 
-def test_repeated_tally_returns_same_result_and_writes_no_new_audit_entry() -> None:
+def test_repeated_tally_is_idempotent() -> None:
     session = ConsensusProtocol(FIVE)
     result = decide(session, "AAA")
     entries = len(session.audit_log)

@@ -72,9 +72,7 @@ def test_fault_tolerance_and_quorum_sizes_match_known_values(n: int, faults: int
         (100, "68/100", 68),
     ],
 )
-def test_quorum_is_the_configured_fraction_of_voters_but_at_least_2f_plus_one(
-    n: int, fraction: str, required: int
-) -> None:
+def test_configured_quorum_is_never_below_2f_plus_one(n: int, fraction: str, required: int) -> None:
     assert VotingRules(Fraction(fraction), Fraction(1), Fraction(1)).quorum_required(n) == required
 
 
@@ -205,7 +203,7 @@ def test_poll_with_low_threshold_still_needs_more_approvals_than_rejections() ->
     assert poll_of("AARR", 4, rules=LAX).decision() is Decision.REJECTED
 
 
-def test_poll_rejects_proposal_with_only_f_approvals_regardless_of_their_weight() -> None:
+def test_poll_needs_more_than_f_approvals_regardless_of_weight() -> None:
     assert poll_of("ARR", 4, a=1000).decision() is Decision.REJECTED
     assert poll_of("AAR", 4, a=1000).decision() is Decision.APPROVED
     assert poll_of("AARRR", 7, a=1000, b=1000).decision() is Decision.REJECTED
@@ -237,7 +235,7 @@ def test_poll_is_settled_only_if_outstanding_votes_cannot_change_decision(votes:
     assert poll_of(votes, n).settled() is settled
 
 
-def test_poll_stays_unsettled_while_missing_votes_could_reach_required_approval_count() -> None:
+def test_poll_stays_unsettled_while_approval_is_still_possible() -> None:
     assert not poll_of("ARR", 4, a=1000).settled()  # d's approval would make the two heads needed
     assert poll_of("ARRN", 4, a=1000).settled()
     assert not poll_of("AAR", 4, critical=True).settled()  # d's approval would make the three

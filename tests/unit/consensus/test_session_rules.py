@@ -53,7 +53,7 @@ def test_reason_required_for_one_action_does_not_affect_others() -> None:
         voting.vote(voting.propose("anna", "terminate"), "ben", A)
 
 
-def test_target_locking_limits_each_proposer_to_one_open_proposal_per_target() -> None:
+def test_target_locking_rejects_second_proposal_from_same_proposer() -> None:
     voting = session(lock_targets=True)
     first = voting.propose("anna", "quarantine", target="agent-7")
     with pytest.raises(TargetLockedError, match=f"{first} by 'anna' on the target 'agent-7' is still open") as refused:
@@ -67,7 +67,7 @@ def test_target_locking_limits_each_proposer_to_one_open_proposal_per_target() -
     voting.propose("anna", "terminate", target="agent-7")
 
 
-def test_proposer_can_open_two_proposals_on_one_target_when_target_locking_is_off() -> None:
+def test_proposer_can_reuse_target_when_locking_is_off() -> None:
     voting = session()
     voting.propose("anna", "quarantine", target="agent-7")
     voting.propose("anna", "quarantine", target="agent-7")
@@ -107,7 +107,7 @@ def test_proposal_without_required_group_approvals_is_rejected() -> None:
     assert voting.tally(proposal).decision is Decision.REJECTED
 
 
-def test_action_needs_more_approvals_when_marked_critical_or_given_a_higher_threshold() -> None:
+def test_stricter_action_rules_require_more_approvals() -> None:
     voters = [*VOTERS, "eve"]  # three of five are no two thirds
     voting = session(voters, critical_actions=frozenset({"wipe"}), actions={"ban": ActionRules(threshold=Fraction(1))})
 
@@ -122,7 +122,7 @@ def test_action_needs_more_approvals_when_marked_critical_or_given_a_higher_thre
     assert [decided("ban", count) for count in (4, 5)] == [Decision.REJECTED, Decision.APPROVED]
 
 
-def test_group_must_give_the_higher_of_the_global_and_per_action_approval_counts() -> None:
+def test_stricter_of_two_group_requirements_applies() -> None:
     rules = ApprovalRules(groups=HUMANS, requires={"human": 2}, actions={"wipe": ActionRules(requires={"human": 1})})
     assert rules.group_rules("wipe") == (GroupRule("human", HUMANS["human"], 2),)
 

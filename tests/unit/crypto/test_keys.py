@@ -180,12 +180,12 @@ def test_ed25519_speccheck_vectors_are_accepted_or_rejected_as_expected(case: di
     assert verify(public_key, bytes.fromhex(case["signature"]), bytes.fromhex(case["message"])) is verifies
 
 
-def test_no_ed25519_speccheck_vector_passes_both_key_validation_and_signature_check() -> None:
+def test_every_ed25519_speccheck_vector_fails_key_or_signature_check() -> None:
     assert len(SPECCHECK) == len(SPECCHECK_EXPECTED) == 12
     assert (True, True) not in SPECCHECK_EXPECTED
 
 
-def test_module_docstring_lists_the_expected_result_of_each_ed25519_speccheck_vector() -> None:
+def test_module_docstring_lists_ed25519_speccheck_results() -> None:
     lines = (keys.__doc__ or "").splitlines()
     rows = [line.split() for line in lines if line[:2].strip().isdigit() and line.endswith(("rejected", "accepted"))]
     assert [(row[-2] == "accepted", row[-1] == "accepted") for row in rows] == SPECCHECK_EXPECTED

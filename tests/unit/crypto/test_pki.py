@@ -299,7 +299,7 @@ def test_check_certificate_fails_when_ca_is_outside_its_validity_period() -> Non
     check_ca(ca[0])
 
 
-def test_check_certificate_rejects_certificate_from_another_ca_with_the_same_name(ca: PemPair) -> None:
+def test_check_certificate_rejects_impostor_ca_with_same_name(ca: PemPair) -> None:
     pem, _ = issue(*create_ca("test cluster"), CLUSTER, Role.NODE, "node-1")
     with pytest.raises(CertificateForeignError, match="not issued by this cluster's CA") as caught:
         check(pem, ca)

@@ -107,9 +107,7 @@ def test_tls_handshake_with_certificate_of_another_voter_fails(ca: Pair, voter: 
 
 
 @pytest.mark.parametrize("name", [None, "127.0.0.1", "node-1", "NODE node-1"])
-def test_tls_handshake_fails_when_client_expects_a_host_name_instead_of_a_voter_id(
-    ca: Pair, node: Pair, name: str | None
-) -> None:
+def test_tls_certificate_does_not_authenticate_host_name(ca: Pair, node: Pair, name: str | None) -> None:
     assert_handshake_fails(node, node, ca[0], name=name)
 
 

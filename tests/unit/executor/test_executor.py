@@ -151,9 +151,7 @@ def test_executor_with_one_byzantine_voter_runs_all_actions(setup: ExecutorSetup
     assert sorted(setup.executed) == ["escalate agent-8", "terminate agent-7"]
 
 
-def test_executor_runs_action_without_delay_when_one_voter_serves_a_forged_certificate(
-    setup: ExecutorSetup, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_forged_certificate_does_not_delay_executor(setup: ExecutorSetup, caplog: pytest.LogCaptureFixture) -> None:
     proposal = setup.nodes.decide("terminate agent-7")
     honest = setup.nodes.text(proposal)
     setup.nodes.overrides[BYZANTINE, "certificate"] = lambda _: honest.replace('"approve"', '"reject"')
@@ -175,7 +173,7 @@ def test_executor_does_not_run_action_when_its_evidence_is_missing(setup: Execut
     assert setup.executed == ["terminate agent-7"]
 
 
-def test_executor_does_not_run_action_when_certificate_proves_a_different_decision(setup: ExecutorSetup) -> None:
+def test_executor_rejects_certificate_for_different_decision(setup: ExecutorSetup) -> None:
     setup.nodes.decide("terminate agent-7")
     other = setup.nodes.decide("quarantine agent-8")
     text = setup.nodes.text(other)
@@ -202,14 +200,14 @@ def test_executor_with_unregistered_key_runs_no_actions(setup: ExecutorSetup, ca
 # Decisions that a later decision overrides.
 
 
-def test_executor_skips_rejected_proposals_and_actions_that_take_effect_on_approval(setup: ExecutorSetup) -> None:
+def test_executor_skips_proposals_that_need_no_execution(setup: ExecutorSetup) -> None:
     proposals = [setup.nodes.decide(f"{action} agent-7") for action in ("quarantine", "restrict", "release")]
     setup.nodes.decide("terminate agent-7", reject=True)
     setup.run_rounds()
     assert (setup.executed, {setup.nodes.status(proposal) for proposal in proposals}) == ([], {"executed"})
 
 
-def test_executor_runs_no_action_based_on_stale_status_list_from_one_voter(setup: ExecutorSetup) -> None:
+def test_executor_ignores_stale_status_list_from_one_voter(setup: ExecutorSetup) -> None:
     """The first voter to respond after startup serves a status list from just before a release."""
     setup.nodes.decide("terminate agent-7")
     setup.nodes.behind = {BYZANTINE}
@@ -244,7 +242,7 @@ def test_executor_with_expired_status_list_runs_no_actions(
     assert setup.executed == []
 
 
-def test_executor_finishes_retrying_failed_action_before_next_action_on_same_agent(
+def test_executor_keeps_per_agent_action_order_during_retries(
     setup: ExecutorSetup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "FIRST_RETRY_SECONDS", 600)
@@ -298,7 +296,7 @@ def test_executor_after_restart_delivers_undelivered_receipt(setup: ExecutorSetu
     assert (setup.nodes.status(proposal), setup.journal.undelivered()) == ("executed", [])
 
 
-def test_executor_does_not_repeat_action_when_cluster_permanently_rejects_its_receipt(setup: ExecutorSetup) -> None:
+def test_rejected_receipt_does_not_make_executor_repeat_action(setup: ExecutorSetup) -> None:
     setup.nodes.decide("terminate agent-7")
 
     def full(_receipt: object) -> None:

@@ -96,7 +96,7 @@ def test_normalize_arguments_with_long_key_uses_bounded_memory() -> None:
         tracemalloc.stop()
 
 
-def test_normalize_arguments_limits_its_work_on_schemas_that_would_take_exponential_time() -> None:
+def test_normalize_arguments_bounds_work_on_pathological_schemas() -> None:
     """A naive check of either schema would double the work at each nesting level."""
     again = {"$ref": "#/$defs/node"}
     value = reduce(lambda inner, _: {"a": inner}, range(40), dict[str, Any]())

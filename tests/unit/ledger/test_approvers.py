@@ -102,7 +102,7 @@ def test_proposal_is_rejected_when_approvers_deny_or_window_closes(builder: Ledg
     assert submit(builder, bob.approval(ignored)) == "PROPOSAL_NOT_OPEN"
 
 
-def test_open_proposal_keeps_its_approvals_and_original_rules_after_epoch_change(builder: LedgerBuilder) -> None:
+def test_epoch_change_preserves_rules_and_approvals_of_open_proposal(builder: LedgerBuilder) -> None:
     anna = enrolled(builder, "anna")
     bob = enrolled(builder, "bob")
     digest = builder.decide("terminate").digest
@@ -312,7 +312,7 @@ def test_verifier_rejects_approvals_forged_with_all_voter_keys() -> None:
     for original, forged, fragment in (
         (entry, thief.approval(digest, "reject"), "not an enrolled device of anna"),
         (entry, replace(approval, signature=bytes(64)), "does not verify"),
-        (builder.entries("approval")[1], laptop.approval(digest), "not the first vote"),
+        (builder.entries("approval")[1], laptop.approval(digest), "has already voted on this proposal"),
         (addition, anna.adds(laptop, 0), "have changed since"),
     ):
         forgery = Forgery.of(builder)

@@ -73,7 +73,7 @@ def test_restricting_a_quarantined_agent_does_not_lift_the_quarantine(builder: L
     assert builder.store.state.blocking_hold(AGENT) is not None
 
 
-def test_restricting_an_agent_cannot_end_quarantine_that_needs_human_approval_to_release(
+def test_restriction_cannot_bypass_human_approval_for_release(
     builder: LedgerBuilder,
 ) -> None:
     builder.decide("quarantine")
@@ -111,7 +111,7 @@ def test_release_delayed_by_withheld_vote_does_not_end_newer_holds(
 
 
 @every_hold
-def test_delayed_release_does_not_end_holds_that_were_proposed_after_it(builder: LedgerBuilder, action: str) -> None:
+def test_delayed_release_does_not_end_later_holds(builder: LedgerBuilder, action: str) -> None:
     """A faulty coordinator keeps the release out of the audit log until there is a new incident."""
     builder.decide("quarantine")
     release = builder.proposal("release")
@@ -123,7 +123,7 @@ def test_delayed_release_does_not_end_holds_that_were_proposed_after_it(builder:
 
 @every_hold
 @pytest.mark.parametrize("in_one_block", [False, True])
-def test_approved_release_cancels_older_open_proposals_for_a_hold(
+def test_release_cancels_older_pending_hold_proposals(
     builder: LedgerBuilder, action: str, *, in_one_block: bool
 ) -> None:
     """A withheld vote on an older hold proposal must not undo a release."""
@@ -159,7 +159,7 @@ def test_release_can_end_quarantine_while_keeping_a_newer_restriction(builder: L
     assert holds(builder) == ["restrict 2"]
 
 
-def test_either_of_two_releases_in_one_block_can_cancel_an_open_quarantine_proposal(builder: LedgerBuilder) -> None:
+def test_second_release_in_block_does_not_prevent_quarantine_cancellation(builder: LedgerBuilder) -> None:
     pending = one_vote_short(builder, "quarantine")
     releases = [builder.proposal("release", seen=seen) for seen in (1, 0)]
     builder.block(builder.batch(*releases))
@@ -168,7 +168,7 @@ def test_either_of_two_releases_in_one_block_can_cancel_an_open_quarantine_propo
 
 
 @pytest.mark.parametrize("action", ["quarantine", "terminate"])
-def test_older_hold_does_not_replace_newer_hold_when_it_is_approved_later(builder: LedgerBuilder, action: str) -> None:
+def test_late_approved_hold_does_not_replace_newer_hold(builder: LedgerBuilder, action: str) -> None:
     older = one_vote_short(builder, action)
     release = one_vote_short(builder, "release")
     builder.decide(action)
@@ -184,7 +184,7 @@ def test_releasing_an_agent_cancels_its_pending_termination(builder: LedgerBuild
     assert builder.store.state.status_list.get(PendingAction, "prop-0001") is None
 
 
-def test_release_is_rejected_if_it_claims_to_cover_proposals_that_do_not_exist_yet(builder: LedgerBuilder) -> None:
+def test_release_covering_future_proposals_is_rejected(builder: LedgerBuilder) -> None:
     builder.decide("quarantine")
     assert reasons(builder, builder.batch(builder.proposal("release", seen=2))) == [Reason.SEEN_TOO_HIGH]
     assert reasons(builder, builder.batch(builder.proposal("release", seen=1))) == [""]
@@ -228,7 +228,7 @@ def test_verifier_rejects_too_many_restrictions(monkeypatch: pytest.MonkeyPatch)
 # Early votes.
 
 
-def test_early_votes_decide_proposal_when_committed_in_the_block_they_were_cast_for(builder: LedgerBuilder) -> None:
+def test_early_votes_count_in_their_intended_block(builder: LedgerBuilder) -> None:
     proposal = builder.proposal()
     builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m2 m3 m4", height=builder.height + 1))
     assert holds(builder) == ["quarantine 1"]
@@ -264,7 +264,7 @@ def test_withheld_early_votes_expire_even_if_cluster_commits_no_blocks(
 
 
 @pytest.mark.parametrize(("height", "waited_ms"), [(7, 10), (1, 15_001)])
-def test_verifier_rejects_early_vote_that_is_expired_or_in_the_wrong_block(
+def test_verifier_rejects_expired_or_misplaced_early_vote(
     height: int, waited_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("replication.ledger.validate.check_early_vote", lambda *_: None)

@@ -120,7 +120,7 @@ def voters_and_rules(draw: st.DrawFn) -> tuple[list[str], ClusterRules]:
     return voters, ClusterRules(draw(st.sampled_from([Fraction(1, 2), Fraction(3, 4), Fraction(1)])), approval=approval)
 
 
-def test_cost_of_validating_voting_rules_barely_grows_with_number_of_actions() -> None:
+def test_voting_rules_validation_scales_to_many_actions() -> None:
     """Validating voting rules must be cheap, because any voter can make all other voters do it.
 
     The cost is measured in function calls.
@@ -182,7 +182,7 @@ def test_voter_change_that_empties_required_group_is_rejected() -> None:
     assert not change_error(state, builder.proposal("governance", evidence=Replace("m3", builder.voter("x1"))))
 
 
-def test_lost_voter_can_be_replaced_even_if_proposers_own_vote_does_not_count() -> None:
+def test_excluding_proposers_vote_does_not_prevent_voter_replacement() -> None:
     builder = LedgerBuilder(rules=ClusterRules(approval=ApprovalRules(proposer_counts=False)))
     proposal = builder.proposal("governance", evidence=Replace("m4", builder.voter("x1")))
     builder.block(builder.batch(proposal), *builder.votes(proposal, approve="m1 m2 m3"))

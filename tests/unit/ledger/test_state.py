@@ -40,7 +40,7 @@ def test_every_ledger_state_field_declares_its_field_kind() -> None:
 
 
 def test_declaring_ledger_state_field_without_field_kind_raises_type_error() -> None:
-    with pytest.raises(TypeError, match="'extra' declares no kind"):
+    with pytest.raises(TypeError, match="'extra' has no FieldKind annotation"):
         declared_fields(StateWithUndeclaredField)
 
 
@@ -55,7 +55,7 @@ def test_checkpoints_omit_only_the_expected_ledger_state_fields() -> None:
 
 
 @pytest.mark.parametrize("name", names_of(FieldKind.PER_VOTER, FieldKind.OPEN_PROPOSALS))
-def test_draft_of_ledger_state_has_its_own_copy_of_each_mutable_field(name: str) -> None:
+def test_ledger_draft_copies_every_mutable_field(name: str) -> None:
     builder = LedgerBuilder()
     builder.block(builder.batch(builder.proposal()))
     state = builder.application.state
@@ -64,7 +64,7 @@ def test_draft_of_ledger_state_has_its_own_copy_of_each_mutable_field(name: str)
     assert copied is not getattr(state, name)
 
 
-def test_draft_of_ledger_state_does_not_inherit_data_of_previous_block() -> None:
+def test_ledger_draft_omits_data_of_previous_block() -> None:
     builder = LedgerBuilder()
     builder.decide("release")
     state = builder.application.state

@@ -72,7 +72,7 @@ def test_success_receipt_clears_pending_action_but_keeps_hold() -> None:
     assert not builder.store.state.blocking_hold("crew-2")
 
 
-def test_verifier_and_ledger_compute_same_status_list_for_any_three_decisions() -> None:
+def test_verifier_and_ledger_compute_same_status_list() -> None:
     builder = LedgerBuilder(1)
     for number, actions in enumerate(product(("quarantine", "terminate", "restrict", "release"), repeat=3)):
         for action in actions:
@@ -113,9 +113,7 @@ def test_status_list_root_matches_specification_in_any_insertion_order() -> None
         "UPDATE status_list SET slot = slot || 'x'",
     ],
 )
-def test_damaged_status_list_table_is_detected_at_startup_and_by_background_check(
-    damage: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_store_detects_damaged_status_list_table(damage: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "CHECKPOINT_BLOCKS", 3)
     builder = LedgerBuilder()
     for decision in ("terminate a", "terminate b", "restrict c", "restrict a", "release b"):

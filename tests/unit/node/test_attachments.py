@@ -60,7 +60,7 @@ def proposed(world: Any, *commands: Any) -> Proposed:
 
 
 @tampering
-def test_node_rejects_command_with_tampered_evidence_and_still_commits_the_original(tamper: Tamper) -> None:
+def test_tampered_evidence_does_not_block_original_command(tamper: Tamper) -> None:
     world = SmallWorld()
     offer = CommandOffer.of(command_of(world), overdue=True)
     now_ms = world.host(0).local_ms()
@@ -100,7 +100,7 @@ def test_block_whose_attachments_exceed_size_limit_is_rejected() -> None:
 
 
 @tampering
-def test_original_evidence_survives_view_change_when_a_peer_sends_a_tampered_copy(tamper: Tamper) -> None:
+def test_evidence_cannot_be_tampered_with_during_view_change(tamper: Tamper) -> None:
     world = SmallWorld(faulty=(Faulty(0, ()),))
     message = proposed(world, command_of(world))
     now_ms = world.host(0).local_ms()
@@ -125,7 +125,7 @@ def test_original_evidence_survives_view_change_when_a_peer_sends_a_tampered_cop
 
 
 @tampering
-def test_node_fetches_withheld_evidence_from_another_peer_before_running_its_policy(tamper: Tamper) -> None:
+def test_node_fetches_withheld_evidence_before_running_policy(tamper: Tamper) -> None:
     world: Any = SmallWorld(window_ms=0)
     late = world.host(3)
     evaluated = list[str]()
@@ -152,7 +152,7 @@ def pass_retention_period(world: SmallWorld, *places: int) -> None:
         world.host(index).clock_step_ms += world.genesis.epoch.rules.evidence_retention_days * DAY_MS + FIRST_PASS_MS
 
 
-def test_idle_cluster_erases_expired_evidence_and_wiped_node_still_catches_up() -> None:
+def test_wiped_node_catches_up_after_evidence_is_erased() -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
@@ -169,9 +169,7 @@ def test_idle_cluster_erases_expired_evidence_and_wiped_node_still_catches_up() 
 
 
 @pytest.mark.parametrize(("ahead", "erased"), [(["m0"], [1]), (["m0", "m1"], [])])
-def test_node_postpones_erasing_expired_evidence_while_peers_report_a_newer_epoch(
-    ahead: list[str], erased: list[int]
-) -> None:
+def test_node_in_outdated_epoch_postpones_evidence_erasure(ahead: list[str], erased: list[int]) -> None:
     world = SmallWorld()
     world.decide()
     world.pass_ms(100)
@@ -183,7 +181,7 @@ def test_node_postpones_erasing_expired_evidence_while_peers_report_a_newer_epoc
     assert core.ready(now_ms).write.erased == erased
 
 
-def test_retry_of_committed_request_is_a_duplicate_even_with_different_evidence_salt() -> None:
+def test_retry_with_different_evidence_salt_is_a_duplicate() -> None:
     world = SmallWorld()
     answers = list[Outcome]()
 

@@ -161,7 +161,7 @@ def test_every_config_key_has_a_docstring(settings_class: Any) -> None:
         assert re.search(rf'^    {key.name}: .*\n    """', source, re.MULTILINE), key.name
 
 
-def test_generated_config_file_has_docstring_of_each_table_as_comment() -> None:
+def test_generated_config_file_documents_each_table() -> None:
     text = format_config(NodeConfig("node-1", "a:1"))
     assert "\n[timing] # Timeouts of the ordering protocol" in text
     assert '\nlisten = "a:1"\n' in text

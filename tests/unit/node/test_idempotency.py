@@ -50,7 +50,7 @@ def test_retry_with_same_request_id_returns_the_first_result() -> None:
     asyncio.run(run())
 
 
-def test_reused_request_id_is_rejected_when_same_text_is_split_into_different_fields() -> None:
+def test_idempotency_check_distinguishes_field_boundaries() -> None:
     async def run() -> None:
         cache = IdempotencyCache[int]()
         work = Work()

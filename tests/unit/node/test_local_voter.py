@@ -122,7 +122,7 @@ def test_voter_casts_no_more_early_votes_than_the_limits_allow(monkeypatch: pyte
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_voter_withdraws_early_votes_that_were_left_out_of_their_block() -> None:
+def test_voter_withdraws_early_votes_omitted_from_block() -> None:
     """The ballot can no longer count, and would occupy space in the mempool."""
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
@@ -147,7 +147,7 @@ def test_early_vote_on_proposal_that_is_never_committed_is_purged() -> None:
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_voter_sends_no_policy_vote_if_audit_log_already_has_its_vote() -> None:
+def test_policy_does_not_vote_again_after_committed_vote() -> None:
     """A node that has lost its disk evaluates its policy again, although its earlier vote is committed."""
     ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
     proposal = ledger.proposal()
@@ -175,9 +175,7 @@ def test_release_or_governance_proposal_on_agenda_gets_no_early_vote(action: str
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("early", list(VoteValue))
-def test_voter_reruns_policy_after_uncounted_early_vote_only_if_it_was_an_approval(
-    early: VoteValue, *, restarts: bool
-) -> None:
+def test_only_uncounted_early_approval_triggers_policy_rerun(early: VoteValue, *, restarts: bool) -> None:
     """An old approval may be stale, but a coordinator must not get a second evaluation by dropping a rejection."""
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
@@ -229,7 +227,7 @@ def test_replayed_ballot_does_not_exhaust_the_voters_audit_log_quota() -> None:
 
 @pytest.mark.usefixtures("fast_signatures")
 @pytest.mark.parametrize("is_sent", [False, True])
-def test_ballot_with_one_already_committed_vote_still_commits_its_other_votes(*, is_sent: bool) -> None:
+def test_duplicate_vote_does_not_invalidate_rest_of_ballot(*, is_sent: bool) -> None:
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)
     proposals = [ledger.proposal() for _ in "ab"]
@@ -248,7 +246,7 @@ def test_ballot_with_one_already_committed_vote_still_commits_its_other_votes(*,
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_ballot_with_one_late_vote_change_still_commits_its_other_votes() -> None:
+def test_late_vote_change_does_not_invalidate_rest_of_ballot() -> None:
     ledger = LedgerBuilder(rules=replace(OPEN_ENDED, allow_vote_change=True))
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=False)
     proposals = [ledger.proposal() for _ in "ab"]
@@ -263,7 +261,7 @@ def test_ballot_with_one_late_vote_change_still_commits_its_other_votes() -> Non
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_early_vote_is_timestamped_by_voters_clock_even_if_proposal_is_postdated() -> None:
+def test_early_vote_timestamp_comes_from_voters_own_clock() -> None:
     """Otherwise the proposer could extend the lifetime of the vote."""
     ledger = LedgerBuilder()
     voter = LocalVoter("m2", ledger.keys["m2"], ledger.application, has_policy=True)

@@ -30,7 +30,7 @@ def incident(target: str) -> PolicyInput:
     return PolicyInput("m1", "quarantine", target, {}, False, 0, 0, 0, "m2")
 
 
-def test_policy_queue_delivers_finished_results_without_waiting_for_slow_evaluation() -> None:
+def test_slow_policy_evaluation_does_not_delay_finished_results() -> None:
     async def scenario() -> None:
         policy: Any = FakePolicy()
         results: list[str] = []
@@ -54,7 +54,7 @@ def test_policy_queue_delivers_finished_results_without_waiting_for_slow_evaluat
     asyncio.run(scenario())
 
 
-def test_policy_queue_delivers_other_results_when_one_request_becomes_obsolete() -> None:
+def test_obsolete_policy_request_does_not_block_other_results() -> None:
     async def scenario() -> None:
         results: list[str] = []
         policy: Any = FakePolicy()

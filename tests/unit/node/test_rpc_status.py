@@ -173,6 +173,6 @@ def test_asyncio_cancelled_error_is_not_a_subclass_of_exception() -> None:
     assert not issubclass(asyncio.CancelledError, Exception)
 
 
-def test_grpc_status_omits_bad_request_details_when_no_field_is_invalid() -> None:
+def test_grpc_status_omits_empty_bad_request_details() -> None:
     assert rich_status(Failure(Status.NOT_FOUND, "R", "m")).details[0].type_url.endswith("google.rpc.ErrorInfo")
     assert len(rich_status(Failure(Status.NOT_FOUND, "R", "m")).details) == 1

@@ -36,7 +36,7 @@ def time_to_decide_ms(world: SmallWorld, index: int) -> int:
     return (world.engine.now_us - began_us) // 1000
 
 
-def test_batching_wait_ends_when_all_items_arrive_or_arrivals_pause_or_time_runs_out() -> None:
+def test_batching_wait_ends_on_completion_pause_or_timeout() -> None:
     step = BatchTimer(100, 1_000, 10)
     assert [step.is_waiting(99, 1_009), step.is_waiting(100, 1_000), step.is_waiting(99, 1_010)] == [True, False, False]
     step.extend(1, 1_005)
@@ -72,7 +72,7 @@ def test_batching_with_concurrent_clients_puts_all_requests_in_one_block() -> No
     assert max(len(message.block.commands) for message in sent if isinstance(message, Proposed)) <= 2 * 4
 
 
-def test_batching_delays_a_single_client_only_briefly_after_a_voter_stops(
+def test_stopped_voter_delays_batching_only_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Host, "policy_us", 1)
@@ -87,7 +87,7 @@ def test_batching_delays_a_single_client_only_briefly_after_a_voter_stops(
     assert max(later[1:]) < grace
 
 
-def test_proposal_that_arrives_while_a_block_is_in_progress_is_ordered_right_after_it() -> None:
+def test_proposal_arriving_mid_block_is_ordered_next() -> None:
     world = SmallWorld(is_unanimous=True)
     world.host(3).stop()  # Its late COMMIT would wake the coordinator.
     for count in (2, 4, 6):
@@ -142,9 +142,7 @@ def test_message_count_grows_linearly_with_cluster_size() -> None:
 
 
 @pytest.mark.parametrize("target", ["agreed", "split"])
-def test_voter_that_proposes_but_never_votes_reduces_throughput_by_at_most_half(
-    target: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_non_voting_proposer_reduces_throughput_by_at_most_half(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def decide(host: Host, _core: Any, digest: str, about: str) -> None:
         value = VoteValue.REJECT if (host.voter, about) == ("m2", "split") else VoteValue.APPROVE
         if host.voter != "m3":

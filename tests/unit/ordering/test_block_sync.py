@@ -26,7 +26,7 @@ def test_block_sync_spends_equal_time_on_slow_and_fast_peers(sync: BlockSync) ->
     assert turns == ["bad", *["good"] * 5, "bad", *["good"] * 5]
 
 
-def test_block_sync_does_not_favor_peer_for_having_been_unused(sync: BlockSync) -> None:
+def test_block_sync_gives_idle_peer_no_extra_time(sync: BlockSync) -> None:
     """Otherwise a peer that was idle for a month could stall a node for a month."""
     sync.record_height("good", 10_000)
     for height in range(1_000):
@@ -41,7 +41,7 @@ def test_block_sync_does_not_favor_peer_for_having_been_unused(sync: BlockSync) 
     assert turns.count("bad") <= 3
 
 
-def test_block_sync_retries_failed_peer_only_after_backoff_and_new_height_announcement(sync: BlockSync) -> None:
+def test_block_sync_backs_off_from_failed_peer(sync: BlockSync) -> None:
     sync.record_height("bad", 9)
     assert sync.record_response("bad", 5, 1, 0, helped=False) == 250
     assert sync.choose(5, PEERS, 60_000) is None

@@ -72,7 +72,7 @@ class Censor:
             self._receive("m1", self.ballots.pop(0))
 
 
-def test_censorship_is_detected_even_if_victim_has_voted_on_an_unknown_proposal() -> None:
+def test_vote_on_unknown_proposal_does_not_hide_censorship() -> None:
     """A coordinator can obtain such a ballot from every voter by announcing an agenda that it does not follow."""
     world = SmallWorld()
     Censor(world)
@@ -81,7 +81,7 @@ def test_censorship_is_detected_even_if_victim_has_voted_on_an_unknown_proposal(
     world.until(lambda: not world.waiting, 4_000)
 
 
-def test_censorship_is_detected_even_if_victims_pending_ballot_can_no_longer_count() -> None:
+def test_obsolete_ballot_does_not_hide_censorship() -> None:
     world = SmallWorld()
     Censor(world)
     world.core(1).local_voter._has_policy = False
@@ -96,7 +96,7 @@ def test_censorship_is_detected_even_if_victims_pending_ballot_can_no_longer_cou
 
 
 @pytest.mark.parametrize("reported_by", ["m0", "m1"])
-def test_censorship_of_proposal_is_detected_while_coordinator_also_delays_victims_ballots(reported_by: str) -> None:
+def test_delayed_ballots_do_not_hide_proposal_censorship(reported_by: str) -> None:
     """The coordinator ensures that the followers are timing one of these ballots whenever the batch is reported."""
     world = SmallWorld()
     censor = Censor(world)
@@ -127,7 +127,7 @@ def is_suspected(world: SmallWorld, for_ms: int) -> bool:
     return False
 
 
-def test_followers_do_not_suspect_coordinator_over_command_that_they_evicted() -> None:
+def test_followers_do_not_blame_coordinator_for_evicted_command() -> None:
     world = SmallWorld(ways_ms=(10,) * 4)
     world.host(3).vanish()
     for index in (1, 2):
@@ -167,7 +167,7 @@ def test_deferred_ballot_is_ordered_once_its_voters_quota_refills() -> None:
     ],
     ids=["too new", "too old", "one of each"],
 )
-def test_followers_do_not_suspect_coordinator_over_proposal_delayed_by_clock_skew(
+def test_followers_do_not_blame_coordinator_for_clock_skew(
     coordinator_ms: int, follower_ms: int, ahead_ms: list[int]
 ) -> None:
     world = SmallWorld(clock_offsets_ms=(coordinator_ms, follower_ms, coordinator_ms, 0))

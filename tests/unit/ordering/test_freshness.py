@@ -38,7 +38,7 @@ def test_idle_cluster_renews_status_list_attestations_without_disk_writes() -> N
     assert world.host(1).store.commits == writes
 
 
-def test_replica_does_not_attest_status_list_freshness_while_a_commit_is_pending() -> None:
+def test_replica_signs_no_attestation_while_commit_is_pending() -> None:
     world = SmallWorld()
     replica: Any = world.core(1).replica
     world.propose()
@@ -49,7 +49,7 @@ def test_replica_does_not_attest_status_list_freshness_while_a_commit_is_pending
     assert replica._freshness.own is before
 
 
-def test_replica_enforces_quarantine_on_its_commit_vote_but_release_only_after_commit() -> None:
+def test_replica_applies_quarantine_before_commit_but_release_after() -> None:
     world = SmallWorld()
     core = world.core(1)
     replica = world.core(1).replica
@@ -113,7 +113,7 @@ def test_freshness_certificate_needs_quorum_of_identical_attestations() -> None:
     assert collector.freshness.certificate(replace(collector.head, height=2)) is None
 
 
-def test_flood_of_attestations_from_one_voter_evicts_only_that_voters_attestations() -> None:
+def test_attestation_flood_does_not_evict_other_voters_attestations() -> None:
     collector = Collector()
     collector.deliver("m1 m2", 10)
     collector.deliver("m4", *range(100, 200))
@@ -128,7 +128,7 @@ def test_attestation_signed_by_another_voter_is_rejected() -> None:
             collector.freshness.collect("m2", statement)
 
 
-def test_replica_renews_attestation_immediately_after_committing_block_with_old_timestamp() -> None:
+def test_committing_old_block_triggers_attestation_renewal() -> None:
     collector = Collector()
     now_ms = collector.head.time_ms + 5 * INTERVAL_MS
     collector.freshness.sign(collector.head, now_ms)
@@ -149,7 +149,7 @@ def test_attestation_is_rejected_unless_sent_inside_a_heartbeat() -> None:
 
 
 @pytest.mark.parametrize("rule", ["attestation_interval_ms", "max_clock_skew_ms"])
-def test_max_status_list_age_must_allow_for_renewal_interval_and_clock_skew(rule: str) -> None:
+def test_too_short_max_status_list_age_is_rejected(rule: str) -> None:
     longer: dict[str, Any] = {rule: 15_001}
     with pytest.raises(ValueError, match="max_status_list_age_ms must be at least 60004"):
         ClusterRules(**longer)

@@ -22,7 +22,7 @@ def ballot(builder: LedgerBuilder, number: int, size: int = 256) -> Command:
     return read_command(encode(builder.ballot("m2", *votes)))
 
 
-def test_mempool_rejects_ballot_when_its_voter_has_too_many_pending_votes() -> None:
+def test_mempool_limits_pending_votes_per_voter() -> None:
     """The quota counts votes and not ballots, because each vote costs a lookup during selection."""
     builder = LedgerBuilder()
     pool = Mempool()
@@ -53,7 +53,7 @@ def test_mempool_defers_vote_until_its_proposal_arrives() -> None:
     assert pool.commands() == [batch, early]
 
 
-def test_mempool_runs_censorship_timer_for_only_one_overdue_command_per_author() -> None:
+def test_mempool_runs_one_censorship_timer_per_author() -> None:
     """Otherwise a voter could report more overdue commands than fit, and cast suspicion on a correct coordinator."""
     builder = LedgerBuilder()
     pool = Mempool()
@@ -69,7 +69,7 @@ def test_mempool_runs_censorship_timer_for_only_one_overdue_command_per_author()
     assert first in pool.commands(), "a command with a timer is not evicted"
 
 
-def test_mempool_offers_limited_number_of_commands_for_next_block_despite_large_backlog() -> None:
+def test_mempool_limits_candidates_for_next_block() -> None:
     builder = LedgerBuilder()
     pool = Mempool()
     batches = [read_command(encode(builder.batch(builder.proposal(by="m2")))) for _ in range(20)]
@@ -98,7 +98,7 @@ def timer_after(block: list[Command], waiting: Command, now_ms: int = 1_000, *, 
     return pool.oldest_timer_ms()
 
 
-def test_censorship_timer_restarts_for_limited_time_while_authors_own_commands_fill_blocks() -> None:
+def test_authors_own_backlog_postpones_censorship_timeout_only_temporarily() -> None:
     builder = LedgerBuilder()
     waiting, *block = (large_ballot(builder, "m2", number) for number in range(5))
     assert timer_after(block, waiting) == 1_000
@@ -107,7 +107,7 @@ def test_censorship_timer_restarts_for_limited_time_while_authors_own_commands_f
     assert timer_after(block, waiting, own=True) == 0
 
 
-def test_censorship_timer_keeps_running_when_coordinator_fills_block_with_own_commands() -> None:
+def test_coordinator_cannot_postpone_censorship_timeout_with_own_commands() -> None:
     """The coordinator can obtain a small ballot from its victim at any time by sending an agenda."""
     builder = LedgerBuilder()
     padding = [large_ballot(builder, "m1", number) for number in range(4)]
@@ -115,9 +115,7 @@ def test_censorship_timer_keeps_running_when_coordinator_fills_block_with_own_co
 
 
 @pytest.mark.parametrize(("author", "expected_ms"), [("m2", 1_000), ("m1", 0)])
-def test_censorship_timer_of_batch_restarts_only_when_same_authors_batch_is_committed(
-    author: str, expected_ms: int
-) -> None:
+def test_other_authors_batches_do_not_restart_censorship_timer(author: str, expected_ms: int) -> None:
     builder = LedgerBuilder()
     waiting, ordered = (read_command(encode(builder.batch(builder.proposal(by=name)))) for name in ("m2", author))
     assert timer_after([ordered, ballot(builder, 0, 1)], waiting) == expected_ms

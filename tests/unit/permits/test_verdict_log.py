@@ -52,9 +52,7 @@ def call(builder: LedgerBuilder, by: str, agent: str = "agent-7", **more: Any) -
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 6, 30])
-def test_verdict_log_keeps_verdicts_after_crash_and_marks_their_segment_as_interrupted(
-    tmp_path: Path, size: int
-) -> None:
+def test_verdict_log_keeps_verdicts_after_crash(tmp_path: Path, size: int) -> None:
     log = VerdictLog(tmp_path / "log")
     verdicts = write(log, size) + write(log, 1)
     [segment] = VerdictLog(tmp_path / "log").unrecorded
@@ -70,7 +68,7 @@ def test_verdict_log_after_power_failure_reuses_no_verdict_number(tmp_path: Path
     assert VerdictLog(tmp_path / "log").next_number(NOW + 1000, 0) > lost[-1].number
 
 
-def test_verdict_log_is_overdue_if_its_merkle_root_is_not_committed_within_ten_minutes(tmp_path: Path) -> None:
+def test_uncommitted_verdict_log_becomes_overdue_after_ten_minutes(tmp_path: Path) -> None:
     with closing(VerdictLog(tmp_path / "log")) as log:
         write(log, 1)
     log = VerdictLog(tmp_path / "log")
@@ -151,7 +149,7 @@ def test_permit_audit_reports_missing_and_contradicted_verdicts(tmp_path: Path) 
         )
 
 
-def test_verdict_log_merkle_roots_must_be_committed_in_order_and_use_audit_log_quota(
+def test_verdict_log_roots_must_be_committed_in_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def root(first: int, size: int = 5, by: str = "m1") -> str:
@@ -208,7 +206,7 @@ def test_verify_export_rejects_too_many_pending_permit_proposals_for_one_agent(
         verify_export(builder.export(), builder.genesis)
 
 
-def test_permit_proposal_needs_commit_quorum_to_pass_and_then_counts_as_executed() -> None:
+def test_permit_proposal_needs_commit_quorum_to_pass() -> None:
     builder = LedgerBuilder()
     empty = builder.store.state.status_list.root
     split = builder.proposal("permit")
@@ -228,7 +226,7 @@ def decisions(builder: LedgerBuilder, request: PermitRequest, certificate: bytes
 
 
 @pytest.mark.parametrize("more", [{}, {"agent": "dry-run"}, {"type": "padding"}, {"requested_ms": 1}, {"note": None}])
-def test_permit_audit_links_decision_to_tool_call_only_if_evidence_matches_exactly(more: dict[str, Any]) -> None:
+def test_permit_audit_matches_decisions_to_calls_by_exact_evidence(more: dict[str, Any]) -> None:
     builder = LedgerBuilder()
     request = request_for(builder.genesis.cluster, builder.now_ms)
     builder.decide("permit", request.agent, evidence={**request.evidence, **more})

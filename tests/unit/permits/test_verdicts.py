@@ -71,20 +71,20 @@ def test_ambiguous_or_malformed_permit_request_is_rejected(other: dict[str, Any]
         ({"agent": "crew/closed"}, "closed"),
     ],
 )
-def test_permit_precheck_denies_wrong_cluster_out_of_scope_agent_skewed_clock_or_held_agent(
+def test_permit_precheck_denies_ineligible_requests(
     evaluator: PermitEvaluator, other: dict[str, Any], reason: str
 ) -> None:
     assert not evaluator.precheck(call(agent="crew/2"), ["crew"], NOW, 5000)
     assert reason in evaluator.precheck(call(**{"agent": "crew/2", **other}), ["crew"], NOW, 5000)
 
 
-def test_verdict_is_allow_only_if_policy_approves_and_agent_has_no_hold(evaluator: PermitEvaluator) -> None:
+def test_allow_verdict_requires_policy_approval_and_no_hold(evaluator: PermitEvaluator) -> None:
     results = APPROVE, None, PolicyResult(VoteValue.ABSTAIN), REJECT
     assert [evaluator.verdict(call(), result, NOW)[0] for result in results] == ["allow", "review", "deny", "deny"]
     assert evaluator.verdict(call(agent="crew/closed"), APPROVE, NOW) == ("deny", "closed")
 
 
-def test_denied_tool_call_is_denied_again_from_cache_and_counted_when_repeated(evaluator: PermitEvaluator) -> None:
+def test_repeated_tool_call_is_denied_from_cache(evaluator: PermitEvaluator) -> None:
     evaluator.verdict(call(), REJECT, NOW)
     assert evaluator.verdict(call(context=Raw(b'{"please":true}')), APPROVE, NOW + 99_999) == ("deny", "too much")
     assert (
@@ -99,7 +99,7 @@ def test_denied_tool_call_is_denied_again_from_cache_and_counted_when_repeated(e
     )
 
 
-def test_flood_of_denied_calls_neither_evicts_cached_denials_nor_blocks_other_agents(
+def test_flood_of_denied_calls_does_not_evict_cached_denials(
     evaluator: PermitEvaluator,
 ) -> None:
     for amount in range(2 * MAX_AGENT_DENIALS):
@@ -112,7 +112,7 @@ def test_flood_of_denied_calls_neither_evicts_cached_denials_nor_blocks_other_ag
     ]
 
 
-def test_voter_reuses_its_verdict_as_vote_only_for_identical_recent_tool_call(evaluator: PermitEvaluator) -> None:
+def test_voter_reuses_verdict_only_for_identical_recent_call(evaluator: PermitEvaluator) -> None:
     for result in (None, REJECT, APPROVE):
         request = call(int(result is REJECT))
         evaluator.verdict(request, result, NOW)

@@ -82,7 +82,7 @@ def test_dry_run_lists_unexpected_and_differing_results_first() -> None:
     assert names(report) == ["unmet", "differs", "fine", "also fine"]
 
 
-def test_dry_run_counts_rule_error_as_failure_but_tolerates_missing_evidence_key() -> None:
+def test_dry_run_distinguishes_rule_errors_from_missing_evidence() -> None:
     report = trial(DryRunCase("missing", incident()), DryRunCase("broken", incident(size="huge", score=0.7)))
     assert report.failed == 1
     missing, broken = report.results

@@ -113,7 +113,7 @@ def test_each_example_policy_rule_decides_some_incident() -> None:
         assert set(range(1, len(policy.rules) + 1)) - used == set(), f"rules of {node} that no incident needs"
 
 
-def test_malformed_list_element_in_evidence_does_not_change_example_policy_vote() -> None:
+def test_example_policies_tolerate_malformed_list_element() -> None:
     """An agent often controls list contents, and an element that breaks exists() would hide the others."""
     searches = set()
     for line in INCIDENTS:

@@ -65,7 +65,7 @@ def founders(voters: int = 4, **more: Any) -> GenesisDocument:
 # -------------------------------------------------------------------------------------------------------------- quorums
 
 
-def test_epoch_quorums_intersect_in_a_correct_voter_and_tolerate_f_failures() -> None:
+def test_any_two_quorums_share_a_correct_voter() -> None:
     for n in range(1, 32):
         current = epoch(n)
         assert 2 * current.quorum - n > current.max_faulty
@@ -148,7 +148,7 @@ def test_genesis_file_with_noncanonical_layout_or_missing_file_is_rejected(tmp_p
         load_genesis(tmp_path / "nothing")
 
 
-def test_voter_with_small_order_key_is_refused_despite_valid_proof_of_possession() -> None:
+def test_voter_with_small_order_key_is_rejected() -> None:
     with pytest.raises(KeyRefusedError, match="point of prime order"):
         admit(Voter("n1", b"\x01" + bytes(31), bytes(64)), NONCE)
 
@@ -168,7 +168,7 @@ def test_add_join_replace_and_remove_changes_update_the_voter_list() -> None:
     assert current.ids == ("n9", "n2", "n3", "new")
 
 
-def test_membership_change_is_rejected_for_invalid_voter_count_or_unapproved_join() -> None:
+def test_invalid_membership_change_is_rejected() -> None:
     with pytest.raises(ChangeError, match="1 to 100"):
         apply_change(epoch(1), Remove("n0"), NONCE)
     with pytest.raises(ChangeError, match="1 to 100"):

@@ -128,7 +128,7 @@ def test_store_after_reopening_has_same_state(path: Path) -> None:
     ]
 
 
-def test_writes_and_deletions_of_replica_state_survive_reopening_the_database(path: Path) -> None:
+def test_replica_state_changes_survive_database_reopening(path: Path) -> None:
     builder = builder_on_disk(path)
     builder.store.write(
         Write(hard_state={"signed": encode(SafetyState(incarnation="ab" * 32)), "vote 1": b"said", "vote 2": b"too"})
@@ -139,7 +139,7 @@ def test_writes_and_deletions_of_replica_state_survive_reopening_the_database(pa
     assert store.hard_state("signed") == encode(SafetyState(incarnation="ab" * 32))
 
 
-def test_store_rolls_back_and_becomes_unusable_after_out_of_order_block_write(path: Path) -> None:
+def test_out_of_order_block_write_makes_store_unusable(path: Path) -> None:
     builder = builder_on_disk(path)
     other = LedgerBuilder()
     other.decide()
@@ -378,7 +378,7 @@ def test_finished_proposal_lookup_cost_is_independent_of_block_size(monkeypatch:
     assert bytes_read(24) < 1.5 * bytes_read(0)
 
 
-def test_building_decision_certificate_reads_only_the_block_that_contains_the_decision(
+def test_building_decision_certificate_reads_only_one_block(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     builder = LedgerBuilder(5)
@@ -412,7 +412,7 @@ def test_block_with_many_entries_triggers_early_checkpoint(monkeypatch: pytest.M
     assert saved.height == 1
 
 
-def test_restart_does_not_count_open_proposals_twice_toward_audit_log_quota(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_does_not_charge_audit_log_quota_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted node that charged quotas twice would reject proposals that other nodes accept, and diverge."""
     monkeypatch.setattr("replication.storage.database.CHECKPOINT_BLOCKS", 1)
     builder = LedgerBuilder()

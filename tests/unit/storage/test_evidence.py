@@ -104,7 +104,7 @@ def marks_in_memory(store: Store) -> set[int]:
 
 
 @pytest.mark.parametrize("seed", [2, 7])
-def test_erasing_evidence_in_random_order_leaves_no_copy_in_database_pages(seed: int) -> None:
+def test_erased_evidence_leaves_no_copy_in_database_pages(seed: int) -> None:
     """Erased evidence must not survive in pages that SQLite has rebalanced.
 
     With these seeds, deleting the rows would leave copies despite `secure_delete` (SQLite 3.40).

@@ -27,7 +27,7 @@ class CancellationSwallowingClient:
         return call
 
 
-def test_console_cache_shuts_down_even_if_its_client_swallows_task_cancellation() -> None:
+def test_console_cache_shuts_down_despite_swallowed_cancellation() -> None:
     async def work() -> None:
         async with asyncio.timeout(60), ConsoleCache(CancellationSwallowingClient(), "node-1").running():  # type: ignore[arg-type]  # a stand-in
             await asyncio.sleep(0)

@@ -44,7 +44,7 @@ def test_session_store_rejects_revoked_session_and_expired_link(
     assert sessions.enter(late) is None
 
 
-def test_session_file_omits_the_secret_and_is_ignored_if_corrupt_or_not_private(tmp_path: Path) -> None:
+def test_session_file_is_stored_and_loaded_securely(tmp_path: Path) -> None:
     directory = tmp_path / "console"
     sessions = SessionStore(directory)
     session = sessions.enter(sessions.invite("phone")) or ""

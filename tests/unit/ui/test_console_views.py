@@ -107,7 +107,7 @@ def test_is_critical_follows_the_critical_actions_in_the_voting_rules() -> None:
     assert views.is_critical(OPEN, strict), "the voting rules define which actions are critical"
 
 
-def test_console_shows_expected_outcome_of_open_proposal_and_who_can_change_it() -> None:
+def test_console_shows_expected_outcome_of_open_proposal() -> None:
     contested = replace(OPEN, missing=(), votes=(replace(OWN_VOTE, voter_id="node-1"),))
     assert views.default_outcome(contested) == "will be approved"
     assert (

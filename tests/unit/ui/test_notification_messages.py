@@ -48,7 +48,7 @@ SETTINGS = NotifySettings(("json://127.0.0.1",))
         (APPROVED, False, "vote-needed decided", 300, None),
     ],
 )
-def test_next_notification_depends_on_proposal_state_time_and_earlier_notifications(
+def test_next_notification_matches_proposal_progress(
     proposal: ProposalInfo, awaits_receipt: bool, sent: str, after_seconds: int, expected: str | None
 ) -> None:
     now_ms = BEGAN_MS + 1000 * after_seconds
@@ -137,7 +137,7 @@ def test_burst_of_notifications_is_merged_into_one_message() -> None:
     assert text.endswith("\n\nAnd 30 more: acp proposal list")
 
 
-def test_message_deadline_uses_configured_time_zone_and_adds_date_if_not_today() -> None:
+def test_message_shows_deadline_in_configured_time_zone() -> None:
     assert "by 02:56 +13 on 14 January\n" in message_text(
         replace(SETTINGS, timezone="Etc/GMT-13"), closes_ms=BEGAN_MS + 87_000_000
     )

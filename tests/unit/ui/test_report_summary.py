@@ -86,7 +86,7 @@ def test_voting_bloc_requires_a_minimum_number_of_shared_proposals() -> None:
     assert len(report_data_of(recorder).blocs[0]) == 1
 
 
-def test_report_limited_to_newest_entries_lists_all_voters_but_omits_older_details() -> None:
+def test_truncated_report_still_lists_all_voters() -> None:
     recorder = sample_recorder()
     whole = report_data_of(recorder)
     part = report_data_of(recorder, last=19)
@@ -148,7 +148,7 @@ def test_report_data_does_not_count_executors_as_voters() -> None:
     assert [proposal.receipts[0].by_executor for proposal in data.proposals[:2]] == [False, True]
 
 
-def test_report_and_node_database_agree_on_which_proposals_await_execution() -> None:
+def test_report_and_database_agree_on_pending_executions() -> None:
     recorder = Recorder()
     for actions in product(("quarantine", "terminate", "restrict", "release"), repeat=3):
         for action in actions:

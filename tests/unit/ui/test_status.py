@@ -84,7 +84,7 @@ def test_status_text_of_open_proposal_lists_missing_votes_and_deadline(
     assert outlook(proposal("node-1", "node-2", "node-3", missing=missing), NOW_MS, WITHOUT) == expected
 
 
-def test_status_text_predicts_no_approval_if_proposal_expires_before_voting_window_closes() -> None:
+def test_status_text_predicts_no_approval_when_proposal_expires_first() -> None:
     unlimited = proposal("node-1", "node-2", "node-3", closes_ms=0, expires_ms=NOW_MS + 60_000)
     expected = "will not be approved when it expires in {}; node-4 can still change the outcome"
     assert outlook(unlimited, NOW_MS, WITHOUT) == expected.format("1 min")

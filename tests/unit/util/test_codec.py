@@ -121,7 +121,7 @@ def test_decoder_for_pretty_printed_json_rejects_compact_json() -> None:
         decode_pretty(encode(vote), Vote)
 
 
-def test_converting_dictionary_to_record_names_the_invalid_key_in_its_error() -> None:
+def test_record_conversion_error_names_invalid_key() -> None:
     assert from_builtins(
         {"majority_threshold": "0.6", "approval": {"lock_targets": True}}, ClusterRules
     ).majority_threshold == Fraction(3, 5)

@@ -90,7 +90,7 @@ def test_write_private_syncs_file_then_renames_then_syncs_directory(
 
 
 @pytest.mark.parametrize("call", ["fsync", "fchmod"])
-def test_write_private_on_failure_keeps_old_file_and_removes_temporary_file(
+def test_failed_write_private_leaves_directory_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     path = tmp_path / "secret"
@@ -125,7 +125,7 @@ def test_write_private_error_names_the_missing_directory(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o620, 0o610, 0o604, 0o602, 0o601, 0o644, 0o777, 0o440])
-def test_read_private_with_group_or_other_access_raises_and_suggests_chmod(tmp_path: Path, mode: int) -> None:
+def test_read_private_rejects_file_accessible_to_others(tmp_path: Path, mode: int) -> None:
     path = tmp_path / "my key"
     write_private(path, b"data")
     path.chmod(mode)
@@ -195,7 +195,7 @@ def root_owned_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, not_run: Cal
     return directory
 
 
-def test_file_is_rejected_if_other_users_can_write_to_a_parent_directory(root_owned_dir: Path) -> None:
+def test_file_in_directory_writable_by_others_is_rejected(root_owned_dir: Path) -> None:
     (file := root_owned_dir / "deep" / "rules.toml").parent.mkdir()
     file.touch()
     require_safe_parents(file)
@@ -216,9 +216,7 @@ def test_file_is_rejected_if_other_users_can_write_to_a_parent_directory(root_ow
             require_safe_parents(file)
 
 
-def test_file_is_rejected_if_another_user_owns_a_directory_or_symlink_in_its_path(
-    root_owned_dir: Path, tmp_path: Path
-) -> None:
+def test_file_under_path_owned_by_another_user_is_rejected(root_owned_dir: Path, tmp_path: Path) -> None:
     (file := root_owned_dir / "rules.toml").touch()
     (link := tmp_path / "link").symlink_to("shared/../shared")
     require_safe_parents(link / "rules.toml")
@@ -231,7 +229,7 @@ def test_file_is_rejected_if_another_user_owns_a_directory_or_symlink_in_its_pat
         require_safe_parents(file)
 
 
-def test_file_is_accepted_if_its_world_writable_parent_directory_is_a_mount_point(
+def test_file_under_world_writable_mount_point_is_accepted(
     root_owned_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root_owned_dir.chmod(0o777)

@@ -201,8 +201,9 @@ class ClientService:
             raise RequestRejectedError(
                 Reason.AUDIT_LOG_QUOTA_EXCEEDED,
                 (
-                    f"{caller.identity.name} has used up its half of the daily audit log quota of {self._voter}. "
-                    "Retry later or with less evidence, or increase audit_log_mib_per_day in the voting rules."
+                    f"{caller.identity.name} has reached the per-client limit, which is half of the daily "
+                    f"audit log quota of {self._voter}. Retry later or with less evidence, or increase "
+                    "audit_log_mib_per_day in the voting rules."
                 ),
             )
 
@@ -379,7 +380,7 @@ class ClientService:
             )
         # The client builds a release from this response, and may submit it to another node.
         if problem := not_ready_reason(self._status()):
-            raise NoQuorumError(f"The holds may be out of date: {problem}. Use another node.")
+            raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")
         return await self._driver.read(lambda store: responses.holds(store.state, request.target))
 
     async def watch(self, request: messages.WatchRequest, _caller: Caller) -> AsyncIterator[EntryInfo]:

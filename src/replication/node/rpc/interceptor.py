@@ -108,7 +108,7 @@ class VoteAllowlist:
                 RpcReason.ROLE_NOT_ALLOWED,
                 (
                     f"The TLS certificate of {caller.identity.name} is not the certificate that {self._voter} "
-                    "uses. A node's certificate can propose and vote only on that node."
+                    "uses. A node's certificate can be used to propose and vote only on that node."
                 ),
             )
 

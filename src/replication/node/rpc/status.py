@@ -71,7 +71,7 @@ class RpcReason(StrEnum):
     INVALID_SEEN = "INVALID_SEEN"
     """The `seen` field is malformed, is set on an action other than `release`, or is combined with `default_seen`.
 
-    Set at most one of the two fields, only on a release, to a proposal number.
+    Use `seen` only on a release, set it to a proposal number, and do not combine it with `default_seen`.
     """
 
     INVALID_RECEIPT = "INVALID_RECEIPT"

@@ -70,8 +70,8 @@ class ConsoleDirectory:
         """
         if self.origin not in ("", origin):
             raise OperatorError(
-                f"This console's origin is {self.origin}, and enrolled devices work only there. To move it to "
-                f"{origin}, delete {self.path} and enroll all devices again."
+                f"This console was set up at {self.origin}, and enrolled devices work only at that URL. To "
+                f"move it to {origin}, delete {self.path} and enroll all devices again."
             )
         self.path.mkdir(mode=0o700, exist_ok=True)
         write_file(self.path / "origin", origin.encode())
