@@ -26,7 +26,7 @@ def test_persistent_byzantine_strategy_violates_no_invariant(name: str) -> None:
 
 
 @pytest.mark.slow
-def test_cluster_after_random_faults_satisfies_liveness_invariants() -> None:
+def test_liveness_invariants_hold_after_random_faults() -> None:
     results = {seed: run(FAMILIES["liveness"](seed)) for seed in range(8)}
     assert {seed: result.violations[0] for seed, result in results.items() if result.failed} == {}
 

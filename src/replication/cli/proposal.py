@@ -101,8 +101,8 @@ def _list_item(proposal: ProposalInfo) -> dict[str, object]:
 def close(options: ConnectionOptions, proposal_id: ProposalArgument) -> CommandResult:
     """Close voting on a proposal before its deadline.
 
-    Only the proposer's node can close voting, so the request goes to that node. Closing never approves a proposal whose
-    outcome the missing votes could still change.
+    Only the proposer's node can close voting, so the request goes to that node. If more votes could still change the
+    outcome, closing does not approve the proposal.
 
     Examples:
         acp proposal close 5

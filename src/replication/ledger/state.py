@@ -477,7 +477,7 @@ class State:
         return self.open[digest]
 
     def must_wait(self, item: OpenProposal) -> bool:
-        """Return whether the votes on a proposal must not decide it in the current block.
+        """Return whether the decision on a proposal must wait for a later block.
 
         This applies if the block has canceled the proposal (see `void_cause`). It also applies to a governance proposal
         if the block has already approved an epoch change, because the voters of the new epoch then decide (§17.7).

@@ -367,7 +367,7 @@ def test_weakened_protocol_model_allows_false_freshness_attestation(bug: str) ->
     assert is_possible(*cluster, is_false_attestation(1, X, 0, 2, Y))
 
 
-def test_unmodified_protocol_model_prevents_false_freshness_attestation() -> None:
+def test_protocol_model_never_attests_outdated_block_as_current() -> None:
     cluster = small_cluster(RULES | ATTESTATION_RULES, 2, heights=2)
     assert is_possible(*cluster, certified_fresh(1, X, S), committed(0, 2, Y))
     assert not is_possible(*cluster, is_false_attestation(1, X, 0, 2, Y))

@@ -282,7 +282,7 @@ def test_executor_resends_dropped_receipt_without_repeating_action(setup: Execut
     assert (setup.executed, setup.nodes.status(proposal)) == (["terminate agent-7"], "executed")
 
 
-def test_executor_after_restart_delivers_undelivered_receipt(setup: ExecutorSetup) -> None:
+def test_executor_delivers_pending_receipt_after_restart(setup: ExecutorSetup) -> None:
     proposal = setup.nodes.decide("terminate agent-7")
 
     for voter in VOTERS:
