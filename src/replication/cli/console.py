@@ -104,7 +104,7 @@ def _approver_console_config(options: ConnectionOptions) -> tuple[ClientConfig, 
         or options.role not in (None, "viewer")
     ):
         raise CallerError(
-            "The approver console must run with a viewer certificate only. Whoever controls its host can "
+            "The approver console must run with a viewer certificate only. An attacker on its host could "
             "sign with approvers' device keys, so that host must not also hold voter credentials. Run it on "
             "a separate host with --dir DIR, and omit --node-dir, --node, --cert and --role."
         )
