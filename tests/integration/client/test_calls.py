@@ -145,9 +145,14 @@ def test_blocking_watch_is_interrupted_by_sigint(client: Client, monkeypatch: py
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     monkeypatch.setattr(Transport, "stream", stream)
-    threading.Thread(target=interrupt).start()
-    with pytest.raises(KeyboardInterrupt):
-        next(client.watch())
+    # A test run that a script starts in the background inherits an ignored SIGINT.
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            next(client.watch())
+    finally:
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 def test_client_keeps_using_new_node_after_failover(fake: FakeCluster, client: Client) -> None:
