@@ -11,6 +11,8 @@ Five base classes tell you who has to act:
 * `StorageError`: a disk failed, or stored data is corrupt.
 * `InvariantError`: an internal safety check failed.
 
+A tool call that must not run raises a `PermitError`, whose subclasses tell a denial from an outage.
+
 A failed RPC raises a `RemoteError`. Each gRPC status code has a subclass, which also derives from one of the five base
 classes unless the failure is transient. The errors of `replication.consensus` are also a `ValueError` or a `KeyError`.
 
@@ -18,8 +20,6 @@ classes unless the failure is transient. The errors of `replication.consensus` a
 ReplicationError
 ├── CallerError
 │   ├── AgentBlockedError
-│   ├── PermitDeniedError
-│   │   └── PermitPendingError
 │   ├── VerificationError
 │   ├── UsageError
 │   │   └── UnknownNodeError
@@ -35,6 +35,11 @@ ReplicationError
 │   ├── ProposalNotOpenError
 │   │   └── ProposalExpiredError
 │   └── UnknownProposalError
+├── PermitError
+│   ├── InvalidToolCallError
+│   ├── PermitDeniedError
+│   ├── PermitPendingError
+│   └── PermitUnavailableError
 ├── PeerError
 │   └── ResponseError
 ├── OperatorError
@@ -83,13 +88,16 @@ __all__ = [
     "InvalidConfigError",
     "InvalidEvidenceError",
     "InvalidRequestError",
+    "InvalidToolCallError",
     "InvariantError",
     "NotFoundError",
     "OperatorError",
     "PeerError",
     "PermissionDeniedError",
     "PermitDeniedError",
+    "PermitError",
     "PermitPendingError",
+    "PermitUnavailableError",
     "ProposalExpiredError",
     "ProposalLimitError",
     "ProposalNotOpenError",
@@ -189,7 +197,7 @@ class _GateResult(Protocol):
     @property
     def holds(self) -> tuple[Any, ...]: ...
     @property
-    def restrictions(self) -> tuple[Mapping[str, Any], ...]: ...
+    def restrictions(self) -> tuple[Any, ...]: ...
 
 
 class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
@@ -208,27 +216,58 @@ class AgentBlockedError(CallerError, reason="AGENT_BLOCKED"):
         self.result = result
 
 
-class PermitDeniedError(CallerError, reason="PERMIT_DENIED"):
+class PermitError(ReplicationError, reason="NO_PERMIT"):
     """The tool call has no valid permit and must not be executed.
 
-    The voters denied the call, too few voters responded, a hold blocks the agent, or a presented permit is invalid.
-    The message lists the reasons, and is suitable for returning to the agent's model.
-    """
-
-
-class PermitPendingError(PermitDeniedError, reason="PERMIT_PENDING"):
-    """The tool call is waiting for human approval and must not be executed yet.
-
-    Request the permit again later with the same `call_id`, arguments and context.
+    This is the base class of the four outcomes other than a permit: denied, pending, unavailable and invalid. The
+    message contains no argument values, and is suitable for returning to the agent's model.
 
     Attributes:
-        proposal_id: The proposal that approvers vote on, or an empty string if its ID is not known yet.
+        reasons: The reason that each voter gave for not allowing the call, by the voter's name.
+        proposal_id: The proposal on which approvers vote, or an empty string if the call has none.
     """
 
-    def __init__(self, message: str, proposal_id: str = "") -> None:
-        """Create the error for a tool call that waits for the decision on `proposal_id`."""
+    def __init__(self, message: str, *, reasons: Mapping[str, str] | None = None, proposal_id: str = "") -> None:
+        """Create the error from a message, the voters' reasons and the call's proposal."""
         super().__init__(message)
+        self.reasons = dict(reasons or {})
         self.proposal_id = proposal_id
+
+
+class PermitDeniedError(PermitError, reason="PERMIT_DENIED"):
+    """The voters or approvers denied the tool call, a hold blocks the agent, or a presented permit is invalid.
+
+    Repeating the call does not help. The message and `reasons` explain the denial.
+    """
+
+
+class PermitPendingError(PermitError, reason="PERMIT_PENDING"):
+    """The tool call is waiting for human approval and must not be executed yet.
+
+    Repeat the call later with the same `conversation` or `idempotency_key`, and the same arguments. `proposal_id` is
+    empty while the call waits for a free slot in the approvers' queue.
+
+    Attributes:
+        idempotency_key: The key with which to repeat the call. It is generated if the call had neither a conversation
+            nor a key.
+    """
+
+    idempotency_key = ""
+
+
+class PermitUnavailableError(PermitError, reason="PERMIT_UNAVAILABLE"):
+    """The tool call was neither allowed nor denied, and must not be executed.
+
+    Too few voters could evaluate the call, the sidecar is down, a quota is used up, the status list is stale, or the
+    approvers did not decide in time. A later attempt may succeed. If the error persists, run `acp doctor`.
+    """
+
+
+class InvalidToolCallError(PermitError, reason="TOOL_CALL_INVALID"):
+    """The tool call is malformed, or has an argument that cannot be shown to voters without loss.
+
+    Correct the name or the argument that the message identifies.
+    """
 
 
 class VerificationError(CallerError, reason="VERIFICATION_FAILED"):

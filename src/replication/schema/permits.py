@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
+from hashlib import sha256
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Raw
@@ -34,8 +35,8 @@ from replication._util.codec import (
     signing_input,
 )
 from replication._util.escape import printable
-from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, parse_canonical
-from replication.consensus.families import AGENT_FORM, is_agent
+from replication.consensus.canonical import MAX_EVIDENCE_DEPTH, is_text, parse_canonical
+from replication.consensus.families import AGENT_FORM, MAX_PARTS, is_agent
 from replication.crypto.keys import Signer, verify
 from replication.crypto.merkle import Tree, root_from_path
 from replication.errors import CanonicalJSONError, PermitDeniedError
@@ -54,7 +55,10 @@ MAX_REASON: Final = 200
 MAX_UNCOMMITTED_VERDICT_MS: Final = 600_000
 """The age in milliseconds of an uncommitted verdict at which a voter stops signing new verdicts."""
 
-Tool = Annotated[str, Meta(pattern=r"\A[A-Za-z0-9_.:/-]{1,128}\Z")]
+MAX_TOOL_LENGTH: Final = 256
+"""The maximum length of a tool's name, in characters. `tool_name` shortens longer names."""
+
+Tool = Annotated[str, Meta(min_length=1, max_length=MAX_TOOL_LENGTH)]
 Agent = Annotated[str, Meta(max_length=256)]
 MerklePath = Annotated[tuple[Digest, ...], Meta(max_length=53)]
 
@@ -68,6 +72,26 @@ class VerdictValue(StrEnum):
     """The tool call must not run."""
     REVIEW = "review"
     """The voter defers the tool call to approvers."""
+    ERROR = "error"
+    """The voter could not evaluate the tool call, for example because a quota is used up."""
+
+
+def tool_name(name: str) -> str:
+    """Return the name by which voters know a tool: `name` itself, unless it is too long or is not valid Unicode.
+
+    Such a name is shortened and ends with a digest, so that different tools keep different names.
+    """
+    # A name of exactly the maximum length is shortened too. Otherwise it could equal another name's shortened form.
+    if len(name) < MAX_TOOL_LENGTH and is_text(name):
+        return name
+    suffix = "~" + sha256(name.encode(errors="surrogatepass")).hexdigest()[:32]
+    room = MAX_TOOL_LENGTH - len(suffix)
+    return name.encode(errors="replace").decode()[:room].ljust(room, "~") + suffix
+
+
+def withdrawal_hash(key: str) -> str:
+    """Return the value of `PermitRequest.withdrawal` for a secret key."""
+    return sha256(key.encode()).hexdigest()[:32]
 
 
 class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
@@ -76,9 +100,14 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     Attributes:
         arguments: The tool's arguments, as the canonical JSON of an object.
         context: The enforcement point's description of the agent's run, as the canonical JSON of an object.
-        call_id: An ID that distinguishes otherwise equal calls and salts the digest.
+        call_id: A random nonce that distinguishes otherwise equal calls and salts the digest.
         audience: The enforcement point that may redeem the permit. None means that the requester redeems it
             immediately.
+        fixed_parts: The number of leading parts of `agent` that the enforcement point fixed. The agent may have chosen
+            the remaining parts.
+        withdrawal: The `withdrawal_hash` of a key that only the enforcement point knows. Revealing the key withdraws
+            the call while it is pending.
+        previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
     """
 
     cluster: Digest
@@ -90,6 +119,14 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     call_id: Name
     requested_ms: Number
     audience: Name | None = None
+    fixed_parts: Annotated[int, Meta(ge=1, le=MAX_PARTS)] = 1
+    withdrawal: Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
+    previous: Annotated[str, Meta(pattern=r"\A(prop-[0-9]{1,16})?\Z")] = ""
+
+    @property
+    def account(self) -> str:
+        """The agent name to which the call's use of quotas is charged, within the enforcement point's quotas."""
+        return account_of(self.agent, self.fixed_parts)
 
     @cached
     def digest(self) -> str:
@@ -123,6 +160,11 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         The digest is the same whether policies or approvers allow the call.
         """
         return digest_of((self.agent, self.evidence))
+
+
+def account_of(agent: str, fixed_parts: int) -> str:
+    """Return the first `fixed_parts` parts of an agent's name."""
+    return "/".join(agent.split("/")[:fixed_parts]) if "/" in agent else agent
 
 
 def read_request(raw: bytes) -> PermitRequest:
@@ -159,9 +201,10 @@ def read_object(raw: bytes) -> dict[str, Any]:
 class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     """One voter's verdict on one permit request.
 
-    The verdict is stored as leaf `number` of the voter's verdict log.
+    `number` identifies the verdict in the voter's verdict log.
 
-    The verdict repeats the request fields by which auditors search.
+    The verdict repeats the request fields by which auditors search. `state_ms` is the block time of the newest state
+    whose holds the voter applied.
     """
 
     number: Number
@@ -172,11 +215,14 @@ class PermitVerdict(Leaf, frozen=True, tag="permitverdict"):
     requested_ms: Annotated[int, Meta(ge=0, le=2**47)]  # bounded so that it formats as a date
     value: VerdictValue
     reason: Annotated[str, Meta(max_length=MAX_REASON)] = ""
+    state_ms: Number = 0
 
     @classmethod
-    def to(cls, request: PermitRequest, number: int, value: VerdictValue, reason: str) -> PermitVerdict:
+    def to(
+        cls, request: PermitRequest, number: int, value: VerdictValue, reason: str, state_ms: int = 0
+    ) -> PermitVerdict:
         """Create a verdict on `request`, truncating the reason to `MAX_REASON` characters."""
-        return cls(number, *request.subject, value, reason[:MAX_REASON])
+        return cls(number, *request.subject, value, reason[:MAX_REASON], state_ms)
 
     @property
     def subject(self) -> tuple[str, str, str, str, int]:
@@ -208,6 +254,14 @@ class VerdictBatch(TaggedStruct, frozen=True, tag="verdictbatch"):
     def message(self) -> bytes:
         """The bytes that the signature covers."""
         return signing_input("verdictbatch", self)
+
+
+class MerkleStep(CanonicalStruct, frozen=True):
+    """The inclusion path of leaf `index` in a Merkle tree with `size` leaves."""
+
+    index: Number
+    size: Number
+    path: MerklePath
 
 
 class VerdictProof(CanonicalStruct, frozen=True):
