@@ -21,9 +21,11 @@ from replication.cli.audit import write_lines
 from replication.cli.incidents import Expected, IncidentCase
 from replication.cli.verify import read_lines
 from replication.client import AsyncClient, ClientConfig, wait_until_settled
+from replication.client.transport import Transport
 from replication.consensus.canonical import canonical_json
-from replication.errors import PermitDeniedError, ReplicationError, VerificationError
+from replication.errors import PermitDeniedError, PermitError, ReplicationError, VerificationError
 from replication.permits.audit import audit_permits
+from replication.permits.collector import VerdictCollector
 from replication.permits.transport import PermitTransport
 from replication.schema.permits import Permit, PermitRequest
 from replication.verify import verify_export
@@ -96,12 +98,14 @@ class DemoRun:
             ]
 
     async def _request_permits(self, calls: Sequence[IncidentCase]) -> list[Check]:
-        enforcer = PermitTransport(ClientConfig.from_directory(self._directory, "enforcer"), self._genesis)
+        connections = Transport(ClientConfig.from_directory(self._directory, "enforcer"))
+        enforcer = PermitTransport(connections, self._genesis.cluster)
         try:
             await self._request_permit(enforcer, calls[0])  # warm up the connections and the policies
             return [await self._request_permit(enforcer, call) for call in calls]
         finally:
-            await enforcer.close()
+            enforcer.close()
+            await connections.close()
 
     async def _request_permit(self, enforcer: PermitTransport, call: IncidentCase) -> Check:
         cluster = self._genesis.cluster
@@ -112,12 +116,13 @@ class DemoRun:
         request = PermitRequest(
             cluster, "enforcer", call.target, tool, arguments, Raw(b"{}"), call_id, int(1000 * start_time)
         )
-        count = await enforcer.collect_verdicts(request, self._genesis.epoch, CALL_SECONDS)
+        count = VerdictCollector(request, self._genesis.epoch)
+        await enforcer.collect(count)
         try:
             self._permits.append(count.permit())
             detail = f"{count.outcome}, in {1000 * (time.time() - start_time):.1f} ms"
-        except PermitDeniedError as error:
-            detail = f"denied: {str(error).rpartition(': ')[2]}"
+        except PermitError as error:
+            detail = f"{'denied' if isinstance(error, PermitDeniedError) else 'unavailable'}: {str(error).rpartition(': ')[2]}"
         return Check((count.outcome == "allow") == (call.expect == "approve"), f"permit request: {call.name}", detail)
 
     async def _check_permits(self) -> Check:
@@ -146,6 +151,8 @@ class DemoRun:
                 incident.action,
                 incident.target,
                 incident.evidence,
+                deny=incident.deny,
+                review=incident.review,
                 window_ms=incident.window_ms,
                 expiry_ms=incident.expiry_ms,
                 wait_for_decision=True,

@@ -23,6 +23,7 @@ from replication.consensus.model import VoteValue
 from replication.errors import PeerError, VerificationError
 from replication.node.core import Core, NotSigningError
 from replication.node.core.permit_evaluator import PermitEvaluator, hold_reason
+from replication.node.core.restrictions import RestrictionLookup
 from replication.permits.collector import PendingCalls, VerdictCollector
 from replication.policy.engine import PolicyResult
 from replication.schema.epochs import Epoch, Voter
@@ -95,10 +96,9 @@ class SimulatedEnforcer:
         """Send a permit request to all voters. Each running voter returns a verdict in its next turn."""
         world = self._world
         voters = self._world.checkers.epoch
-        collector: VerdictCollector = self._calls.open(
-            request, voters, lambda: self._check(collector, voters, has_hold)
-        )
-        world.engine.after(VERDICT_TIMEOUT_US, self._calls.deny, voters.ids, "no verdict in time", [request.digest])
+        collector = VerdictCollector(request, voters)
+        self._calls.open(collector, lambda: self._check(collector, voters, has_hold))
+        world.engine.after(VERDICT_TIMEOUT_US, self._calls.fail, voters.ids, "no verdict in time", [request.digest])
         for voter in voters.voters:
             for host in world.by_voter[voter.id]:
                 if host.is_faulty:
@@ -117,7 +117,7 @@ class SimulatedEnforcer:
             MalformedError: The request cannot be decoded.
             NotSigningError: The voter is not currently signing.
         """
-        evaluator = PermitEvaluator(host.voter, self._cluster, partial(hold_reason, core))
+        evaluator = PermitEvaluator(host.voter, self._cluster, partial(hold_reason, core), RestrictionLookup(core))
         evaluator = self._evaluators.setdefault((host.endpoint, host.incarnation), evaluator)
         request = read_request(raw)
         choice = POLICY_RESULTS.get(request.tool)
@@ -135,7 +135,7 @@ class SimulatedEnforcer:
         try:
             self._calls.receive(voter, raw)
         except PeerError as error:
-            self._calls.deny([voter.id], str(error))
+            self._calls.fail([voter.id], str(error))
 
     def _check(self, collector: VerdictCollector, voters: Epoch, has_hold: bool) -> None:
         engine = self._world.engine

@@ -1,4 +1,4 @@
-"""Requests permits for tool calls from the voters, and redeems permits that accompany tool calls.
+"""The public client for permits.
 
 `PermitClient` can be used from any thread or event loop. It delegates to a `PermitEnforcer`, which runs in this process
 or in the host's sidecar. Only the enforcer needs gRPC and a TLS certificate.
@@ -7,333 +7,96 @@ or in the host's sidecar. Only the enforcer needs gRPC and a TLS certificate.
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import os
 import secrets
-import sqlite3
 import threading
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
-from contextlib import closing, contextmanager
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, Self, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, TypeVar, Unpack
 
-import msgspec
-from msgspec import Raw, Struct, structs
+from msgspec import structs
 
-from replication._util.codec import decode, digest_of
-from replication._util.http_client import REQUEST_HEADERS, fetch, tls_context
-from replication._util.limits import MAX_RESPONSE_BYTES
 from replication.consensus.canonical import canonical_json
-from replication.consensus.families import AGENT_FORM, is_agent
-from replication.crypto.pki import identity_from_certificate
-from replication.errors import CallerError, PermitDeniedError, PermitPendingError, ReplicationError, StorageError
-from replication.gate.gate import Gate
-from replication.schema.epochs import Epoch
-from replication.schema.permits import Permit, PermitRequest, VerdictValue, permit_denied, read_request
-from replication.schema.voting_rules import MAX_LIFETIME_MS, MAX_PERMIT_TTL_MS
-from replication.verify.errors import require
-from replication.verify.permits import verify_permit
+from replication.errors import (
+    CallerError,
+    CanonicalJSONError,
+    InvalidToolCallError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from replication.gate.gate import Gate, GateResult
+from replication.permits.calls import ToolCall, permit_error
+from replication.permits.values import encode_arguments
+from replication.schema.permits import Permit
 
-POLL_SECONDS: Final = 1.0
-"""The polling interval for a tool call that is waiting for human approval."""
+if TYPE_CHECKING:
+    from replication.permits.enforcer import Evaluation, PermitEnforcer
+    from replication.permits.remote import SidecarEnforcer
 
-MAX_AWAITING_APPROVAL: Final = 1024
-"""The maximum number of tool calls awaiting approval that an enforcer remembers.
+T = TypeVar("T")
 
-A call that was evicted is evaluated again, and then finds its existing proposal.
-"""
+FIRST_WAIT_SECONDS: Final = 0.1
+"""How long a call waits for approvers before the client logs the proposal."""
 
+WAIT_STEP_SECONDS: Final = 10.0
+"""How long a call waits before the client checks whether there is a new proposal to log."""
 
-class ToolCall(Struct, frozen=True, forbid_unknown_fields=True):
-    """A tool call for which a permit is requested or redeemed.
+WITHDRAW_SECONDS: Final = 10.0
+"""How long a canceled call waits for its withdrawal."""
 
-    This is the input of an enforcer, and also the body of a permit request to the sidecar.
-
-    `permit` is the text of a permit to redeem. The other fields are the arguments of `PermitClient.permit`.
-    """
-
-    tool: str
-    arguments: dict[str, Any]
-    context: dict[str, Any] = {}
-    call_id: str = ""
-    audience: str | None = None
-    permit: str | None = None
+logger = logging.getLogger("replication.permits")
 
 
 class PermitOptions(TypedDict, total=False):
-    """The optional keyword arguments of `PermitClient.permit` and `PermitClient.apermit`."""
+    """The optional keyword arguments that describe a tool call. `PermitClient.permit` explains them."""
 
-    context: dict[str, Any]
-    """A JSON object with information about the agent's run, for the voters' policies."""
-    call_id: str
-    """An ID for the tool call.
-
-    A request with the same ID, arguments and context resumes a pending human approval, even after a restart.
-    """
+    context: Mapping[str, Any]
+    conversation: str
+    idempotency_key: str
     audience: str
-    """The name of the enforcement point that will redeem the permit. By default, the permit is for immediate use."""
-
-
-class RedemptionStore:
-    """A durable record of redeemed permits, which ensures that each permit is used only once.
-
-    The record is the SQLite file `path`. All processes with the same enforcer `name` must share this file.
-
-    Raises:
-        StorageError: The file cannot be written.
-    """
-
-    def __init__(self, name: str, gate: Gate, path: Path) -> None:
-        """Open the store, and create its SQLite file if it does not exist."""
-        self._name = name
-        self._gate = gate
-        self._path = path
-        with self._transaction() as database:
-            database.execute("CREATE TABLE IF NOT EXISTS taken (call TEXT PRIMARY KEY, kept_ms INTEGER) WITHOUT ROWID")
-            database.execute("CREATE INDEX IF NOT EXISTS ageing ON taken (kept_ms)")
-            database.execute("CREATE TABLE IF NOT EXISTS made AS SELECT ? AS time_ms", (_now_ms(),))
-
-    def redeem(self, permit: Permit, *, is_own: bool = False) -> None:
-        """Verify a permit and record its use. This method blocks.
-
-        Args:
-            permit: The permit to redeem.
-            is_own: Whether this enforcer has just requested the permit for itself, so that it has no audience.
-
-        Raises:
-            VerificationError: The permit is invalid, expired, already redeemed or meant for another audience.
-            AgentBlockedError: The gate blocks the agent.
-            StorageError: The redemption cannot be recorded.
-        """
-        request = permit.request
-        voters = self._gate.voters()
-        require(is_own or request.audience == self._name, f"the permit's audience is not {self._name}")
-        issued_ms, expires_ms = verify_permit(permit, self._gate.genesis, voters)
-        require(
-            issued_ms <= _now_ms() + voters.rules.max_clock_skew_ms,
-            "the permit is dated in the future. Check the clocks of this host and the nodes",
-        )
-        # Wait until the issue time, so that any store that is created later is newer than the permit.
-        time.sleep(max(issued_ms - _now_ms(), 0) / 1000)
-        self._gate.require(request.agent)
-        # Record the call rather than this permit, because a voter could propose the call and so obtain a second permit.
-        # Under any voting rules, the row outlasts both that proposal and the validity of its approval.
-        call = request.call
-        keep_until_ms = issued_ms + 3 * MAX_LIFETIME_MS
-        with self._transaction() as database:
-            require(_now_ms() <= expires_ms, "the permit has expired")
-            (created_ms,) = database.execute("SELECT time_ms FROM made").fetchone()
-            require(
-                issued_ms > created_ms,
-                f"the permit is older than {self._path.name}, so it may already have been redeemed",
-            )
-            is_new = database.execute("INSERT OR IGNORE INTO taken VALUES (?, ?)", (call, keep_until_ms)).rowcount
-            require(is_new, "the permit has already been redeemed")
-            database.execute("DELETE FROM taken WHERE kept_ms < ?", (_now_ms(),))
-
-    @contextmanager
-    def _transaction(self) -> Iterator[sqlite3.Connection]:
-        try:
-            with closing(sqlite3.connect(self._path)) as database, database:
-                database.execute("PRAGMA synchronous = EXTRA")
-                database.execute("BEGIN IMMEDIATE")
-                yield database
-        except sqlite3.Error as error:
-            raise StorageError(
-                f"cannot write to {self._path}: {error}. Check the directory's permissions and the disk."
-            ) from error
-
-
-class PermitEnforcer:
-    """An enforcement point that requests permits from the voters and redeems permits.
-
-    Use each instance on only one event loop.
-
-    Args:
-        directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
-        gate: The gate that provides agent statuses and the current voters.
-
-    Raises:
-        OperatorError: The TLS certificate or key is missing or invalid.
-        StorageError: The store of redeemed permits cannot be created.
-    """
-
-    def __init__(self, directory: str | Path, gate: Gate) -> None:
-        """Load the enforcer's TLS credentials, and open its store of redeemed permits."""
-        from replication.client import ClientConfig
-
-        # Imported here so that a client of the sidecar works without gRPC.
-        from replication.permits.transport import PermitTransport
-
-        config = ClientConfig.from_directory(directory, "enforcer")
-        config.check()
-        self._name = identity_from_certificate(config.certificate).name
-        self._gate = gate
-        self._transport = PermitTransport(config, gate.genesis)
-        self._redemptions = RedemptionStore(self._name, gate, Path(directory) / "taken.db")
-        self._awaiting_approval: dict[str, Permit] = {}
-
-    async def close(self) -> None:
-        """Close the connections to the voters."""
-        await self._transport.close()
-
-    async def admit(self, agent: str, call: ToolCall) -> Permit:
-        """Request a permit for a tool call, or redeem the permit that accompanies the call.
-
-        Raises:
-            PermitPendingError: The call is waiting for human approval.
-            PermitDeniedError: The call must not be executed, for any other reason.
-        """
-        try:
-            self._gate.require(agent)
-            return await (
-                self._obtain_permit(self._request(agent, call)) if call.permit is None else self._redeem(agent, call)
-            )
-        except PermitDeniedError:
-            raise
-        except (ReplicationError, ValueError) as error:
-            raise permit_denied(agent, call.tool, error) from error
-
-    def _request(self, agent: str, call: ToolCall) -> PermitRequest:
-        arguments = Raw(canonical_json(call.arguments))
-        context = Raw(canonical_json(call.context))
-        call_id = digest_of(call.call_id)[:32] if call.call_id else secrets.token_hex(16)
-        request = PermitRequest(
-            self._gate.genesis.cluster,
-            self._name,
-            agent,
-            call.tool,
-            arguments,
-            context,
-            call_id,
-            _now_ms(),
-            call.audience,
-        )
-        read_request(request.line)  # A malformed request would end the streams, which other agents' calls share.
-        return request
-
-    async def _obtain_permit(self, request: PermitRequest) -> Permit:
-        voters = self._gate.voters()
-        if self._awaiting_approval and (call := request.call) in self._awaiting_approval:
-            if (approved := await self._request_approval(call, self._awaiting_approval.pop(call), voters)) is not None:
-                return approved
-            request = structs.replace(request, requested_ms=_now_ms())
-        life_ms = voters.rules.permit_ttl_ms
-        # Leave a third of the permit's lifetime for using it.
-        collector = await self._transport.collect_verdicts(request, voters, life_ms / 1500)
-        permit = collector.permit()
-        if collector.outcome == VerdictValue.REVIEW:
-            if (approved := await self._request_approval(request.call, permit, voters)) is None:
-                raise PermitPendingError(
-                    f"the call to {request.tool} is waiting for human approval: no proposal ID yet", ""
-                )
-            return approved
-        # This process may have been suspended while it waited.
-        require(_now_ms() <= request.requested_ms + life_ms, "the permit has expired")
-        self._gate.require(request.agent)
-        return permit
-
-    async def _request_approval(self, call: str, permit: Permit, voters: Epoch) -> Permit | None:
-        try:
-            approved = await self._transport.request_approval(permit, voters)
-        except PermitPendingError:
-            self._awaiting_approval[call] = permit
-            if len(self._awaiting_approval) > MAX_AWAITING_APPROVAL:
-                del self._awaiting_approval[next(iter(self._awaiting_approval))]
-            raise
-        if approved is not None and approved.request.audience is None:
-            await asyncio.to_thread(self._redemptions.redeem, approved, is_own=True)
-        return approved
-
-    async def _redeem(self, agent: str, call: ToolCall) -> Permit:
-        permit = decode((call.permit or "").encode(), Permit)
-        permitted_call = permit.request.agent, permit.request.tool, bytes(permit.request.arguments)
-        require(
-            permitted_call == (agent, call.tool, canonical_json(call.arguments)),
-            "the permit is for a different tool call",
-        )
-        await asyncio.to_thread(self._redemptions.redeem, permit)
-        return permit
-
-
-class _SidecarEnforcer:
-    """A proxy for the `PermitEnforcer` in this host's sidecar. The sidecar's responses are trusted."""
-
-    def __init__(self, host: str, socket_path: str | None = None) -> None:
-        # Imported here because it takes about 0.1 s, and clients that use gRPC do not need it.
-        import httpx2
-
-        self._url = f"http://{host}/permit"
-        self._address = socket_path or host
-        # Use a new connection for each call, so that a call never fails because the sidecar closed an idle one.
-        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=0)
-        self._transport = httpx2.AsyncHTTPTransport(tls_context(uses_tls=False), uds=socket_path, limits=limits)
-
-    async def close(self) -> None:
-        """Close the connections to the sidecar."""
-        await self._transport.aclose()
-
-    async def admit(self, agent: str, call: ToolCall) -> Permit:
-        """Forward a tool call to the sidecar's `PermitEnforcer.admit`."""
-        import httpx2
-
-        if not is_agent(agent):  # The name is sent in an HTTP header.
-            raise permit_denied(agent, call.tool, f"the agent name must be {AGENT_FORM}")
-        headers = {**REQUEST_HEADERS, "X-Agent-Id": agent, "Connection": "close"}
-        try:
-            request = httpx2.Request("POST", self._url, headers=headers, content=canonical_json(structs.asdict(call)))
-            async with asyncio.timeout(MAX_PERMIT_TTL_MS / 1000):
-                response, body = await fetch(self._transport, request, MAX_RESPONSE_BYTES)
-            if response.status_code == httpx2.codes.OK:
-                return decode(body, Permit)
-            denial = msgspec.json.decode(body, type=_SidecarDenial)
-        except (OSError, ValueError, ReplicationError, httpx2.TransportError, httpx2.InvalidURL) as error:
-            problem = f"the request to the sidecar at {self._address} failed ({str(error) or type(error).__name__})"
-            raise permit_denied(agent, call.tool, f"{problem}. Check that acp gate --permits is running.") from error
-        if denial.reason == PermitPendingError.reason:
-            raise PermitPendingError(denial.message, denial.proposal_id)
-        raise PermitDeniedError(denial.message)
-
-
-class _SidecarDenial(Struct, frozen=True):
-    """The body of a sidecar response that does not grant a permit."""
-
-    reason: str
-    message: str
-    proposal_id: str = ""
 
 
 class PermitClient:
     """A client that obtains the voters' approval of tool calls.
 
-    Create one client per process, after any fork, with `from_directory`, `from_socket` or `from_address`. Threads and
-    asyncio tasks can share the client, which batches their requests. Call `close` when you are done, or use the client
-    as a context manager.
+    Create one client per process, after any fork, with `from_directory` or `from_sidecar`. Threads and asyncio tasks
+    can share the client, which batches their requests. Call `close` when you are done, or use the client as a context
+    manager.
 
-    The client fails closed: if it cannot obtain a valid permit for any reason, it raises `PermitDeniedError`.
+    The client fails closed: if it cannot obtain a valid permit for any reason, it raises a `PermitError`. While a call
+    waits for approvers, the client logs its proposal to the logger `replication.permits`.
 
     Example:
         ```python
         from replication import PermitClient
-        from replication.errors import PermitDeniedError
+        from replication.errors import PermitError
 
         with PermitClient.from_directory("demo") as permits:
             try:
                 permit = permits.permit("agent-7", "transfer_funds", {"amount": 900})
-            except PermitDeniedError as error:
-                print("Denied:", error)
+            except PermitError as error:
+                print("Not allowed:", error)
             else:
                 print("Allowed:", permit.arguments)
         ```
     """
 
-    def __init__(self, enforcer: PermitEnforcer | _SidecarEnforcer) -> None:
+    def __init__(self, enforcer: PermitEnforcer | SidecarEnforcer, *, local: PermitEnforcer | None = None) -> None:
         """Start the client's background thread. Use a `from_*` method instead of calling this constructor."""
         self._enforcer = enforcer
+        self._local = local
         self._process_id = os.getpid()
         self._loop = asyncio.new_event_loop()
+        if local is not None:
+            local.transport.bind(self._loop)
+        self._is_closed = False
         self._closing = asyncio.Event()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._thread = threading.Thread(target=self._run_loop, name="permit-client", daemon=True)
         self._thread.start()
 
@@ -343,7 +106,7 @@ class PermitClient:
 
         Args:
             directory: A cluster directory with `genesis.json`, `ca/ca.crt` and the enforcer's TLS certificate and key
-                in `clients/`. The client records redeemed permits in this directory.
+                in `clients/`. The client keeps pending calls and redeemed permits in this directory.
             gate: The gate that provides agent statuses and the current voters. Defaults to
                 `Gate.from_directory(directory)`.
 
@@ -354,38 +117,32 @@ class PermitClient:
             OperatorError: A file in the directory is missing or invalid.
             StorageError: The directory is not writable.
             ImportError: gRPC or protobuf is not installed. If your agent framework requires an incompatible version of
-                either, use `from_socket`.
+                either, use `from_sidecar`.
         """
-        return cls(PermitEnforcer(directory, gate or Gate.from_directory(directory)))
+        # Imported here so that a client of the sidecar works without gRPC.
+        from replication.permits.enforcer import PermitEnforcer
+
+        enforcer = PermitEnforcer(directory, gate or Gate.from_directory(directory))
+        return cls(enforcer, local=enforcer)
 
     @classmethod
-    def from_socket(cls, path: str | Path) -> Self:
-        """Create a client that requests permits through this host's sidecar, over a Unix socket.
+    def from_sidecar(cls, address: str, token: str | None = None) -> Self:
+        """Create a client that requests permits through this host's sidecar (`acp sidecar`).
 
-        The client needs neither gRPC nor a TLS certificate, and trusts the sidecar's responses.
-
-        Args:
-            path: The path of the socket that the sidecar serves with `acp gate --permits unix:PATH`.
-
-        Returns:
-            The client. It connects for each tool call.
-        """
-        return cls(_SidecarEnforcer("localhost", os.fspath(path)))
-
-    @classmethod
-    def from_address(cls, address: str) -> Self:
-        """Create a client that requests permits through this host's sidecar, over TCP.
-
-        The connection is neither encrypted nor authenticated, and the client trusts the sidecar's responses. Use a
-        loopback address.
+        The client needs neither gRPC nor a TLS certificate, and trusts the sidecar's responses. The connection is not
+        encrypted, so use a Unix socket or a loopback address.
 
         Args:
-            address: The sidecar's permit address, as `HOST:PORT`.
+            address: The sidecar's address, as `unix:PATH` or `HOST:PORT`.
+            token: The agent's token from `acp sidecar token`, unless the sidecar's listener fixes the agent's name.
 
         Returns:
-            The client. It connects for each tool call.
+            The client. It connects on first use.
         """
-        return cls(_SidecarEnforcer(address))
+        # Imported here because the HTTP client takes about 0.1 s to load.
+        from replication.permits.remote import SidecarEnforcer
+
+        return cls(SidecarEnforcer(address, token))
 
     def permit(
         self,
@@ -393,33 +150,39 @@ class PermitClient:
         tool: str,
         arguments: Mapping[str, Any],
         *,
-        wait: bool = True,
+        wait: bool | float = True,
         **options: Unpack[PermitOptions],
     ) -> Permit:
-        """Request a permit for a tool call, and block until the voters allow or deny the call.
+        """Request a permit for a tool call, and block until the call is allowed or denied.
+
+        A call that needs human approval is pending until approvers decide. Repeating it with the same agent, tool,
+        arguments, `conversation`, `idempotency_key` and `audience` resumes it, even after a restart. An approval is
+        used once, and the next repeat is a new call. Interrupting this method withdraws a pending call.
 
         Args:
             agent: The name of the agent that makes the call.
             tool: The name of the tool.
-            arguments: The arguments of the call, as JSON values.
-            wait: Whether to keep waiting if the call needs human approval.
+            arguments: The arguments of the call. Values that JSON lacks are sent in a tagged form.
+            wait: Whether to wait for human approval, or for how many seconds.
             **options: Any of the following.
 
                 * `context`: A JSON object with information about the agent's run, for the voters' policies.
-                * `call_id`: An ID for the call. A request with the same ID, arguments and context resumes a pending
-                  human approval, even after a restart.
+                * `conversation`: Your ID for the conversation. Do not use an ID that a model provider chooses.
+                * `idempotency_key`: Your ID for the call. Without a key or a conversation, every request is a new call.
                 * `audience`: The name of the enforcement point that will `redeem` the permit. By default, the permit is
                   for the caller's immediate use.
 
         Returns:
-            The permit. Call the tool with `permit.arguments`, which are the arguments that the voters approved.
+            The permit. Call the tool with the arguments unchanged.
 
         Raises:
-            PermitPendingError: The call needs human approval, and `wait` is false.
-            PermitDeniedError: The call must not be executed.
-            CallerError: `arguments` is not a mapping, or the client is closed or was created before a fork.
+            PermitDeniedError: Voters or approvers denied the call, or a hold blocks the agent.
+            PermitPendingError: The call is still waiting for approvers. It stays pending.
+            PermitUnavailableError: No decision could be obtained.
+            InvalidToolCallError: A name or an argument cannot be sent to the voters.
+            CallerError: The client is closed or was created before a fork.
         """
-        return _result(self._submit(agent, ToolCall(tool, _copy_arguments(arguments), **options), wait))
+        return self.admit(_tool_call(agent, tool, arguments, options), _seconds(wait))
 
     async def apermit(
         self,
@@ -427,29 +190,56 @@ class PermitClient:
         tool: str,
         arguments: Mapping[str, Any],
         *,
-        wait: bool = True,
+        wait: bool | float = True,
         **options: Unpack[PermitOptions],
     ) -> Permit:
-        """Request a permit for a tool call without blocking the event loop.
+        """Request a permit for a tool call without blocking the event loop. Cancellation withdraws a pending call.
 
         Args:
             agent: The name of the agent that makes the call.
             tool: The name of the tool.
-            arguments: The arguments of the call, as JSON values.
-            wait: Whether to keep waiting if the call needs human approval.
-            **options: `context`, `call_id` and `audience`, as for `permit`.
+            arguments: The arguments of the call.
+            wait: Whether to wait for human approval, or for how many seconds.
+            **options: `context`, `conversation`, `idempotency_key` and `audience`, as for `permit`.
 
         Returns:
-            The permit. Call the tool with `permit.arguments`.
+            The permit. Call the tool with the arguments unchanged.
 
         Raises:
-            PermitPendingError: The call needs human approval, and `wait` is false.
-            PermitDeniedError: The call must not be executed.
-            CallerError: `arguments` is not a mapping, or the client is closed or was created before a fork.
+            PermitError: The call must not run. `permit` lists the subclasses.
+            CallerError: The client is closed or was created before a fork.
         """
-        return await asyncio.wrap_future(
-            self._submit(agent, ToolCall(tool, _copy_arguments(arguments), **options), wait)
-        )
+        return await self.aadmit(_tool_call(agent, tool, arguments, options), _seconds(wait))
+
+    def withdraw(self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]) -> None:
+        """Withdraw a pending call, so that approvers no longer see it. Nothing happens if the call is not pending.
+
+        Args:
+            agent: The name of the agent that made the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call.
+            **options: The `conversation`, `idempotency_key` and `audience` with which the permit was requested.
+
+        Raises:
+            PermitError: The withdrawal could not be recorded.
+        """
+        self.withdraw_call(_tool_call(agent, tool, arguments, options))
+
+    async def awithdraw(
+        self, agent: str, tool: str, arguments: Mapping[str, Any], **options: Unpack[PermitOptions]
+    ) -> None:
+        """Withdraw a pending call without blocking the event loop.
+
+        Args:
+            agent: The name of the agent that made the call.
+            tool: The name of the tool.
+            arguments: The arguments of the call.
+            **options: The `conversation`, `idempotency_key` and `audience` with which the permit was requested.
+
+        Raises:
+            PermitError: The withdrawal could not be recorded.
+        """
+        await self.awithdraw_call(_tool_call(agent, tool, arguments, options))
 
     def redeem(self, permit: str, agent: str, tool: str, arguments: Mapping[str, Any]) -> Permit:
         """Verify and use up a permit that accompanies a tool call.
@@ -458,21 +248,72 @@ class PermitClient:
             permit: The `text` of a permit that was requested with this enforcement point as its `audience`.
             agent: The name of the agent that makes the call.
             tool: The name of the tool.
-            arguments: The arguments of the call, as JSON values.
+            arguments: The arguments of the call.
 
         Returns:
             The verified permit.
 
         Raises:
             PermitDeniedError: The permit is invalid, expired or already redeemed, it is for another call or audience,
-                or the gate blocks the agent.
-            CallerError: `arguments` is not a mapping, or the client is closed or was created before a fork.
+                or a hold on the agent is newer than its verdicts.
+            PermitUnavailableError: The permit could not be checked or recorded.
+            CallerError: The client is closed or was created before a fork.
         """
-        return _result(self._submit(agent, ToolCall(tool, _copy_arguments(arguments), permit=permit or ""), False))
+        return self._run(self._enforcer.redeem, _tool_call(agent, tool, arguments, {}), permit or "")
+
+    def check(self, agent: str) -> GateResult:
+        """Return the status of an agent, like `Gate.check`.
+
+        Args:
+            agent: The name of the agent.
+
+        Returns:
+            The agent's status. If the status cannot be verified, the result blocks the agent.
+        """
+        return self._run(self._enforcer.check, agent) if self._local is None else self._local.gate.check(agent)
+
+    async def acheck(self, agent: str) -> GateResult:
+        """Return the status of an agent without blocking the event loop.
+
+        Args:
+            agent: The name of the agent.
+
+        Returns:
+            The agent's status. If the status cannot be verified, the result blocks the agent.
+        """
+        return await self._arun(self._enforcer.check, agent) if self._local is None else self._local.gate.check(agent)
+
+    def admit(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
+        """Request a permit for a call that is already encoded. This method is for integrations."""
+        local = self._local
+        if local is None or (evaluation := self._begin(local, call)) is None:
+            return self._run(self._follow, call, wait_seconds, None)
+        local.transport.collect_blocking(evaluation.collector)
+        return local.finish(evaluation) or self._run(self._follow, call, wait_seconds, evaluation)
+
+    async def aadmit(self, call: ToolCall, wait_seconds: float = 0) -> Permit:
+        """Request a permit for a call that is already encoded, without blocking. This method is for integrations."""
+        local = self._local
+        if local is None or (evaluation := self._begin(local, call)) is None:
+            return await self._arun(self._follow, call, wait_seconds, None)
+        await local.transport.collect(evaluation.collector)
+        return local.finish(evaluation) or await self._arun(self._follow, call, wait_seconds, evaluation)
+
+    def withdraw_call(self, call: ToolCall) -> None:
+        """Withdraw a call that is already encoded. This method is for integrations."""
+        self._run(self._withdraw, call)
+
+    async def awithdraw_call(self, call: ToolCall) -> None:
+        """Withdraw a call that is already encoded, without blocking. This method is for integrations."""
+        await self._arun(self._withdraw, call)
 
     def close(self) -> None:
-        """Close the connections, cancel pending requests and stop the background thread."""
-        if self._thread.is_alive():
+        """Withdraw the calls that are being waited for, close the connections and stop the background thread.
+
+        Calls that raised `PermitPendingError` stay pending.
+        """
+        if not self._is_closed and self._process_id == os.getpid():
+            self._is_closed = True
             self._loop.call_soon_threadsafe(self._closing.set)
             self._thread.join()
 
@@ -482,42 +323,144 @@ class PermitClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _begin(self, local: PermitEnforcer, call: ToolCall) -> Evaluation | None:
+        self._require_open()
+        return local.begin(call)
+
+    def _require_open(self) -> None:
+        if self._is_closed or self._process_id != os.getpid():
+            raise CallerError("This PermitClient is closed or was created before a fork. Create a new PermitClient.")
+
+    # ------------------------------------------------------------------------------------------- the background thread
+
+    def _run(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+        future, cancel = self._start(function, arguments)
+        try:
+            return future.result()
+        finally:
+            if not future.done():  # Ctrl-C. The process may exit next, so wait for the withdrawal.
+                cancel()
+                with suppress(TimeoutError):
+                    future.exception(WITHDRAW_SECONDS)
+
+    async def _arun(self, function: Callable[..., Coroutine[Any, Any, T]], *arguments: object) -> T:
+        future, cancel = self._start(function, arguments)
+        result = asyncio.wrap_future(future)
+        try:
+            return await asyncio.shield(result)
+        except asyncio.CancelledError:
+            cancel()
+            result.add_done_callback(lambda _: result.cancelled() or result.exception())
+            await asyncio.wait([result], timeout=WITHDRAW_SECONDS)
+            raise
+
+    def _start(
+        self, function: Callable[..., Coroutine[Any, Any, T]], arguments: tuple[object, ...]
+    ) -> tuple[Future[T], Callable[[], None]]:
+        """Run a coroutine function in the background thread, and return its future and a function that cancels it.
+
+        Unlike the future of `asyncio.run_coroutine_threadsafe`, this one is done only after the task has cleaned up.
+        """
+        self._require_open()
+        future = Future[T]()
+        future.set_running_or_notify_cancel()
+        tasks: list[asyncio.Task[T]] = []
+
+        def start() -> None:
+            tasks.append(self._track(function(*arguments)))
+            tasks[0].add_done_callback(finish)
+
+        def finish(task: asyncio.Task[T]) -> None:
+            if task.cancelled():
+                future.set_exception(PermitUnavailableError("the PermitClient was closed while the call was waiting"))
+            elif (error := task.exception()) is not None:
+                future.set_exception(error)
+            else:
+                future.set_result(task.result())
+
+        def cancel() -> None:
+            with suppress(RuntimeError):  # The loop is closed, so the task has ended.
+                self._loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+
+        self._loop.call_soon_threadsafe(start)
+        return future, cancel
+
+    def _track(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
     def _run_loop(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            runner.run(self._closing.wait())
-            runner.run(self._enforcer.close())
-            runner.run(asyncio.sleep(0.05))  # gRPC needs the loop to finish closing its streams.
+            runner.run(self._serve())
 
-    def _submit(self, agent: str, call: ToolCall, wait: bool) -> Future[Permit]:
-        if self._process_id != os.getpid() or self._closing.is_set():
-            raise CallerError("This PermitClient is closed or was created before a fork. Create a new PermitClient.")
-        return asyncio.run_coroutine_threadsafe(self._admit(agent, call, wait), self._loop)
+    async def _serve(self) -> None:
+        await self._closing.wait()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=WITHDRAW_SECONDS)
+        await self._enforcer.close()
+        await asyncio.sleep(0.05)  # gRPC needs the loop to finish closing its streams.
 
-    async def _admit(self, agent: str, call: ToolCall, wait: bool) -> Permit:
-        call = structs.replace(call, call_id=call.call_id or secrets.token_hex(16))
+    async def _follow(self, call: ToolCall, wait_seconds: float, evaluation: Evaluation | None) -> Permit:
+        """Follow a call that may need approvers, and withdraw it if the task is canceled."""
+        if not call.is_resumable:
+            call = structs.replace(call, idempotency_key=secrets.token_hex(16))
+        deadline = self._loop.time() + wait_seconds
+        step = min(wait_seconds, FIRST_WAIT_SECONDS)
+        logged = None
         while True:
             try:
-                return await self._enforcer.admit(agent, call)
-            except PermitPendingError:
-                if not wait:
+                if self._local is not None:
+                    return await self._local.admit(call, step, evaluation)
+                return await self._enforcer.admit(call, step)
+            except PermitPendingError as pending:
+                pending.idempotency_key = call.idempotency_key
+                if (step := min(deadline - self._loop.time(), WAIT_STEP_SECONDS)) <= 0:
                     raise
-            await asyncio.sleep(POLL_SECONDS)
+                if pending.proposal_id != logged:
+                    logged = pending.proposal_id
+                    logger.warning("%s", pending)  # A warning is visible even if logging is not configured.
+            except asyncio.CancelledError:
+                with suppress(PermitError):
+                    await self._withdraw(call)
+                raise
+            evaluation = None
+
+    async def _withdraw(self, call: ToolCall) -> None:
+        """Withdraw a call. The withdrawal is completed even if this task is canceled."""
+        withdrawal = asyncio.create_task(self._enforcer.withdraw(call))
+        try:
+            await asyncio.shield(withdrawal)
+        except asyncio.CancelledError:
+            await asyncio.gather(withdrawal, return_exceptions=True)
+            raise
 
 
-def _copy_arguments(arguments: object) -> dict[str, Any]:
-    if not isinstance(arguments, Mapping):
-        raise CallerError(
-            f"The arguments must be a mapping, not {type(arguments).__name__}. Parse JSON text with json.loads first."
-        )
-    return dict(arguments)
-
-
-def _result(future: Future[Permit]) -> Permit:
+def _tool_call(agent: str, tool: str, arguments: Mapping[str, Any], options: PermitOptions) -> ToolCall:
+    if not (isinstance(agent, str) and isinstance(tool, str)):
+        raise permit_error(InvalidToolCallError, agent, tool, "the names of the agent and the tool must be strings")
+    if not isinstance(arguments, dict | Mapping):
+        problem = f"the arguments must be a mapping, not {type(arguments).__name__}. Parse JSON text with json.loads"
+        raise permit_error(InvalidToolCallError, agent, tool, problem)
+    if not options:
+        return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments))
+    names: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     try:
-        return future.result()
-    finally:
-        future.cancel()  # After Ctrl-C, the request must not go on and use up a later approval.
+        context = canonical_json(dict(names.pop("context", {})))
+    except CanonicalJSONError as error:
+        raise permit_error(InvalidToolCallError, agent, tool, "the context must consist of JSON values") from error
+    for name, value in names.items():
+        if name not in PermitOptions.__optional_keys__:
+            raise TypeError(f"unexpected keyword argument {name!r}")
+        if not isinstance(value, str):
+            raise permit_error(InvalidToolCallError, agent, tool, f"{name} must be a string")
+    return ToolCall(agent=agent, tool=tool, arguments=encode_arguments(arguments), context=context, **names)
 
 
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
+def _seconds(wait: bool | float) -> float:
+    if not wait >= 0:
+        raise CallerError(f"wait must be true, false or a number of seconds, not {wait!r}.")
+    return math.inf if wait is True else wait

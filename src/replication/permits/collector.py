@@ -5,77 +5,127 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from replication._util.codec import (
-    MalformedError,
-    decode,
-)
+from replication._util.codec import MalformedError, decode
+from replication.errors import PermitDeniedError, PermitUnavailableError
+from replication.permits.calls import permit_error
 from replication.schema.epochs import Epoch, Voter
-from replication.schema.permits import (
-    Permit,
-    PermitRequest,
-    SignedVerdicts,
-    VerdictValue,
-    permit_denied,
-    summarize_reasons,
-)
+from replication.schema.permits import Permit, PermitRequest, SignedVerdicts, VerdictValue, summarize_reasons
 
-MAX_VERDICTS_BYTES: Final = 1024 * 1024
+MAX_VERDICTS_BYTES: Final = 2 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
+
+# Looking up an enum member is slow enough to matter for each verdict.
+_ALLOW: Final = VerdictValue.ALLOW
+_DENY: Final = VerdictValue.DENY
+_ERROR: Final = VerdictValue.ERROR
 
 
 class VerdictCollector:
-    """The verdicts on one permit request. Only the first response of each voter counts."""
+    """The verdicts on one permit request. Only the first response of each voter counts.
 
-    def __init__(self, request: PermitRequest, voters: Epoch) -> None:
+    Args:
+        request: The permit request.
+        voters: The current epoch.
+        newest_hold_ms: The time of the newest hold on the agent, or 0. A voter that has not yet applied that hold
+            cannot allow the call.
+    """
+
+    __slots__ = (
+        "_allow_count",
+        "_deny_count",
+        "_quorum",
+        "_reasons",
+        "_verdicts",
+        "missing",
+        "newest_hold_ms",
+        "request",
+        "voters",
+    )
+
+    def __init__(self, request: PermitRequest, voters: Epoch, newest_hold_ms: int = 0) -> None:
         self.request = request
+        self.voters = voters
+        self.newest_hold_ms = newest_hold_ms
         self.missing = set(voters.ids)
         """The IDs of the voters that have not responded yet."""
         self._quorum = voters.quorum
         self._verdicts: dict[str, tuple[SignedVerdicts, int]] = {}
-        self._denials: dict[str, str] = {}
+        """The allow and review verdicts, each as a batch and a position in that batch."""
+        self._reasons: dict[str, str] = {}
+        """The reasons of the voters that did not allow the call."""
         self._allow_count = 0
+        self._deny_count = 0
 
     def add(self, voter: str, batch: SignedVerdicts, index: int) -> None:
         """Count a verdict from a batch whose signature has been verified with the voter's key."""
         verdict = batch.verdicts[index]
+        value = verdict.value
+        if voter not in self.missing:
+            return
+        self.missing.remove(voter)
         if not verdict.is_about(self.request):
-            self.deny(voter, "the verdict is for a different tool call")
-        elif verdict.value == VerdictValue.DENY:
-            self.deny(voter, verdict.reason)
-        elif voter in self.missing:
-            self.missing.remove(voter)
+            self._reasons[voter] = "the verdict is for a different tool call"
+        elif value in (_DENY, _ERROR):
+            self._reasons[voter] = verdict.reason
+            self._deny_count += value == _DENY
+        elif verdict.state_ms < self.newest_hold_ms:
+            self._reasons[voter] = "the voter has not yet applied the newest hold on the agent"
+        elif value == _ALLOW:
             self._verdicts[voter] = batch, index
-            self._allow_count += verdict.value == VerdictValue.ALLOW
+            self._allow_count += 1
+        else:
+            self._verdicts[voter] = batch, index
+            self._reasons[voter] = verdict.reason or "the call needs review"
 
-    def deny(self, voter: str, reason: str) -> None:
-        """Count a voter as denying the tool call, unless the voter has already responded."""
+    def fail(self, voter: str, reason: str) -> None:
+        """Count a voter as unable to give a verdict, unless the voter has already responded."""
         if voter in self.missing:
             self.missing.remove(voter)
-            self._denials[voter] = reason
+            self._reasons[voter] = reason
+
+    @property
+    def is_allowed(self) -> bool:
+        """Whether a commit quorum has allowed the call."""
+        return self._allow_count >= self._quorum
 
     @property
     def outcome(self) -> VerdictValue | None:
-        """The combined verdict, or None while the missing verdicts could still change it."""
+        """The combined verdict, or None while the missing verdicts could still change it.
+
+        The outcome is `DENY` only if the denials alone rule out a quorum, which takes at least one correct voter. If
+        the quorum is missed for any other reason, the outcome is `ERROR`.
+        """
         quorum = self._quorum
-        not_denied = len(self._verdicts)
         missing = len(self.missing)
-        if self._allow_count >= quorum:
-            return VerdictValue.ALLOW
-        if not_denied + missing < quorum:
-            return VerdictValue.DENY
+        tolerated = self.voters.n - quorum
+        if self.is_allowed:
+            return _ALLOW
+        if self._deny_count > tolerated:
+            return _DENY
+        if len(self._verdicts) + missing < quorum:
+            return _ERROR if self._deny_count + missing <= tolerated else None
         # Do not request review while a quorum could still allow the call. Otherwise one fast Byzantine voter could send
         # every call to the approvers.
-        return VerdictValue.REVIEW if not_denied >= quorum > self._allow_count + missing else None
+        return VerdictValue.REVIEW if len(self._verdicts) >= quorum > self._allow_count + missing else None
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """The reason of each voter that responded and did not allow the call."""
+        return dict(sorted(self._reasons.items()))
 
     def permit(self) -> Permit:
         """Build a permit from the collected `allow` and `review` verdicts.
 
         Raises:
-            PermitDeniedError: The verdicts deny the tool call, or do not determine an outcome.
+            PermitDeniedError: The verdicts deny the tool call.
+            PermitUnavailableError: Too few voters gave a verdict.
         """
-        if self.outcome in (VerdictValue.DENY, None):
-            raise permit_denied(self.request.agent, self.request.tool, summarize_reasons(self._denials))
-        return Permit(self.request, {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()})
+        request = self.request
+        if self.is_allowed or self.outcome == VerdictValue.REVIEW:
+            return Permit(request, {voter: batch.proof(index) for voter, (batch, index) in self._verdicts.items()})
+        kind = PermitDeniedError if self.outcome == _DENY else PermitUnavailableError
+        objections = {voter: reason for voter, reason in self._reasons.items() if voter not in self._verdicts}
+        raise permit_error(kind, request.agent, request.tool, summarize_reasons(objections), reasons=self.reasons)
 
 
 class PendingCalls:
@@ -85,26 +135,19 @@ class PendingCalls:
         self._cluster = cluster
         self._calls: dict[str, tuple[VerdictCollector, Callable[[], object]]] = {}
 
-    def open(self, request: PermitRequest, voters: Epoch, settled: Callable[[], object]) -> VerdictCollector:
+    def __contains__(self, digest: str) -> bool:
+        return digest in self._calls
+
+    def collectors(self) -> list[VerdictCollector]:
+        """Return the collectors of the requests that are still waiting."""
+        return [collector for collector, _ in self._calls.values()]
+
+    def open(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
         """Start collecting the voters' verdicts on a permit request.
 
-        `settled` is called once, when the verdicts determine the outcome.
-
-        Raises:
-            PermitDeniedError: An identical request is already pending.
+        `settled` is called once, when a quorum has allowed the call or every voter has responded or failed.
         """
-        if request.digest in self._calls:
-            raise permit_denied(
-                request.agent, request.tool, "an identical call with the same call ID is already in progress"
-            )
-        collector = VerdictCollector(request, voters)
-        self._calls[request.digest] = collector, settled
-        return collector
-
-    def close(self, collector: VerdictCollector) -> None:
-        """Stop collecting verdicts on a permit request, if it is still pending."""
-        if self._calls.get(collector.request.digest, (None,))[0] is collector:
-            del self._calls[collector.request.digest]
+        self._calls[collector.request.digest] = collector, settled
 
     def receive(self, voter: Voter, raw: bytes) -> int:
         """Count the verdicts in a voter's `SignedVerdicts` message, and return how many it contains.
@@ -125,19 +168,19 @@ class PendingCalls:
                 self._settle(digest)
         return len(batch.verdicts)
 
-    def deny(self, voters: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
-        """Treat the given voters as denying the pending permit requests that they have not answered.
+    def fail(self, voters: Sequence[str], reason: str, digests: Iterable[str] | None = None) -> None:
+        """Stop waiting for the given voters' verdicts on the pending permit requests.
 
         If `digests` is given, only those requests are affected.
         """
-        for digest in [digest for digest in digests or self._calls if digest in self._calls]:
+        for digest in [digest for digest in (self._calls if digests is None else digests) if digest in self._calls]:
             for voter in voters:
-                self._calls[digest][0].deny(voter, reason)
+                self._calls[digest][0].fail(voter, reason)
             self._settle(digest)
 
     def _settle(self, digest: str) -> None:
         collector, settled = self._calls[digest]
-        # Wait for slow voters before requesting review: each allow verdict is a vote that no approver has to cast.
-        if collector.outcome in (VerdictValue.ALLOW, VerdictValue.DENY) or not collector.missing:
+        # A call that is not allowed waits for the remaining voters, so that its error has every voter's reason.
+        if collector.is_allowed or not collector.missing:
             del self._calls[digest]
             settled()

@@ -3,54 +3,43 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import threading
 from collections.abc import Callable
-from contextlib import aclosing, suppress
-from dataclasses import replace
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 import grpc
 from google.protobuf.message import DecodeError
-from msgspec import structs
 
-from replication._util.codec import decode, encode
-from replication.api import messages, methods
-from replication.client.config import ClientConfig, Endpoint
+from replication.api import methods
+from replication.client.config import Endpoint
 from replication.client.errors import translate
-from replication.client.transport import Transport, hedged
-from replication.errors import (
-    DeadlineExceededError,
-    PermitPendingError,
-    ReplicationError,
-    ResponseError,
-    UnavailableError,
-)
+from replication.client.transport import Transport
+from replication.errors import ReplicationError, ResponseError
 from replication.permits.collector import PendingCalls, VerdictCollector
-from replication.schema.epochs import Epoch, Voter
-from replication.schema.genesis import Genesis
-from replication.schema.permits import MAX_BATCH_BYTES, Permit, PermitRequest, permit_denied, summarize_reasons
+from replication.schema.epochs import Voter
+from replication.schema.permits import MAX_BATCH_BYTES, PermitRequest
 from replication.v1.api_pb2 import RequestPermitsRequest, RequestPermitsResponse
-from replication.verify.certificate import DecisionCertificate
-from replication.verify.permits import verify_permit
 
 REOPEN_SECONDS: Final = 0.25
 """The delay before a failed stream is reopened.
 
-Until then, the voter counts as denying every call, so that a node that is down adds no latency.
+Until then, the voter counts as unavailable for every call, so that a node that is down adds no latency.
 """
 
-APPROVAL_REQUEST_SECONDS: Final = 5.0
-"""The time limit of one voter's RequestApproval call."""
+SWEEP_SECONDS: Final = 0.125
+"""The interval at which waiting requests are checked for timeouts. One timer for all is cheaper than one for each."""
 
-MAX_HEDGE_SECONDS: Final = 2.0
-"""The total delay that f unresponsive voters can add to an approval request. Verdicts expire during this delay."""
+GRACE_SECONDS: Final = 0.25
+"""How long a call that cannot be allowed still waits for the reasons of slower voters."""
 
 LINGER_SECONDS: Final = 0.02
-"""The maximum time for which new requests are buffered while a voter has outstanding verdicts.
+"""The maximum time for which new requests are buffered while a voter has not responded to the previous message.
 
 This is Nagle's algorithm (RFC 896). One message costs as much as ten requests in it, and without the delay, concurrent
-calls that are out of step would never be batched.
+calls that are out of step would never be batched. Any response ends the delay, so a request in a slow policy does not
+delay every later request.
 """
 
 
@@ -68,6 +57,7 @@ class _VoterStream:
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
         self._outstanding = 0
+        self._awaits_response = False
         self._should_send = asyncio.Event()
         self._lingering: asyncio.TimerHandle | None = None
         self._open: Any = channel.stream_stream(methods.REQUEST_PERMITS_PATH)
@@ -79,12 +69,13 @@ class _VoterStream:
     def send(self, request: PermitRequest) -> None:
         """Queue a permit request. Requests from the same iteration of the event loop are sent in one batch."""
         self.outbox[request.digest] = request.line
-        if not self._outstanding:
+        if not self._awaits_response:
             self._should_send.set()
         elif self._lingering is None:
             self._lingering = asyncio.get_running_loop().call_later(LINGER_SECONDS, self._flush)
 
     def _flush(self) -> None:
+        self._awaits_response = False
         if self._lingering is not None:
             self._lingering.cancel()
             self._lingering = None
@@ -108,6 +99,7 @@ class _VoterStream:
             self.outbox.clear()
             self._should_send.clear()
             self._outstanding = 0
+            self._awaits_response = False
             self._on_failure(self.failure)
             await asyncio.sleep(REOPEN_SECONDS)
             self.failure = ""
@@ -120,6 +112,7 @@ class _VoterStream:
                     self._should_send.clear()
                 if requests:
                     self._outstanding += len(requests)
+                    self._awaits_response = True
                     await call.write(RequestPermitsRequest(requests=requests).SerializeToString())
 
     def _take_batch(self) -> list[bytes]:
@@ -136,134 +129,148 @@ class _VoterStream:
             self._outstanding -= self._on_verdicts(RequestPermitsResponse.FromString(message).verdicts)
             if self._outstanding < 0:  # Otherwise one voter could flood the enforcer.
                 raise ResponseError("the voter sent more verdicts than were requested")
-            if not self._outstanding:
-                self._flush()
+            self._flush()
+
+
+class _Mailbox:
+    """A queue of callbacks for another thread's event loop.
+
+    Waking another thread costs more than the rest of a permit request. A sender that runs on an event loop therefore
+    wakes the receiver once for all callbacks from the same iteration of that loop.
+    """
+
+    def __init__(self, receiver: asyncio.AbstractEventLoop, sender: asyncio.AbstractEventLoop) -> None:
+        self.receiver = receiver
+        self._sender = sender
+        self._callbacks: list[Callable[[], object]] = []
+
+    def post(self, callback: Callable[[], object]) -> None:
+        """Run `callback` on the receiver's loop. Call this method only on the sender's loop."""
+        if not self._callbacks:
+            self._sender.call_soon(self._send)
+        self._callbacks.append(callback)
+
+    def _send(self) -> None:
+        callbacks = self._callbacks
+        self._callbacks = []
+        with suppress(RuntimeError):  # The receiver's loop is closed, so nothing waits for the callbacks.
+            self.receiver.call_soon_threadsafe(_run_all, callbacks)
+
+
+def _run_all(callbacks: list[Callable[[], object]]) -> None:
+    for callback in callbacks:
+        callback()
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 class PermitTransport:
-    """An enforcer's connections to all voters, for use on one event loop.
+    """An enforcer's permit streams to all voters.
 
-    `config` must contain a TLS certificate with the `enforcer` role.
+    The streams run on one event loop, but verdicts can be collected from any thread or event loop. The streams' loop is
+    that of the first `collect` call, unless `bind` selects another.
+
+    Args:
+        transport: The connections, with a TLS certificate that has the `enforcer` role.
+        cluster: The cluster's ID.
     """
 
-    def __init__(self, config: ClientConfig, genesis: Genesis) -> None:
-        self._genesis = genesis
-        self._transport = Transport(replace(config, discover_voters=False))  # The status list provides the voters.
+    def __init__(self, transport: Transport, cluster: str) -> None:
+        self._transport = transport
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._voters: tuple[Voter, ...] = ()
         self._streams: dict[Voter, _VoterStream] = {}
-        self._calls = PendingCalls(genesis.cluster)
+        self._calls = PendingCalls(cluster)
+        self._deadlines: dict[str, float] = {}
+        self._sweeping: asyncio.TimerHandle | None = None
+        self._is_closed = False
+        self._mailboxes = threading.local()
 
-    async def close(self) -> None:
-        """Close all streams, and deny the pending tool calls."""
+    def bind(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Select the event loop of the streams, before the first request."""
+        self._loop = loop
+
+    def close(self) -> None:
+        """Close all streams, and end the waiting requests without a verdict."""
+        self._is_closed = True
         self._set_voters(())
-        await self._transport.close()
 
-    async def collect_verdicts(self, request: PermitRequest, voters: Epoch, seconds: float) -> VerdictCollector:
-        """Send a permit request to all voters, and collect their verdicts.
+    async def collect(self, collector: VerdictCollector) -> None:
+        """Send a permit request to all voters, and wait until its outcome is known or the request times out."""
+        loop = asyncio.get_running_loop()
+        settled: asyncio.Future[None] = loop.create_future()
+        self._loop = self._loop or loop
+        if loop is self._loop:
+            self._send(collector, partial(_resolve, settled))
+        else:
+            requests, responses = self._mailboxes_of(loop, self._loop)
+            requests.post(partial(self._send, collector, partial(responses.post, partial(_resolve, settled))))
+        await settled
 
-        This method waits until the verdicts determine the outcome, but for at most `seconds`.
-        """
+    def collect_blocking(self, collector: VerdictCollector) -> None:
+        """Do the same as `collect` in a thread that does not run the streams' event loop."""
+        settled = threading.Lock()
+        settled.acquire()
+        if self._loop is not None:
+            self._loop.call_soon_threadsafe(self._send, collector, settled.release)
+            # The timeout matters only if the loop stops. The collector then has no outcome.
+            settled.acquire(timeout=collector.voters.rules.permit_ttl_ms / 1000)
+
+    def _mailboxes_of(
+        self, loop: asyncio.AbstractEventLoop, streams_loop: asyncio.AbstractEventLoop
+    ) -> tuple[_Mailbox, _Mailbox]:
+        """Return the mailboxes from the calling thread's event loop to the streams' loop, and back."""
+        pair: tuple[_Mailbox, _Mailbox] | None = getattr(self._mailboxes, "pair", None)
+        if pair is None or pair[1].receiver is not loop:
+            pair = _Mailbox(streams_loop, loop), _Mailbox(loop, streams_loop)
+            self._mailboxes.pair = pair
+        return pair
+
+    def _send(self, collector: VerdictCollector, settled: Callable[[], object]) -> None:
+        request = collector.request
+        voters = collector.voters
+        self._calls.open(collector, settled)
+        if self._is_closed:
+            self._calls.fail(voters.ids, "the client is closed")
+            return
         if voters.voters is not self._voters:
             self._set_voters(voters.voters)
+        if self._sweeping is None:
+            self._sweeping = asyncio.get_running_loop().call_later(SWEEP_SECONDS, self._sweep)
+        for voter, stream in self._streams.items():
+            if stream.failure:
+                self._calls.fail([voter.id], stream.failure, [request.digest])
+            else:
+                stream.send(request)
+
+    def _sweep(self) -> None:
+        """End the requests that have timed out, and keep finished requests from piling up for a stalled voter."""
         loop = asyncio.get_running_loop()
-        settled = loop.create_future()
-        collector = self._calls.open(request, voters, lambda: None if settled.done() else settled.set_result(None))
-        timer = loop.call_later(seconds, self._calls.deny, voters.ids, "no verdict arrived in time", [request.digest])
-        try:
-            for voter, stream in self._streams.items():
-                if stream.failure:
-                    self._calls.deny([voter.id], stream.failure, [request.digest])
-                else:
-                    stream.send(request)
-            await settled
-            return collector
-        finally:
-            timer.cancel()
-            self._calls.close(collector)
-            for stream in self._streams.values():  # Keep requests from piling up for a stalled voter.
-                stream.outbox.pop(request.digest, None)
+        now = loop.time()
+        deadlines = {}
+        for collector in self._calls.collectors():
+            digest = collector.request.digest
+            # Leave a third of the permit's lifetime for using it.
+            deadline = self._deadlines.get(digest, now + collector.voters.rules.permit_ttl_ms / 1500 - SWEEP_SECONDS)
+            if now >= deadline:
+                self._calls.fail(collector.voters.ids, "no verdict arrived in time", [digest])
+            else:
+                deadlines[digest] = deadline if collector.outcome is None else min(deadline, now + GRACE_SECONDS)
+        self._deadlines = deadlines
+        for stream in self._streams.values():
+            stream.outbox = {digest: line for digest, line in stream.outbox.items() if digest in self._calls}
+        self._sweeping = loop.call_later(SWEEP_SECONDS, self._sweep) if deadlines else None
 
     def _set_voters(self, voters: tuple[Voter, ...]) -> None:
         for removed in self._streams.keys() - set(voters):
             self._streams.pop(removed).task.cancel()
-            self._calls.deny([removed.id], "the stream to the voter was closed")
+            self._calls.fail([removed.id], "the stream to the voter was closed")
         for added in set(voters) - self._streams.keys():
             endpoint = Endpoint(added.address, added.id)
             on_verdicts = partial(self._calls.receive, added)
-            on_failure = partial(self._calls.deny, [added.id])
+            on_failure = partial(self._calls.fail, [added.id])
             self._streams[added] = _VoterStream(self._transport.channel(endpoint), endpoint, on_verdicts, on_failure)
         self._voters = voters
-
-    async def request_approval(self, permit: Permit, voters: Epoch) -> Permit | None:
-        """Request human approval of a tool call, or check the status of an earlier request.
-
-        Voters are called in turn. An approval is proven by its decision certificate. Any other status must be reported
-        by f + 1 voters, because a Byzantine voter could pretend to have proposed the call, or could report the end of a
-        proposal to which it gave no time.
-
-        Returns:
-            The permit with the approvers' decision certificate. None if no proposal is open and the verdicts are too
-            old to create one, which happens when the proposer has closed its proposal.
-
-        Raises:
-            PermitPendingError: The approvers have not decided yet.
-            PermitDeniedError: The proposal was rejected or has ended without a decision.
-        """
-        request = permit.request
-        pending = list[str]()
-        ended = dict[str, str]()
-        errors = dict[str, str]()
-
-        async def call_voter(voter: Voter) -> messages.ApprovalStatus | Permit:
-            endpoint = Endpoint(voter.address, voter.id)
-            approval_request = messages.RequestApprovalRequest(encode(permit))
-            response: messages.ApprovalStatus = await self._transport.call_once(
-                endpoint, approval_request, APPROVAL_REQUEST_SECONDS
-            )
-            if response.decision is not messages.Decision.APPROVED:
-                return response
-            approved = structs.replace(permit, certificate=response.certificate)
-            verify_permit(approved, self._genesis, voters)
-            return approved
-
-        ordered_voters = sorted(voters.voters, key=lambda voter: voter.id not in permit.verdicts)
-        async with aclosing(
-            hedged(call_voter, ordered_voters, MAX_HEDGE_SECONDS / (voters.max_faulty + 1))
-        ) as attempts:
-            async for voter, attempt, _ in attempts:
-                try:
-                    if isinstance(response := attempt.result(), Permit):
-                        return response
-                    if response.decision is messages.Decision.PENDING:
-                        pending.append(response.proposal_id)
-                    else:
-                        ended[voter.id] = _denial_reason(response)
-                except (UnavailableError, DeadlineExceededError):
-                    continue  # A call that waits for hours must survive a view change.
-                except ReplicationError as error:
-                    errors[voter.id] = str(error)  # The next voter may have capacity for the proposal.
-                if max(len(ended), *map(pending.count, pending), 0) > voters.max_faulty:
-                    break
-                if len(ended | errors) >= voters.n - voters.max_faulty:  # The remaining voters may never respond.
-                    break
-        if len(pending) <= voters.max_faulty < len(ended | errors):
-            life_ms = voters.rules.permit_ttl_ms  # Measured by the voters' clocks, which may be ahead.
-            is_expired = time.time() * 1000 > request.requested_ms + life_ms - min(
-                voters.rules.max_clock_skew_ms, life_ms / 2
-            )
-            if is_expired and len(ended) <= voters.max_faulty:
-                return None
-            raise permit_denied(request.agent, request.tool, summarize_reasons(ended | errors))
-        proposal_id = max(pending, key=pending.count, default="")
-        raise PermitPendingError(
-            f"the call to {request.tool} is waiting for human approval: {proposal_id or 'no proposal ID yet'}",
-            proposal_id,
-        )
-
-
-def _denial_reason(response: messages.ApprovalStatus) -> str:
-    if response.decision is not messages.Decision.REJECTED:
-        return f"{response.proposal_id} was not decided in time"
-    votes = (vote.item for vote in decode(response.certificate.strip().encode(), DecisionCertificate).votes)
-    reasons = sorted({vote.reason for vote in votes if vote.value == "reject" and vote.reason})
-    return ", ".join([f"{response.proposal_id} was rejected", *reasons])

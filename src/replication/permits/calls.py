@@ -1,0 +1,83 @@
+"""A tool call as an enforcement point receives it, and the errors that refuse one.
+
+This module does no I/O and does not import gRPC, so clients of the sidecar can use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeVar
+
+from msgspec import Raw, Struct
+
+from replication._util.codec import digest_of
+from replication._util.escape import printable
+from replication.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+
+E = TypeVar("E", bound=PermitError)
+
+_PHRASES: dict[type[PermitError], str] = {
+    PermitDeniedError: "{agent} may not call {tool}",
+    PermitPendingError: "the call of {tool} by {agent} is waiting for human approval",
+    PermitUnavailableError: "no decision is available on the call of {tool} by {agent}",
+    InvalidToolCallError: "the call of {tool} by {agent} is invalid",
+}
+
+
+class ToolCall(Struct, frozen=True, kw_only=True):
+    """A tool call for which a permit is requested or redeemed.
+
+    Attributes:
+        agent: The name of the calling agent.
+        tool: The qualified name of the tool.
+        arguments: The arguments, from `permits.values.encode_arguments`.
+        context: The canonical JSON of an object that describes the agent's run. It is not part of the call's identity.
+        conversation: The conversation to which the call belongs.
+        idempotency_key: The caller's name for the call. Without a key or a conversation, every request is a new call.
+        audience: The enforcement point that will redeem the permit, or None if the caller runs the tool.
+        fixed_parts: The number of leading parts of `agent` that the agent could not choose.
+        identity: A digest that identifies the call in place of `arguments`, for tools that generate some of their
+            arguments anew on each attempt. A retry then gets the permit for the arguments of the first attempt.
+    """
+
+    agent: str
+    tool: str
+    arguments: bytes
+    context: bytes = b"{}"
+    conversation: str = ""
+    idempotency_key: str = ""
+    audience: str | None = None
+    fixed_parts: int = 1
+    identity: str = ""
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether a later request can refer to this call."""
+        return bool(self.conversation or self.idempotency_key)
+
+    @property
+    def key(self) -> str:
+        """A digest that is the same for all retries of this call, within one enforcement point."""
+        names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.audience or "", self.identity)
+        arguments = None if self.identity else Raw(self.arguments)
+        return digest_of(([name.encode(errors="surrogatepass") for name in names], self.fixed_parts, arguments))
+
+
+def permit_error(
+    kind: type[E],
+    agent: str,
+    tool: str,
+    detail: object,
+    *,
+    reasons: Mapping[str, str] | None = None,
+    proposal_id: str = "",
+) -> E:
+    """Create the error that explains why a tool call must not run."""
+    phrase = _PHRASES[kind].format(agent=f"{agent!s:.256}", tool=f"{tool!s:.256}")
+    return kind(printable(f"{phrase}: {detail}"), reasons=reasons, proposal_id=proposal_id)

@@ -1,0 +1,452 @@
+"""The enforcement point: the one place where a tool call gets, waits for, withdraws or redeems a permit.
+
+Every integration, the sidecar and the MCP proxy go through `PermitEnforcer`. A call has one life cycle:
+
+```text
+requested ─┬─ allowed
+           ├─ denied
+           └─ pending ─┬─ approved ── redeemed
+                       ├─ rejected
+                       ├─ withdrawn
+                       └─ expired
+```
+
+Each evaluation uses a new random nonce. An allowed or denied call leaves no state behind. A pending call is stored with
+its nonce (`permits.store`), so a retry is a lookup, even in another process. Once the call has been redeemed or
+withdrawn or has expired, a repeat is a new call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec import Raw, structs
+
+from replication._util.codec import MalformedError, decode
+from replication.api.messages import Decision
+from replication.client.config import ClientConfig
+from replication.client.transport import Transport
+from replication.consensus.approval import PERMIT
+from replication.consensus.families import AGENT_FORM, is_agent
+from replication.crypto.pki import identity_from_certificate
+from replication.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+    ReplicationError,
+    VerificationError,
+)
+from replication.gate.gate import AgentStatus, Gate, GateResult
+from replication.permits.approvals import Approvals, Review
+from replication.permits.calls import ToolCall, permit_error
+from replication.permits.collector import VerdictCollector
+from replication.permits.redemption import check_permit, newest_hold_ms
+from replication.permits.store import STORE_FILE, CallState, CallStore, StoredCall, now_ms
+from replication.permits.transport import PermitTransport
+from replication.schema.permits import (
+    Permit,
+    PermitRequest,
+    read_request,
+    summarize_reasons,
+    tool_name,
+    withdrawal_hash,
+)
+from replication.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
+from replication.verify.errors import require
+
+T = TypeVar("T")
+
+POLL_SECONDS: Final = 1.0
+"""The longest interval between two lookups of a pending call."""
+
+FIRST_POLL_SECONDS: Final = 0.125
+"""The first interval between two lookups. It doubles up to `POLL_SECONDS`."""
+
+_STOPPED: Final = (AgentStatus.QUARANTINED, AgentStatus.TERMINATED)
+
+logger = logging.getLogger(__name__)
+
+
+class Evaluation(NamedTuple):
+    """A new permit request, with the secret that would withdraw it from the approvers."""
+
+    call: ToolCall
+    collector: VerdictCollector
+    withdrawal_key: str
+
+
+class PermitEnforcer:
+    """An enforcement point that requests permits from the voters and redeems permits.
+
+    Use the coroutines on one event loop. `begin`, `finish` and `transport` work from any thread, so that `PermitClient`
+    can handle an allowed call without creating a task on that loop.
+
+    Args:
+        directory: A cluster directory that contains a TLS certificate with the `enforcer` role.
+        gate: The gate that provides agent statuses and the current voters.
+
+    Raises:
+        OperatorError: The TLS certificate or key is missing or invalid.
+        StorageError: The directory is not writable.
+    """
+
+    def __init__(self, directory: str | Path, gate: Gate) -> None:
+        """Load the enforcer's TLS credentials, and open its store."""
+        config = ClientConfig.from_directory(directory, "enforcer")
+        config.check()
+        self.gate = gate
+        self._name = identity_from_certificate(config.certificate).name
+        self._cluster = gate.genesis.cluster
+        self._connections = Transport(replace(config, discover_voters=False))  # The status list provides the voters.
+        self.transport = PermitTransport(self._connections, self._cluster)
+        self._approvals = Approvals(self._connections, gate.genesis)
+        self._store = CallStore(Path(directory) / STORE_FILE)
+        # One thread keeps the store's operations in order, so a withdrawal finds a call whose task was just canceled.
+        self._store_thread = ThreadPoolExecutor(1, "permit-store")
+        self._lookups: dict[str, asyncio.Task[Review]] = {}
+        """The running request to the voters for each pending call, by the digest of the permit request."""
+        self._submitters: dict[str, asyncio.Task[None]] = {}
+        """The task that submits the queued calls of each account."""
+
+    async def close(self) -> None:
+        """Close the connections to the voters. Pending calls stay pending."""
+        tasks = [*self._submitters.values(), *self._lookups.values()]
+        for task in tasks:
+            task.cancel()
+        self.transport.close()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._connections.close()
+        self._store_thread.shutdown(wait=False)
+
+    async def check(self, agent: str) -> GateResult:
+        """Return the status of an agent."""
+        return self.gate.check(agent)
+
+    async def admit(self, call: ToolCall, wait_seconds: float = 0, evaluation: Evaluation | None = None) -> Permit:
+        """Return the permit for a call that the voters allowed, or that approvers approved.
+
+        Canceling this coroutine does not withdraw the call.
+
+        Args:
+            call: The tool call.
+            wait_seconds: How long to wait for approvers.
+            evaluation: The result of `begin`, if the caller has already collected the verdicts.
+
+        Raises:
+            PermitError: The call must not run.
+        """
+        deadline = asyncio.get_running_loop().time() + wait_seconds
+        with _failing_closed(call):
+            while True:
+                stored = None
+                if evaluation is None and self._may_be_stored(call):
+                    self._require_running(call)
+                    stored = await self._stored(self._store.find, call.key)
+                if stored is None or stored.state is CallState.FINISHED:
+                    if evaluation is None:
+                        evaluation = self._new_evaluation(call, stored.proposal_id if stored else "")
+                        await self.transport.collect(evaluation.collector)
+                    if (permit := self.finish(evaluation)) is not None:
+                        return permit
+                    if not call.is_resumable:
+                        call = structs.replace(call, idempotency_key=secrets.token_hex(16))
+                    stored = await self._make_pending(call, evaluation)
+                    evaluation = None
+                if stored is not None and (permit := await self._await_approval(call, stored, deadline)) is not None:
+                    return permit
+
+    async def withdraw(self, call: ToolCall) -> None:
+        """Withdraw a call if it is pending. The call can then never be redeemed, even if no voter is reachable.
+
+        Raises:
+            PermitUnavailableError: The store cannot be written.
+        """
+        with _failing_closed(call):
+            stored = await self._stored(self._store.find, call.key) if call.is_resumable else None
+            if stored is None or stored.permit is None:
+                return
+            # The voters cannot withdraw a proposal that is still on its way to them.
+            if (lookup := self._lookups.get(stored.request)) is not None:
+                await asyncio.wait([lookup])
+            if await self._stored(self._store.finish, stored):
+                await self._withdraw(stored.permit, stored.withdrawal_key)
+
+    async def redeem(self, call: ToolCall, permit: str) -> Permit:
+        """Verify and use up a permit whose audience is this enforcement point.
+
+        Raises:
+            PermitError: The call must not run.
+        """
+        with _failing_closed(call):
+            status = self._require_running(call)
+            voters = self.gate.voters()
+            try:
+                presented = decode(permit.encode(errors="replace"), Permit)
+                request = presented.request
+                is_same_call = (request.agent, request.tool) == (call.agent, tool_name(call.tool))
+                require(
+                    is_same_call and bytes(request.arguments) == call.arguments,
+                    "the permit is for a different tool call",
+                )
+                require(request.audience == self._name, f"the permit's audience is not {self._name}")
+                _, expires_ms = check_permit(presented, self.gate.genesis, voters, status, now_ms())
+                await self._stored(self._store.redeem, presented, expires_ms, _lifetime_ms(voters.rules))
+                check_permit(presented, self.gate.genesis, voters, self._require_running(call), now_ms())
+            except (MalformedError, VerificationError) as error:
+                raise _error(PermitDeniedError, call, error) from error
+            return presented
+
+    # ------------------------------------------------------------------------------------------------------ evaluation
+
+    def begin(self, call: ToolCall) -> Evaluation | None:
+        """Create the permit request for a new call. Return None if the call may have gone to approvers before.
+
+        Raises:
+            PermitError: The call is invalid, or the gate blocks the agent.
+        """
+        return None if self._may_be_stored(call) else self._new_evaluation(call, "")
+
+    def finish(self, evaluation: Evaluation) -> Permit | None:
+        """Return the permit once the verdicts are collected, or None if `admit` must continue with the call.
+
+        Raises:
+            PermitError: The call must not run.
+        """
+        call, collector, _ = evaluation
+        permit = collector.permit()
+        # This process may have been suspended while it waited.
+        if now_ms() > permit.request.requested_ms + collector.voters.rules.permit_ttl_ms:
+            raise _error(PermitUnavailableError, call, "the verdicts have expired")
+        is_current = newest_hold_ms(self._require_running(call)) <= collector.newest_hold_ms
+        return permit if is_current and collector.is_allowed else None
+
+    def _may_be_stored(self, call: ToolCall) -> bool:
+        return call.is_resumable and self._store.may_contain(call.key)
+
+    def _new_evaluation(self, call: ToolCall, previous: str) -> Evaluation:
+        status = self._require_running(call)
+        random = os.urandom(32).hex()
+        withdrawal_key = random[32:]
+        try:
+            request = PermitRequest(
+                self._cluster,
+                self._name,
+                call.agent,
+                tool_name(call.tool),
+                Raw(call.arguments),
+                Raw(call.context),
+                random[:32],
+                now_ms(),
+                call.audience,
+                call.fixed_parts,
+                withdrawal_hash(withdrawal_key),
+                previous,
+            )
+            read_request(request.line)  # A malformed request would end the streams, which other agents' calls share.
+            voters = self.gate.voters()
+        except (MalformedError, TypeError, UnicodeError) as error:
+            raise _error(InvalidToolCallError, call, error) from error
+        except ReplicationError as error:
+            raise _error(PermitUnavailableError, call, error) from error
+        return Evaluation(call, VerdictCollector(request, voters, newest_hold_ms(status)), withdrawal_key)
+
+    def _require_running(self, call: ToolCall) -> GateResult:
+        status = self.gate.check(call.agent)
+        if status.allowed:
+            return status
+        if not is_agent(call.agent):
+            raise _error(InvalidToolCallError, call, f"the agent name must be {AGENT_FORM}")
+        kind = PermitUnavailableError if status.status is AgentStatus.UNVERIFIABLE else PermitDeniedError
+        raise _error(kind, call, status.reason)
+
+    # --------------------------------------------------------------------------------------------------- pending calls
+
+    async def _make_pending(self, call: ToolCall, evaluation: Evaluation) -> StoredCall | None:
+        """Store a call that needs review. Return None if a new hold requires another evaluation instead."""
+        collector = evaluation.collector
+        if collector.is_allowed or newest_hold_ms(self._require_running(call)) > collector.newest_hold_ms:
+            return None
+        request = collector.request
+        keep_until_ms = request.requested_ms + _lifetime_ms(collector.voters.rules)
+        pending = StoredCall(
+            call.key,
+            request.digest,
+            collector.permit(),
+            evaluation.withdrawal_key,
+            keep_until_ms,
+            reasons=collector.reasons,
+        )
+        stored = await self._stored(self._store.add, pending)
+        if stored is None:
+            self._submit_later(request.account)
+            raise _error(PermitUnavailableError, call, f"too many calls of {request.account} are waiting for approvers")
+        return stored
+
+    async def _await_approval(self, call: ToolCall, stored: StoredCall, deadline: float) -> Permit | None:
+        """Wait for the approvers' decision. Return None if the stored call is over and a new call must be made."""
+        clock = asyncio.get_running_loop().time
+        may_wait = clock() < deadline
+        interval = FIRST_POLL_SECONDS
+        while stored.permit is not None:
+            review = await self._look_up(stored, stored.permit)
+            stored = structs.replace(stored, proposal_id=review.proposal_id or stored.proposal_id)
+            if review.permit is not None:
+                return await self._use_approval(call, stored, review.permit)
+            if review.decision in (Decision.REJECTED, Decision.NO_QUORUM):
+                return await self._end(call, stored, review)
+            if review.decision is None and not may_wait:
+                detail = summarize_reasons(review.reasons) or "the voters disagree on its status"
+                raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
+            if clock() >= deadline:
+                raise _pending_error(call, stored)
+            await asyncio.sleep(min(interval, deadline - clock()))
+            interval = min(2 * interval, POLL_SECONDS)
+            self._require_running(call)
+            current = await self._stored(self._store.find, stored.key)
+            if current is None or current.state is CallState.FINISHED:
+                return None  # An identical call used or withdrew the approval.
+            stored = current
+        raise _rejection_error(call, stored.proposal_id, stored.reasons)
+
+    async def _use_approval(self, call: ToolCall, stored: StoredCall, permit: Permit) -> Permit | None:
+        """Redeem an approval, or return None if it is used up, has expired or is older than a hold."""
+        genesis = self.gate.genesis
+        voters = self.gate.voters()
+        try:
+            approved_ms, _ = check_permit(permit, genesis, voters, self._require_running(call), now_ms())
+            if not await self._stored(partial(self._store.finish, stored, approved_ms=approved_ms)):
+                return None
+            check_permit(permit, genesis, voters, self._require_running(call), now_ms())  # The write takes time.
+        except VerificationError as error:
+            logger.warning("the approval in %s can no longer be used: %s", stored.proposal_id, error)
+            await self._stored(self._store.finish, stored)
+            return None
+        return permit
+
+    async def _end(self, call: ToolCall, stored: StoredCall, review: Review) -> None:
+        """Raise the error for a call that was not approved, unless an identical call has already ended it."""
+        if review.decision is Decision.REJECTED:
+            await self._stored(self._store.finish, stored, review.reasons)
+            raise _rejection_error(call, stored.proposal_id, review.reasons)
+        if await self._stored(self._store.finish, stored):
+            self._require_running(call)
+            causes = "; ".join(sorted(set(review.reasons.values()))) or "the approvers did not decide in time"
+            detail = f"{stored.proposal_id or 'the call'} ended without a decision ({causes}). A repeat is a new call"
+            raise _error(PermitUnavailableError, call, detail, review.reasons, stored.proposal_id)
+
+    async def _look_up(self, stored: StoredCall, permit: Permit) -> Review:
+        """Submit or look up a pending call. Concurrent callers share one request, which outlives their cancellation."""
+        lookup = self._lookups.get(stored.request)
+        if lookup is None:
+            lookup = asyncio.create_task(self._request_review(stored, permit))
+            self._lookups[stored.request] = lookup
+            lookup.add_done_callback(partial(self._forget_lookup, stored.request))
+        return await asyncio.shield(lookup)
+
+    def _forget_lookup(self, request: str, lookup: asyncio.Task[Review]) -> None:
+        del self._lookups[request]
+        if not lookup.cancelled():
+            lookup.exception()  # Otherwise asyncio logs the error if every caller was canceled.
+
+    async def _request_review(self, stored: StoredCall, permit: Permit) -> Review:
+        review = await self._approvals.request(permit, self.gate.voters())
+        if stored.proposal_id:
+            return review
+        if review.proposal_id:
+            if not await self._stored(self._store.set_proposal, stored, review.proposal_id):
+                await self._withdraw(permit, stored.withdrawal_key)  # The call was withdrawn while it was queued.
+        elif review.decision is not Decision.NO_QUORUM:
+            self._submit_later(permit.request.account)
+        return review
+
+    async def _withdraw(self, permit: Permit, key: str) -> None:
+        review = await self._approvals.withdraw(permit, key, self.gate.voters())
+        if review.decision is None:
+            logger.warning(
+                "approvers may still see a withdrawn call of %s: %s",
+                permit.request.agent,
+                summarize_reasons(review.reasons),
+            )
+
+    def _submit_later(self, account: str) -> None:
+        if account not in self._submitters:
+            self._submitters[account] = asyncio.create_task(self._submit_queued(account))
+
+    async def _submit_queued(self, account: str) -> None:
+        """Submit an account's queued calls in order as slots become free, even if no caller is waiting for them."""
+        try:
+            while True:
+                await asyncio.sleep(POLL_SECONDS)
+                with suppress(ReplicationError):  # The callers get the same error when they retry.
+                    if not (queued := await self._stored(self._store.queued, account)):
+                        return
+                    for stored in queued:
+                        if not await self._leaves_queue(stored):
+                            break
+        finally:
+            del self._submitters[account]
+
+    async def _leaves_queue(self, stored: StoredCall) -> bool:
+        """Try to submit a queued call, and return whether it was submitted or has ended."""
+        if stored.permit is not None and self.gate.check(stored.permit.request.agent).status not in _STOPPED:
+            review = await self._look_up(stored, stored.permit)
+            if review.proposal_id or review.decision is not Decision.NO_QUORUM:
+                return bool(review.proposal_id)
+        await self._stored(self._store.finish, stored)
+        return True
+
+    async def _stored(self, operation: Callable[..., T], *arguments: object) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._store_thread, operation, *arguments)
+
+
+def _lifetime_ms(rules: ClusterRules) -> int:
+    """Return the longest time for which a call can be queued, then pending, and then redeemable."""
+    window_ms = rules.window_ms(PERMIT) or rules.expiry_ms(PERMIT) or MAX_LIFETIME_MS
+    return 2 * window_ms + max(rules.approved_permit_ttl_ms, rules.permit_ttl_ms) + 2 * rules.max_clock_skew_ms
+
+
+@contextmanager
+def _failing_closed(call: ToolCall) -> Iterator[None]:
+    """Report a failure of the store or the status list as an outage."""
+    try:
+        yield
+    except PermitError:
+        raise
+    except ReplicationError as error:
+        raise _error(PermitUnavailableError, call, error) from error
+
+
+def _error(
+    kind: type[PermitError],
+    call: ToolCall,
+    detail: object,
+    reasons: dict[str, str] | None = None,
+    proposal_id: str = "",
+) -> PermitError:
+    return permit_error(kind, call.agent, call.tool, detail, reasons=reasons, proposal_id=proposal_id)
+
+
+def _pending_error(call: ToolCall, stored: StoredCall) -> PermitPendingError:
+    detail = f"pending as {stored.proposal_id}" if stored.proposal_id else "queued until the approvers have room for it"
+    error = permit_error(
+        PermitPendingError, call.agent, call.tool, detail, reasons=stored.reasons, proposal_id=stored.proposal_id
+    )
+    error.idempotency_key = call.idempotency_key
+    return error
+
+
+def _rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str]) -> PermitError:
+    detail = ", ".join([f"{proposal_id} was rejected", *sorted(set(reasons.values()))])
+    return _error(PermitDeniedError, call, detail, reasons, proposal_id)
