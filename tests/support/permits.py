@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -16,12 +16,14 @@ from tests.support.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
 
 from replication._util.codec import encode
+from replication.admin.addresses import pick_free_ports
 from replication.admin.provision import configure
 from replication.api.messages import ProposalInfo
 from replication.consensus.families import covers
 from replication.node.config import PermitSettings
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.schema.permits import Permit, PermitRequest, PermitVerdict, SignedVerdicts, VerdictValue
+from replication.sidecar.tokens import TokenStore
 
 RULES = """\
 [[rule]]
@@ -74,9 +76,9 @@ def permit_for(builder: LedgerBuilder, request: PermitRequest, values: str = "al
 
 
 @contextmanager
-def bank_cluster(directory: Path, commit_interval_seconds: int = 1, **more: Any) -> Iterator[Cluster]:
+def bank_cluster(directory: Path, commit_interval_seconds: int = 1, rules: str = RULES, **more: Any) -> Iterator[Cluster]:
     """Run a cluster of four voters with the `RULES` policy, and keep its gate up to date."""
-    (directory / "rules.toml").write_text(RULES)
+    (directory / "rules.toml").write_text(rules)
     policy = PolicySettings(PolicyKind.CEL, str(directory / "rules.toml"))
     with provisioned_cluster(directory / "c", start=False, policy=policy, **more) as cluster:
         for node in cluster.ids:
@@ -86,16 +88,30 @@ def bank_cluster(directory: Path, commit_interval_seconds: int = 1, **more: Any)
         yield cluster
 
 
+class RunningSidecar(NamedTuple):
+    """A sidecar process. `address` is its `--listen` address, as `127.0.0.1:PORT` or `unix:PATH`."""
+
+    address: str
+    directory: Path
+    log: Path
+    process: Any
+
+    def token(self, name: str, *, is_gateway: bool = False) -> str:
+        """Create a token for an agent, or for a gateway that may name any agent."""
+        return TokenStore(self.directory).create(name, is_gateway=is_gateway)
+
+
 @contextmanager
-def running_sidecar(cluster: Cluster, *options: str) -> Iterator[Path]:
-    """Run the sidecar (`acp gate --permits`), and yield the path of its Unix socket."""
-    socket_path = cluster.directory / "permits.sock"
-    log = cluster.directory / f"gateway-{secrets.token_hex(4)}.log"
-    arguments = ("gate", "--dir", str(cluster.directory), "--permits", f"unix:{socket_path}", *options)
-    process = acp_processes.start(*arguments, log=log)
+def running_sidecar(cluster: Cluster | Path, *options: str, address: str = "") -> Iterator[RunningSidecar]:
+    """Run `acp sidecar` on `address` or on a free port. Callers need a token unless `options` has `--agent NAME`."""
+    directory = cluster if isinstance(cluster, Path) else cluster.directory
+    address = address or f"127.0.0.1:{pick_free_ports(1)[0]}"
+    log = directory / f"sidecar-{secrets.token_hex(4)}.log"
+    process = acp_processes.start("sidecar", "--dir", str(directory), "--listen", address, *options, log=log)
     try:
-        until(lambda: log.exists() and "listening on" in log.read_text(), "the sidecar is listening")
-        yield socket_path
+        until(lambda: process.poll() is not None or "listening on" in log.read_text(), "the sidecar is listening")
+        assert process.poll() is None, log.read_text()
+        yield RunningSidecar(address, directory, log, process)
     finally:
         process.terminate()
         process.wait(30)

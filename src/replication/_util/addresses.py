@@ -9,6 +9,9 @@ import ipaddress
 import re
 from typing import Final
 
+UNIX: Final = "unix:"
+"""The prefix with which the sidecar's addresses name a Unix socket instead."""
+
 _NAME: Final = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?:\.(?!-)[A-Za-z0-9_-]{1,63})*\.?", re.ASCII)
 _PORT: Final = re.compile(r"[1-9][0-9]{0,4}", re.ASCII)
 

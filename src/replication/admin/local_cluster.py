@@ -39,6 +39,13 @@ def running_pid(node_dir: Path) -> int | None:
     return pid if pid is not None and is_node_of(pid, node_dir) else None
 
 
+def remove_stale_pid_file(node_dir: Path) -> None:
+    """Remove a PID file whose process has exited. Neither the sidecar nor a killed node removes its own."""
+    if running_pid(node_dir) is None:
+        with contextlib.suppress(OSError):
+            NodeDirectory(node_dir).pid.unlink()
+
+
 def is_node_of(pid: int, node_dir: Path) -> bool:
     """Return whether a PID belongs to a live process that was started as the node of `node_dir`."""
     return _has_node_dir_argument(_command_line(pid), pid, node_dir)
@@ -105,6 +112,8 @@ def stop_pids(
             if time.monotonic() >= deadline:
                 break
             time.sleep(_POLL_SECONDS)
+    for node_dir in running.keys() - remaining.keys():
+        remove_stale_pid_file(node_dir)
     if remaining:
         names = ", ".join(f"{node_dir.name} (pid {pid})" for node_dir, pid in remaining.items())
         raise OperatorError(f"Cannot stop these nodes: {names}. Inspect them with ps. They may be blocked on disk I/O.")
@@ -130,7 +139,7 @@ class LocalCluster:
         """Start every node that is not already running, and return the directories of the started nodes."""
         started = [node_dir for node_dir in self.node_dirs if running_pid(node_dir) is None]
         for node_dir in started:
-            self.children[node_dir] = spawn_publisher(node_dir) if is_gate(node_dir) else spawn_node(node_dir)
+            self.children[node_dir] = spawn_sidecar(node_dir) if is_gate(node_dir) else spawn_node(node_dir)
         return started
 
     def pids(self) -> dict[Path, int]:
@@ -145,8 +154,9 @@ class LocalCluster:
     def stop(self, report: Callable[[str], None] = lambda text: None) -> None:
         """Stop all child processes and wait until they have exited."""
         stop_pids(self.pids(), report=report)
-        for child in self.children.values():
+        for node_dir, child in self.children.items():
             child.wait()  # Reap the child so that its exit code is available.
+            remove_stale_pid_file(node_dir)
 
     def require_alive(self) -> None:
         """Raise `OperatorError`, with the last lines of the node's log, if any node has exited."""
@@ -214,17 +224,15 @@ def is_executor(node_dir: Path) -> bool:
 def is_gate(node_dir: Path) -> bool:
     """Return whether a directory is the gate directory of a local cluster.
 
-    The gate directory also holds the PID file and the log of the status list publisher.
+    The gate directory also holds the PID file and the log of the sidecar that writes the status list.
     """
     return node_dir.name == "gate" and not NodeDirectory(node_dir).config.exists()
 
 
-def spawn_publisher(gate: Path) -> subprocess.Popen[bytes]:
-    """Start the process that publishes the status list to the gate directory of a local cluster."""
+def spawn_sidecar(gate: Path) -> subprocess.Popen[bytes]:
+    """Start the sidecar that keeps the status list in the gate directory of a local cluster up to date."""
     directory = gate.resolve()
     directory.mkdir(exist_ok=True)
-    child = spawn_node(
-        gate, (*ACP, "service", "publish", str(directory), "--dir", str(directory.parent), "--role", "viewer")
-    )
+    child = spawn_node(gate, (*ACP, "sidecar", "--dir", str(directory.parent), "--gate-dir", str(directory)))
     NodeDirectory(gate).pid.write_text(str(child.pid), encoding="ascii")
     return child

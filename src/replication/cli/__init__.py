@@ -2,7 +2,7 @@
 
 Each command is a function that returns a `CommandResult`. `main.COMMANDS` maps every command to its function, and the
 modules are named after the commands: `vote` implements `acp vote`, and `admin_voters` implements `acp admin voters`.
-`status_list` implements both `acp service publish` and `acp service follow`.
+`status_list` implements `acp service publish`.
 
 The remaining modules are shared:
 

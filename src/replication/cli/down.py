@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from replication.admin.local_cluster import running_pid, stop_pids
+from replication.admin.local_cluster import remove_stale_pid_file, running_pid, stop_pids
 from replication.admin.provision import list_process_dirs
 from replication.cli.options import RequiredDirectoryOption
 from replication.cli.output import CommandResult, note
@@ -23,6 +23,7 @@ def down(
     """
     running = {node_dir: pid for node_dir in list_process_dirs(directory) if (pid := running_pid(node_dir)) is not None}
     stop_pids(running, seconds=timeout, report=note)
+    remove_stale_pid_file(directory / "gate")
     names = [node_dir.name for node_dir in running]
     message = f"Stopped {', '.join(names)}." if names else f"No node of {directory} is running on this machine."
     return CommandResult({"stopped": names}, messages=message)

@@ -1,20 +1,19 @@
-"""The `acp gate` command, which checks an agent's status or runs the sidecar."""
+"""The `acp gate` command, which checks an agent's status."""
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from replication._util.logs import configure_logging
+from replication._util.escape import concat
 from replication.cli.main import ExitCode
 from replication.cli.options import DirectoryOption, GenesisOption, load_trusted_genesis
 from replication.cli.output import CommandResult
-from replication.cli.signals import until_stopped
-from replication.consensus.families import AGENT_FORM, is_agent
+from replication.consensus.families import AGENT_FORM, encode_name, is_agent
 from replication.errors import CallerError
+from replication.ui.text.calls import render_restriction
 
 if TYPE_CHECKING:
     from replication.gate.gate import Gate
@@ -30,64 +29,26 @@ GateDirectoryOption = Annotated[
 
 
 def gate(
-    agent: Annotated[str, typer.Argument(metavar="AGENT", help="Name of the agent to check.", show_default=False)] = "",
+    agent: Annotated[str, typer.Argument(metavar="AGENT", help="Name of the agent to check.")],
     gate_dir: GateDirectoryOption = None,
-    listen: Annotated[
-        str | None,
-        typer.Option(
-            help="Address on which to serve status checks for gateways: HOST:PORT or unix:PATH.", metavar="ADDRESS"
-        ),
-    ] = None,
-    permits: Annotated[
-        str | None,
-        typer.Option(
-            help="Address on which to serve permit requests, using the enforcer certificate in --dir: "
-            "HOST:PORT or unix:PATH.",
-            metavar="ADDRESS",
-        ),
-    ] = None,
-    header: Annotated[
-        str,
-        (
-            "HTTP header that contains the agent name. The gateway must set this header and must not let the "
-            "agent override it."
-        ),
-    ] = "X-Agent-Id",
-    health: Annotated[
-        str | None, typer.Option(help="Address of the sidecar's health endpoint.", metavar="HOST:PORT")
-    ] = None,
     genesis: GenesisOption = None,
     directory: DirectoryOption = None,
-) -> CommandResult | None:
+) -> CommandResult:
     """Check whether an agent is allowed to run.
 
     The check uses this host's copy of the signed status list and does not contact a node. The exit code is 0 if the
     agent is allowed, 4 if a hold blocks the agent, and 6 if the status list is missing, stale or invalid. Treat every
     nonzero exit code as blocked.
 
-    With --listen or --permits, the command runs a sidecar instead. A gateway calls the sidecar before it forwards an
-    agent's request, and receives HTTP 200 (allow) or 403 (deny).
-
     Examples:
         acp gate agent-7 --dir cluster
-        acp gate --listen 127.0.0.1:8090 --gate-dir /var/lib/acp-gate --genesis genesis.json
+        acp gate agent-7 --gate-dir /var/lib/acp-gate --genesis genesis.json
     """
-    if bool(agent) == bool(listen or permits):
-        raise CallerError("Specify either an agent name to check, or --listen or --permits to run the sidecar.")
-    if not agent:
-        from replication.integrations.gateway import serve  # imported here to keep a single check fast
-        from replication.permits.client import PermitEnforcer
-
-        configure_logging("info", "gate")
-        local_gate = open_gate(gate_dir, genesis, directory)
-        permit_endpoint = (permits, PermitEnforcer(directory or Path(), local_gate)) if permits else None
-        with suppress(KeyboardInterrupt):
-            until_stopped(serve(local_gate, header, listen, health, permit_endpoint))
-        return None
     return _check_agent(open_gate(gate_dir, genesis, directory), agent)
 
 
 def _check_agent(gate: Gate, agent: str) -> CommandResult:
+    agent = encode_name(agent)
     require_agent_name(agent)
     result = gate.check(agent)
     age = gate.age_seconds()
@@ -104,7 +65,12 @@ def _check_agent(gate: Gate, agent: str) -> CommandResult:
     if not result.allowed and not result.holds:
         return CommandResult(document, line, code=ExitCode.UNAVAILABLE)
     line += f" (the status list is {age or 0:.0f} s old)"
-    return CommandResult(document, line, code=ExitCode.OK if result.allowed else ExitCode.CONFLICT)
+    patterns = [
+        concat(f"  {hold.proposal_id}: ", render_restriction(hold.restriction))
+        for hold in result.holds
+        if hold.restriction is not None
+    ]
+    return CommandResult(document, line, *patterns, code=ExitCode.OK if result.allowed else ExitCode.CONFLICT)
 
 
 def require_agent_name(name: str) -> None:

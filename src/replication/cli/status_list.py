@@ -1,14 +1,13 @@
-"""The `acp service publish` and `acp service follow` commands, which distribute the status list.
+"""The `acp service publish` command, which copies the status list from the cluster to a web server's directory.
 
-`publish` copies the status list from the cluster to a web server's directory. `follow` downloads it to an agent host.
-Both commands can export the Prometheus metrics that `describe_metrics` lists.
+This command and `acp sidecar` can export the Prometheus metrics that `describe_metrics` lists.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -20,7 +19,7 @@ from prometheus_client.registry import Collector
 
 from replication._util.listener import listen_at
 from replication._util.logs import configure_logging
-from replication.cli.options import ConnectionOptions, DirectoryOption, EpochOption, GenesisOption, load_trusted_genesis
+from replication.cli.options import ConnectionOptions, EpochOption
 from replication.cli.signals import until_stopped
 from replication.errors import CallerError
 from replication.gate.cache import StatusListUnusableError
@@ -29,7 +28,7 @@ from replication.gate.sync import StatusListSync
 from replication.verify.status_list import StatusListReport
 
 MetricsOption = Annotated[
-    str | None, typer.Option(help="Address on which to serve Prometheus metrics.", metavar="HOST:PORT")
+    str | None, typer.Option(help="Address on which to serve Prometheus metrics and /healthz.", metavar="HOST:PORT")
 ]
 
 
@@ -56,12 +55,14 @@ def publish(
     The status list consists of static files. Only head.json changes, and all other files are named by their digests.
     The files are signed, so the web server does not have to be trusted.
 
-    Anyone who can download the files can see which agents have holds and can read the evidence of restrictions.
+    Anyone who can download the files can see which agents have holds and can read the patterns of restrictions.
 
     Examples:
         acp service publish /var/www/acp --node-dir /var/lib/acp/node-1
     """
-    from replication.client import AsyncClient  # imported here so that `follow` does not load gRPC
+    from replication.client import (
+        AsyncClient,  # imported here so that a sidecar that follows mirrors does not load gRPC
+    )
 
     config = options.client_config()
     if config.genesis is None:
@@ -73,50 +74,34 @@ def publish(
 
     async def work() -> None:
         async with AsyncClient(config) as client:
-            watching = [watcher.run([source].copy) for source, watcher in watchers.items()]
-            await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known.latest)), *watching)
-
-    _run(work, syncs, metrics)
-
-
-def follow(
-    urls: Annotated[list[str], typer.Argument(metavar="URL", help="URLs at which the status list is published.")],
-    gate_dir: Annotated[
-        Path, typer.Option("--gate-dir", help="Directory from which this host's gates read the status list.")
-    ],
-    genesis: GenesisOption = None,
-    directory: DirectoryOption = None,
-    epoch: EpochOption = "",
-    metrics: MetricsOption = None,
-) -> None:
-    """Keep this host's copy of the status list up to date.
-
-    The service polls all URLs concurrently and keeps the newest valid status list. It needs no private key or TLS
-    client certificate. The gate directory is readable by all users.
-
-    Examples:
-        acp service follow https://status.example.com/acp --gate-dir /var/lib/acp-gate --genesis genesis.json
-    """
-    sources = [WebSource(url) for url in urls]
-    sync = StatusListSync(load_trusted_genesis(genesis, directory), gate_dir, epoch)
-    _run(lambda: sync.run(lambda: sources), {str(gate_dir): sync}, metrics)
-
-
-def _run(work: Callable[[], Awaitable[None]], syncs: Mapping[str, StatusListSync], metrics: str | None) -> None:
-    async def with_metrics() -> None:
-        if metrics is None:
-            await work()
-            return
-        from replication._util.http import serve_http
-
-        registry = CollectorRegistry()
-        registry.register(StatusListMetrics(syncs))
-        with listen_at(metrics, "--metrics") as listener:
-            await asyncio.gather(work(), serve_http(make_asgi_app(registry), listener, connections=16))
+            steps = [watcher.run([source].copy) for source, watcher in watchers.items()]
+            if metrics is not None:
+                steps.append(serve_metrics(metrics, syncs.copy))
+            await asyncio.gather(publisher.run(lambda: node_sources(client, publisher.known.latest)), *steps)
 
     configure_logging("info", "status_list")
     with suppress(KeyboardInterrupt):
-        until_stopped(with_metrics())
+        until_stopped(work())
+
+
+async def serve_metrics(address: str, syncs: Callable[[], Mapping[str, StatusListSync]]) -> None:
+    """Serve the metrics of status lists until the task is canceled. `/healthz` reports whether all lists are usable."""
+    from replication._util.http import Message, Receive, Send, serve_http
+
+    registry = CollectorRegistry()
+    registry.register(StatusListMetrics(syncs))
+    exporter = make_asgi_app(registry)
+
+    async def application(scope: Message, receive: Receive, send: Send) -> None:
+        if scope["path"] != "/healthz":
+            await exporter(scope, receive, send)
+            return
+        problem = next(filter(None, (sync.problem() for sync in syncs().values())), None)
+        await send({"type": "http.response.start", "status": 200 if problem is None else 503, "headers": []})
+        await send({"type": "http.response.body", "body": f"{problem or 'ok'}\n".encode()})
+
+    with listen_at(address, "--metrics") as listener:
+        await serve_http(application, listener, connections=16)
 
 
 class MetricDescription(NamedTuple):
@@ -155,7 +140,7 @@ _SOURCE_AGE = MetricDescription(
 
 
 def describe_metrics() -> list[MetricDescription]:
-    """Return the metric families that `acp service publish` and `acp service follow` export."""
+    """Return the metric families that `acp service publish` and `acp sidecar` export."""
     return [_AGE, _MAX_AGE, _UNUSABLE, _SOURCE_AGE]
 
 
@@ -165,14 +150,14 @@ class StatusListMetrics(Collector):
     The `list` label is the directory in which a status list is stored, or the URL that --watch monitors.
     """
 
-    def __init__(self, syncs: Mapping[str, StatusListSync]) -> None:
+    def __init__(self, syncs: Callable[[], Mapping[str, StatusListSync]]) -> None:
         self._syncs = syncs
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         families = {
             metric: GaugeMetricFamily(metric.name, metric.help, labels=metric.labels) for metric in describe_metrics()
         }
-        for name, sync in self._syncs.items():
+        for name, sync in self._syncs().items():
             problem = sync.problem()
             families[_AGE].add_metric([name], _age(sync, sync.report))
             families[_MAX_AGE].add_metric([name], sync.known.latest.rules.max_status_list_age_ms / 1000)

@@ -14,8 +14,9 @@ from replication.admin.ca import is_ca_dir
 from replication.admin.enrollment import renew_expiring
 from replication.admin.local_cluster import LocalCluster, is_gate, running_pid, stop_pids
 from replication.admin.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
+from replication.admin.rules_file import read_rules
 from replication.api.messages import ClusterStatus
-from replication.cli.options import PolicyOption, RequiredDirectoryOption
+from replication.cli.options import ApproversOption, PolicyOption, RequiredDirectoryOption, RulesOption
 from replication.cli.output import CommandResult, note
 from replication.cli.signals import StoppableRunner
 from replication.client import ClientConfig, wait_until_ready
@@ -32,6 +33,8 @@ def up(
     directory: RequiredDirectoryOption,
     nodes: Annotated[int | None, "Number of voters in a new cluster. Default: 4."] = None,
     policy: PolicyOption = "",
+    approvers: ApproversOption = "",
+    rules: RulesOption = None,
     base_port: Annotated[int | None, "Port of the first node in a new cluster. Default: free ports.", "PORT"] = None,
     detach: Annotated[bool, "Run the nodes in the background, and exit when the cluster is ready."] = False,
     timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 30.0,
@@ -41,14 +44,15 @@ def up(
     If the directory does not contain a cluster, the command creates one. Stop the cluster with Ctrl-C, or with `acp
     down` if you used --detach.
 
-    The default policy allows calls to tools with read-only names, such as `read_file`, and leaves all other tool calls
-    and proposals to manual voting.
+    The default policy allows only the demonstration tool `demo_echo`. It sends every other tool call to review, and
+    leaves all proposals to manual voting.
 
     Examples:
         acp up --dir cluster
         acp up --dir cluster --nodes 7 --policy cel:policy.toml --detach
+        acp up --dir cluster --policy cel:policy.toml --approvers oncall:2:1 --rules rules.toml
     """
-    _create_if_missing(directory, nodes, policy, base_port)
+    _create_if_missing(directory, nodes, policy, approvers, rules, base_port)
     node_dirs = list_process_dirs(directory)
     _renew_certificates(directory)
     cluster = LocalCluster(node_dirs)
@@ -80,20 +84,24 @@ async def _wait_for_gate(directory: Path, cluster: LocalCluster, seconds: float)
         await asyncio.sleep(0.05)
 
 
-def _create_if_missing(directory: Path, nodes: int | None, policy: str, base_port: int | None) -> None:
+def _create_if_missing(
+    directory: Path, nodes: int | None, policy: str, approvers: str, rules: Path | None, base_port: int | None
+) -> None:
     if not (directory / "genesis.json").exists():
         count = 4 if nodes is None else nodes
-        chosen = parse_policy(policy or f"cel:{DEFAULT_POLICY_FILE}")
-        provision_cluster(directory, nodes=count, policy=chosen, base_port=base_port)
+        chosen = parse_policy(policy or f"cel:{DEFAULT_POLICY_FILE}", approvers)
+        provision_cluster(directory, nodes=count, policy=chosen, rules=read_rules(rules), base_port=base_port)
         note(f"Created a new cluster in {directory}.")
+        if not policy:
+            note("The default policy allows only the tool demo_echo. Every other tool call waits for your review.")
         return
     existing = len(list_node_dirs(directory))
     if nodes is not None and nodes != existing:
         raise CallerError(
             f"The cluster in {directory} has {existing} nodes, not {nodes}. Omit --nodes, or specify a different --dir."
         )
-    if policy or base_port is not None:
-        note("Ignoring --policy and --base-port because the cluster already exists.")
+    if policy or approvers or rules or base_port is not None:
+        note("Ignoring --policy, --approvers, --rules and --base-port because the cluster already exists.")
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -105,7 +113,7 @@ def _renew_certificates(directory: Path) -> None:
     if renewed:
         note(f"Renewed the TLS certificates of {', '.join(node_dir.name for node_dir in renewed)}.")
     if directory in renewed and (pid := running_pid(directory / "gate")) is not None:
-        stop_pids({directory / "gate": pid})  # the publisher loads its TLS certificate only at startup
+        stop_pids({directory / "gate": pid})  # the sidecar loads its TLS certificate only at startup
 
 
 def _describe_running_cluster(directory: Path, status: ClusterStatus, started: int, detach: bool) -> Iterator[str]:

@@ -1,0 +1,235 @@
+"""The `acp sidecar` command, and `acp sidecar token`, which manages the tokens of its callers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from replication._util.addresses import is_address, is_loopback, split_address
+from replication._util.escape import shell_quote
+from replication._util.logs import configure_logging
+from replication._util.plural import pluralize
+from replication.cli.gate import GateDirectoryOption, open_gate, require_agent_name
+from replication.cli.options import (
+    DirectoryOption,
+    EpochOption,
+    GenesisOption,
+    RequiredDirectoryOption,
+)
+from replication.cli.output import CommandResult
+from replication.cli.signals import until_stopped
+from replication.cli.status_list import MetricsOption, serve_metrics
+from replication.errors import CallerError, NotFoundError
+from replication.sidecar.callers import ListenerSettings
+from replication.sidecar.follower import Follower
+from replication.sidecar.tokens import TokenStore
+
+if TYPE_CHECKING:
+    from replication.client import ClientConfig
+    from replication.gate.gate import Gate
+    from replication.permits.enforcer import PermitEnforcer
+
+_log = logging.getLogger(__name__)
+
+
+def sidecar(
+    directory: DirectoryOption = None,
+    listen: Annotated[
+        str | None, "Address for agents, hooks and AuthZEN clients: HOST:PORT or unix:PATH.", "ADDRESS"
+    ] = None,
+    agent: Annotated[
+        list[str] | None,
+        "Name of every caller at --listen, which then needs no token. NAME=ADDRESS adds a listener for that agent "
+        "instead, and can be repeated.",
+        "NAME[=ADDRESS]",
+    ] = None,
+    forward_auth: Annotated[
+        str | None, "Address for the forward authentication of gateways, such as Traefik.", "ADDRESS"
+    ] = None,
+    gate_only: Annotated[bool, "Serve status checks only, and refuse all permits. Needs no TLS certificate."] = False,
+    follow: Annotated[
+        list[str] | None, "URL of a status list mirror. Can be repeated. Default: the cluster's nodes.", "URL"
+    ] = None,
+    gate_dir: GateDirectoryOption = None,
+    genesis: GenesisOption = None,
+    epoch: EpochOption = "",
+    metrics: MetricsOption = None,
+) -> None:
+    """Run the local service that agents, hooks and gateways call.
+
+    The sidecar keeps this host's copy of the status list up to date. If another process already does that, the sidecar
+    takes over when that process stops. Without an address to listen on, the sidecar does nothing else.
+
+    With an address, the sidecar also requests permits with the enforcer certificate in --dir. A caller cannot choose
+    its agent name: --agent or a token from `acp sidecar token` fixes the name. GET /healthz reports the sidecar's
+    health, and GET /openapi.json describes its API.
+
+    Examples:
+        acp sidecar --dir cluster --listen 127.0.0.1:8090
+        acp sidecar --dir cluster --listen unix:agent-7.sock --agent agent-7
+        acp sidecar --follow https://status.example.com/acp --gate-dir /var/lib/acp-gate --genesis genesis.json
+    """
+    listeners = _listeners(listen, agent or [], forward_auth)
+    if gate_only and not listeners:
+        raise CallerError("--gate-only has no effect without an address. Specify --listen or --forward-auth.")
+    gate = open_gate(gate_dir, genesis, directory)
+    tokens = _tokens(directory, listeners)
+    follower = Follower(gate.genesis, gate_dir or Path(directory or ".") / "gate", follow or _nodes(directory), epoch)
+
+    async def work() -> None:
+        steps = []
+        if listeners:
+            from replication.sidecar.service import serve  # imported here so that a mere follower stays small
+
+            steps.append(serve(listeners, gate, None if gate_only else _enforcer(directory, gate), tokens))
+        if metrics is not None:
+            steps.append(serve_metrics(metrics, lambda: {str(follower.directory): follower.sync}))
+        try:
+            async with asyncio.TaskGroup() as group:
+                for step in (*steps, follower.run()):
+                    group.create_task(step)
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    configure_logging("info", "sidecar")
+    _advise(listeners, directory, tokens)
+    with suppress(KeyboardInterrupt):
+        until_stopped(work())
+
+
+def _listeners(listen: str | None, agents: list[str], forward_auth: str | None) -> list[ListenerSettings]:
+    listeners = []
+    names = []
+    for text in agents:
+        if pair := re.fullmatch(r"(.+?)=(unix:.+|[^=]+:[0-9]+)", text):
+            listeners.append(ListenerSettings(pair[2], "--agent", pair[1]))
+        else:
+            names.append(text)
+    if len(names) > (listen is not None):
+        raise CallerError(
+            f"--agent {names[-1]!s:.100} has no address of its own. Use --agent NAME=ADDRESS or --listen."
+        )
+    if listen is not None:
+        listeners.insert(0, ListenerSettings(listen, "--listen", names[0] if names else None))
+    if forward_auth is not None:
+        listeners.append(ListenerSettings(forward_auth, "--forward-auth", is_forward_auth=True))
+    for listener in listeners:
+        _check_listener(listener)
+    return listeners
+
+
+def _check_listener(listener: ListenerSettings) -> None:
+    if listener.address == "unix:" or not (listener.is_unix or is_address(listener.address)):
+        raise CallerError(f"{listener.address!r:.200} is not valid for {listener.option}. Use HOST:PORT or unix:PATH.")
+    if listener.agent is None:
+        return
+    require_agent_name(listener.agent)
+    if not _is_local(listener):
+        raise CallerError(
+            f"Every host that can reach {listener.address} could act as {listener.agent}. Use a loopback address or a "
+            "Unix socket, or omit --agent and give the agent a token from acp sidecar token."
+        )
+
+
+def _is_local(listener: ListenerSettings) -> bool:
+    return listener.is_unix or is_loopback(split_address(listener.address)[0])
+
+
+def _tokens(directory: Path | None, listeners: list[ListenerSettings]) -> TokenStore | None:
+    if directory is None:
+        if any(listener.agent is None for listener in listeners):
+            raise CallerError("The sidecar needs a directory for the tokens of its callers. Specify --dir DIR.")
+        return None
+    tokens = TokenStore(directory)
+    tokens.require_private()
+    return tokens
+
+
+def _nodes(directory: Path | None) -> ClientConfig:
+    """Return the settings for fetching the status list from the nodes, with the least privileged TLS certificate."""
+    from replication.client import ClientConfig
+
+    for role in ("viewer", "enforcer"):
+        if directory is not None and (directory / "clients" / f"{role}.crt").exists():
+            return ClientConfig.from_directory(directory, role)
+    raise CallerError(
+        "The sidecar has no source for the status list. Specify a mirror with --follow URL, or a --dir with an "
+        "enforcer or viewer certificate."
+    )
+
+
+def _enforcer(directory: Path | None, gate: Gate) -> PermitEnforcer:
+    from replication.permits.enforcer import PermitEnforcer
+
+    if directory is None or not (directory / "clients" / "enforcer.crt").exists():
+        raise CallerError(
+            "Permits need an enforcer certificate, and --dir has no clients/enforcer.crt. Create one with acp admin "
+            "enroll, or specify --gate-only to serve status checks without permits."
+        )
+    return PermitEnforcer(directory, gate)
+
+
+def _advise(listeners: list[ListenerSettings], directory: Path | None, tokens: TokenStore | None) -> None:
+    """Log what the operator has to do next, and which listeners are exposed."""
+    if tokens is not None and any(listener.agent is None for listener in listeners) and not tokens.grants():
+        _log.warning(
+            "callers need a token, and none exists yet. Create one with: acp sidecar token AGENT --dir %s (no restart "
+            "is needed). If only one agent uses --listen, you can add --agent NAME instead",
+            shell_quote(directory or "."),
+        )
+    for listener in listeners:
+        if not _is_local(listener):
+            _log.warning("%s is plain HTTP. Use it only on a network that protects tokens and calls", listener.address)
+
+
+def token(
+    directory: RequiredDirectoryOption,
+    name: Annotated[
+        str, typer.Argument(metavar="AGENT", help="Name of the agent, or a label for a gateway.", show_default=False)
+    ] = "",
+    gateway: Annotated[bool, "Trust the holder to name any agent. Never give such a token to an agent."] = False,
+    revoke: Annotated[bool, "Revoke all tokens for the name instead of creating one."] = False,
+) -> CommandResult:
+    """Create, revoke or list the tokens with which callers authenticate to the sidecar.
+
+    The holder of a token can act as the named agent and its sub-agents. The command prints a new token once, and stores
+    only its digest. Changes take effect without a restart. Without a name, the command lists the callers.
+
+    Examples:
+        acp sidecar token agent-7 --dir cluster
+        acp sidecar token traefik --gateway --dir cluster
+        acp sidecar token agent-7 --revoke --dir cluster
+    """
+    tokens = TokenStore(directory)
+    if not name and (gateway or revoke):
+        raise CallerError("--gateway and --revoke need a name. Specify the agent's name or the gateway's label.")
+    if not name:
+        return _list_tokens(tokens)
+    if revoke:
+        count = tokens.revoke(name)
+        if not count:
+            raise NotFoundError(
+                f"{tokens.path} has no token for {name!r:.100}. List the tokens with acp sidecar token."
+            )
+        return CommandResult({"name": name, "revoked": count}, messages=f"Revoked {pluralize(count, 'token')}.")
+    secret = tokens.create(name, is_gateway=gateway)
+    holder = f"the gateway {name}, which can act as any agent" if gateway else f"{name} and its sub-agents"
+    document = {"name": name, "gateway": gateway, "token": secret}
+    return CommandResult(document, secret, messages=f"Created a token for {holder}. It is not shown again.")
+
+
+def _list_tokens(tokens: TokenStore) -> CommandResult:
+    counts = sorted(Counter((grant.name, grant.is_gateway) for grant in tokens.grants().values()).items())
+    rows = [{"name": name, "gateway": is_gateway, "tokens": count} for (name, is_gateway), count in counts]
+    lines = [
+        f"{'gateway' if is_gateway else 'agent'} {name}: {pluralize(count, 'token')}"
+        for (name, is_gateway), count in counts
+    ]
+    return CommandResult({"callers": rows}, *lines, messages="" if rows else f"{tokens.path} has no tokens.")

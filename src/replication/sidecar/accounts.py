@@ -1,0 +1,171 @@
+"""The accounts among which the sidecar shares its memory, its CPU time and the voters' attention.
+
+An account belongs to the name that a listener or a token fixes, so new sub-agent names evade no limit. Each account has
+wide limits while it is the only active one, and narrow limits while another account is active. A lone agent therefore
+gets nearly the whole sidecar, and a flood leaves the sidecar and the nodes idle enough to answer other agents promptly.
+Fair queueing alone would not achieve that, because the queues that delay a call are mostly inside the nodes.
+
+An account that exceeds its rate waits instead of being refused. A refusal would cost the caller nothing, so a flood of
+refused requests would occupy the sidecar just as much.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+import types
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator
+from contextlib import asynccontextmanager
+from typing import Any, Final, NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+
+class Share(NamedTuple):
+    """The rate limits of one account."""
+
+    cpu: float
+    """The CPU seconds that the account may use per second."""
+    calls: int
+    """The number of calls that the account may have at the voters at once."""
+
+
+ALONE: Final = Share(cpu=0.9, calls=32)
+SHARED: Final = Share(cpu=0.25, calls=2)
+UNAUTHENTICATED: Final = Share(cpu=0.03, calls=0)
+
+ACTIVE_SECONDS: Final = 10.0
+"""The time for which an account counts as active after a request."""
+
+BURST_SECONDS: Final = 0.1
+"""The time for which an idle account saves up its CPU share."""
+
+SLOT_SECONDS: Final = 0.1
+"""The time after which a call stops counting toward `Share.calls`.
+
+A call that takes longer is waiting for a slow policy or for approvers, and does not keep the nodes busy.
+"""
+
+MAX_OPEN_REQUESTS: Final = 256
+"""The maximum number of unanswered requests of one account, including those that wait for approvers."""
+
+MAX_OPEN_BYTES: Final = 32 * 1024 * 1024
+"""The maximum total size of the bodies of one account's unanswered requests."""
+
+MAX_IDLE_ACCOUNTS: Final = 4096
+"""The number of accounts above which idle ones are forgotten. A gateway can name any number of agents."""
+
+
+class Account:
+    """The resources that one caller is using."""
+
+    def __init__(self, share: Callable[[], Share]) -> None:
+        self.open_requests = 0
+        self.open_bytes = 0
+        self.parsing = asyncio.Lock()
+        """The lock that limits the account to one worker process at a time."""
+        self._share = share
+        self._paid_until = -math.inf
+        self._turns = asyncio.Lock()
+        self._slot_queue = asyncio.Lock()
+        self._slots: set[object] = set()
+        self._slot_freed = asyncio.Event()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the account has neither unanswered requests nor debt."""
+        return not self.open_requests and self._paid_until + ACTIVE_SECONDS < time.monotonic()
+
+    def charge(self, cpu_seconds: float) -> None:
+        """Add CPU time to the account's debt, which delays its next `turn`."""
+        start = max(self._paid_until, time.monotonic() - BURST_SECONDS)
+        self._paid_until = start + cpu_seconds / self._share().cpu
+
+    async def turn(self) -> None:
+        """Wait until the account has no debt. Waiting tasks continue one at a time, in order."""
+        async with self._turns:
+            while (debt_seconds := self._paid_until - time.monotonic()) > 0:
+                await asyncio.sleep(debt_seconds)
+
+    @asynccontextmanager
+    async def slot(self) -> AsyncIterator[None]:
+        """Wait until the account may send another call to the voters, and count that call."""
+        slot = object()
+
+        def release() -> None:
+            self._slots.discard(slot)
+            self._slot_freed.set()
+
+        async with self._slot_queue:
+            while len(self._slots) >= self._share().calls:
+                self._slot_freed.clear()
+                await self._slot_freed.wait()
+            await self.turn()
+            self._slots.add(slot)
+        timer = asyncio.get_running_loop().call_later(SLOT_SECONDS, release)
+        try:
+            yield
+        finally:
+            timer.cancel()
+            release()
+
+
+class Accounts:
+    """All accounts of one sidecar."""
+
+    def __init__(self) -> None:
+        self.unauthenticated = Account(lambda: UNAUTHENTICATED)
+        """The account that all unauthenticated requests share. It never narrows the limits of the other accounts."""
+        self._accounts: dict[str, Account] = {}
+        self._prune_above = MAX_IDLE_ACCOUNTS
+        self._latest_name = ""
+        self._latest_at = -math.inf
+        self._other_at = -math.inf
+        """The time of the latest request of any account other than `_latest_name`."""
+
+    def use(self, name: str) -> Account:
+        """Return the account with this name, and mark the account as active."""
+        if name != self._latest_name:
+            self._other_at = self._latest_at
+            self._latest_name = name
+        self._latest_at = time.monotonic()
+        if name not in self._accounts:
+            self._prune()
+            self._accounts[name] = Account(lambda: self.share_of(name))
+        return self._accounts[name]
+
+    def share_of(self, name: str) -> Share:
+        """Return the current limits of an account."""
+        other_at = self._other_at if name == self._latest_name else self._latest_at
+        return SHARED if time.monotonic() - other_at < ACTIVE_SECONDS else ALONE
+
+    def _prune(self) -> None:
+        if len(self._accounts) >= self._prune_above:
+            self._accounts = {name: account for name, account in self._accounts.items() if not account.is_idle}
+            self._prune_above = len(self._accounts) + MAX_IDLE_ACCOUNTS
+
+
+@types.coroutine
+def metered(work: Coroutine[Any, Any, T], charge: Callable[[float], None]) -> Generator[Any, Any, T]:
+    """Await a coroutine, and report the CPU seconds of each of its steps to `charge`.
+
+    Measuring the time, instead of estimating it from sizes, also covers inputs that are unexpectedly slow to process.
+    """
+    resume: Callable[[Any], Any] = work.send
+    value: Any = None
+    while True:
+        started = time.thread_time()
+        try:
+            awaited = resume(value)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        finally:
+            charge(time.thread_time() - started)
+        try:
+            value = yield awaited
+            resume = work.send
+        except BaseException as error:  # Includes cancellation, which the coroutine must see.
+            value = error
+            resume = work.throw

@@ -1,0 +1,309 @@
+"""The interface between the sidecar and its adapters.
+
+An adapter is a module with a tuple of `Route` objects, which `service.ROUTES` lists. Before a route's handler runs, the
+server has authenticated the caller, charged the caller's account and read the bounded body. A handler then has three
+steps:
+
+```python
+def _read_call(body: bytes) -> ToolCall:      # pure and at module level, because it may run in another process
+    document = read_body(body, _Document)
+    return ToolCall(agent="", tool=tool_name(document.tool), arguments=encode_arguments(document.arguments))
+
+async def _handle(request: Request) -> Response:
+    call = await request.parse(_read_call)    # 1. Parse. Never parse `request.body` on the event loop.
+    permit = await request.decide(call)       # 2. Decide. A `PermitError` goes to the route's `refuse`.
+    return json_response({"ok": True})        # 3. Respond in the client's format.
+```
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+from msgspec import structs
+
+from replication._util.escape import printable
+from replication.errors import (
+    InvalidToolCallError,
+    PermitDeniedError,
+    PermitError,
+    PermitPendingError,
+    PermitUnavailableError,
+)
+from replication.permits.calls import ToolCall
+from replication.permits.remote import ERROR_CLASSES, Outcome, Refusal
+from replication.permits.values import parse_json
+from replication.sidecar.accounts import Account, metered
+from replication.sidecar.callers import Caller, NotAuthenticatedError
+
+if TYPE_CHECKING:
+    from replication.gate.gate import Gate, GateResult
+    from replication.permits.enforcer import PermitEnforcer
+    from replication.schema.permits import Permit
+    from replication.sidecar.workers import Workers
+
+T = TypeVar("T")
+
+MAX_INLINE_BYTES: Final = 8 * 1024
+"""The size of the largest body that is parsed on the event loop. The slowest such body takes a few milliseconds."""
+
+MAX_PERMIT_LENGTH: Final = 256 * 1024
+"""The maximum length of a presented permit, which the enforcer parses on the event loop."""
+
+MAX_KEY_LENGTH: Final = 1024
+"""The maximum length of a conversation, an idempotency key or an audience."""
+
+VOTER_SECONDS_PER_BYTE: Final = 1e-6
+"""The CPU time that an account pays for each byte that it sends to the voters, which all have to parse that byte."""
+
+PROPOSAL_SECONDS: Final = 0.01
+"""The CPU time that an account pays for a pending or withdrawn call, which can cost the voters a consensus round."""
+
+RESPONSE_SECONDS: Final = 0.5
+"""The part of a route's timeout that is reserved for responding after a wait for approvers."""
+
+_STATUS_BY_OUTCOME: Final = {
+    Outcome.DENIED: HTTPStatus.FORBIDDEN,
+    Outcome.PENDING: HTTPStatus.CONFLICT,
+    Outcome.UNAVAILABLE: HTTPStatus.SERVICE_UNAVAILABLE,
+    Outcome.INVALID: HTTPStatus.BAD_REQUEST,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """An HTTP response with a JSON body."""
+
+    status: int
+    body: bytes
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
+def json_response(document: object, status: int = HTTPStatus.OK, headers: Mapping[str, str] | None = None) -> Response:
+    """Return a response whose body is `document` as JSON."""
+    return Response(status, msgspec.json.encode(document), headers or {})
+
+
+def outcome_of(error: PermitError) -> Outcome:
+    """Return which of the four outcomes other than a permit an error reports."""
+    return next((outcome for outcome, kind in ERROR_CLASSES.items() if isinstance(error, kind)), Outcome.UNAVAILABLE)
+
+
+def describe(error: PermitError, idempotency_key: str = "") -> Refusal:
+    """Return an error as data. The idempotency key is included only if the call is pending."""
+    outcome = outcome_of(error)
+    key = idempotency_key if outcome is Outcome.PENDING else ""
+    return Refusal(outcome, error.reason, printable(str(error)), dict(error.reasons), error.proposal_id, key)
+
+
+def error_response(error: PermitError, idempotency_key: str = "") -> Response:
+    """Return an error in the format of the native API."""
+    refusal = describe(error, idempotency_key)
+    if isinstance(error, NotAuthenticatedError):
+        return json_response(refusal, HTTPStatus.UNAUTHORIZED, {"WWW-Authenticate": "Bearer"})
+    headers = {"Retry-After": "1"} if refusal.outcome in (Outcome.PENDING, Outcome.UNAVAILABLE) else {}
+    return json_response(refusal, _STATUS_BY_OUTCOME[refusal.outcome], headers)
+
+
+def read_body(body: bytes, kind: type[T]) -> T:
+    """Strictly parse a JSON body, and convert it to a type that msgspec supports.
+
+    Raises:
+        InvalidToolCallError: The body is ambiguous, is not JSON, or does not have the shape of `kind`.
+    """
+    try:
+        return msgspec.convert(parse_json(body), kind)
+    except msgspec.ValidationError as error:
+        raise InvalidToolCallError(f"the request body is invalid: {error!s:.200}") from None
+
+
+def new_key() -> str:
+    """Return an idempotency key for a call whose caller sent none. The caller needs it to retry a pending call."""
+    return secrets.token_hex(16)
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """The parts of the sidecar that all requests share."""
+
+    gate: Gate
+    enforcer: PermitEnforcer | None
+    """None if the sidecar was started with --gate-only."""
+    workers: Workers
+
+
+@dataclass(slots=True)
+class Request:
+    """A request whose body has been read, and the operations that an adapter may perform for its caller."""
+
+    method: str
+    path: str
+    """The path as it was sent, without percent-decoding or normalization."""
+    query: str
+    headers: Sequence[tuple[bytes, bytes]]
+    """The headers, with lowercase names."""
+    body: bytes
+    deadline: float
+    """The time on the event loop's clock at which the server stops the handler and refuses the request."""
+    _caller: Caller | None
+    _account: Account
+    _backend: Backend
+
+    @property
+    def caller(self) -> Caller:
+        """The authenticated caller. Only a public route can have none."""
+        if self._caller is None:
+            raise NotAuthenticatedError("the request is not authenticated")
+        return self._caller
+
+    @property
+    def sidecar_dir(self) -> str:
+        """The resolved path of the directory that contains the enforcer's key."""
+        return str(self._enforcer().directory)
+
+    def header(self, name: str) -> str | None:
+        """Return the value of a header, or None if the header is absent.
+
+        Raises:
+            InvalidToolCallError: The header is repeated.
+        """
+        wanted = name.lower().encode()
+        values = [value for key, value in self.headers if key == wanted]
+        if len(values) > 1:
+            raise InvalidToolCallError(f"the header {name} must not be repeated")
+        return values[0].decode("latin-1") if values else None
+
+    def require_json(self) -> None:
+        """Raise `InvalidToolCallError` unless the request declares its body as JSON in UTF-8."""
+        content_type = (self.header("Content-Type") or "").lower().replace(" ", "")
+        if content_type not in ("application/json", "application/json;charset=utf-8"):
+            raise InvalidToolCallError(f"the Content-Type must be application/json, not {content_type!r:.80}")
+
+    async def parse(self, function: Callable[..., T], *arguments: object) -> T:
+        """Return `function(body, *arguments)`, computed in a worker process if the body is large.
+
+        The function must be at module level, and must raise only `InvalidToolCallError`. Its result must be picklable
+        and small, such as `ToolCall` objects.
+        """
+        if len(self.body) <= MAX_INLINE_BYTES:
+            return function(self.body, *arguments)
+        return await self._backend.workers.run(self._account, function, self.body, *arguments)
+
+    def check(self, agent: str = "") -> GateResult:
+        """Return the status of the caller, or of an agent in its family.
+
+        Raises:
+            PermitError: The caller may not act as `agent`.
+        """
+        return self._backend.gate.check(self.caller.agent(agent))
+
+    def check_all(self) -> GateResult:
+        """Return the status that results from cluster-wide holds."""
+        return self._backend.gate.check_all()
+
+    async def decide(self, call: ToolCall, wait_seconds: float = 0, *, permit: str | None = None) -> Permit:
+        """Request a permit for a tool call, or redeem the permit that accompanies the call.
+
+        Args:
+            call: The call. Its `agent` is a full name in the caller's family, or empty for the caller itself. Its
+                `fixed_parts` is replaced.
+            wait_seconds: The time to wait for approvers. The wait ends in time for a response before the deadline.
+            permit: The text of a permit whose audience is this sidecar.
+
+        Raises:
+            PermitError: The tool must not run.
+        """
+        call = self._bind(call)
+        if permit is not None and len(permit) > MAX_PERMIT_LENGTH:
+            raise InvalidToolCallError(f"a permit must have at most {MAX_PERMIT_LENGTH} characters, not {len(permit)}")
+        async with self._account.slot():
+            self._account.charge((len(call.arguments) + len(call.context)) * VOTER_SECONDS_PER_BYTE)
+            if permit is not None:
+                return await self._enforcer().redeem(call, permit)
+            seconds_left = self.deadline - asyncio.get_running_loop().time() - RESPONSE_SECONDS
+            try:
+                return await self._enforcer().admit(call, max(0, min(wait_seconds, seconds_left)))
+            except PermitPendingError:
+                self._account.charge(PROPOSAL_SECONDS)
+                raise
+
+    async def is_approved(self, call: ToolCall) -> bool:
+        """Return whether approvers have approved a pending call, without redeeming the approval.
+
+        Raises:
+            PermitError: The caller may not act as the call's agent, or the lookup failed.
+        """
+        call = self._bind(call)
+        async with self._account.slot():
+            return await self._enforcer().is_approved(call)
+
+    async def withdraw(self, call: ToolCall) -> None:
+        """Withdraw a call of the caller's family if the call is pending.
+
+        Raises:
+            PermitError: The caller may not act as the call's agent, or the withdrawal failed.
+        """
+        call = self._bind(call)
+        async with self._account.slot():
+            self._account.charge(PROPOSAL_SECONDS)
+            await self._enforcer().withdraw(call)
+
+    async def gather(self, steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+        """Run coroutines that raise nothing concurrently, at the caller's expense, and return their results."""
+
+        async def run(step: Coroutine[Any, Any, T]) -> T:
+            return await metered(step, self._account.charge)
+
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(run(step)) for step in steps]
+        return [task.result() for task in tasks]
+
+    def _bind(self, call: ToolCall) -> ToolCall:
+        """Return the call with the agent name and account that the caller has proved."""
+        if (
+            max(map(len, (call.conversation, call.idempotency_key, call.identity, call.audience or "")))
+            > MAX_KEY_LENGTH
+        ):
+            raise InvalidToolCallError(f"a conversation, key or audience must have at most {MAX_KEY_LENGTH} characters")
+        return structs.replace(call, agent=self.caller.agent(call.agent), fixed_parts=self.caller.fixed_parts)
+
+    def _enforcer(self) -> PermitEnforcer:
+        if self._backend.enforcer is None:
+            raise PermitUnavailableError("the call needs a permit, but the sidecar was started with --gate-only")
+        return self._backend.enforcer
+
+
+def require_allowed(result: GateResult, tool: str) -> None:
+    """Check a tool call against the gate alone, without a permit.
+
+    Raises:
+        PermitDeniedError: A hold blocks the agent, or a restriction denies the tool or requires its review.
+        PermitUnavailableError: The agent's status cannot be verified.
+    """
+    if not result.allowed:
+        kind = PermitDeniedError if result.holds else PermitUnavailableError
+        raise kind(f"{result.agent} may not run: {result.reason}")
+    if result.restriction_on(tool) is not None:
+        raise PermitDeniedError(f"{result.agent} may not call {tool} without a permit: {result.reason}")
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """One HTTP endpoint of an adapter."""
+
+    method: str
+    path: str
+    handle: Callable[[Request], Awaitable[Response]]
+    """The handler. It is canceled if the client disconnects, which does not withdraw a pending call."""
+    refuse: Callable[[PermitError], Response] = error_response
+    """The function that formats every failure: the handler's errors, a missing token, a quota, a timeout or a bug."""
+    timeout_seconds: float = 25.0
+    """The time from the request's arrival within which the server responds. Keep it below the client's timeout."""
+    is_public: bool = False
+    """Whether the route also serves unauthenticated requests, which cannot have a body."""

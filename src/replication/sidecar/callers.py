@@ -1,0 +1,139 @@
+"""The sidecar's listeners, and the authentication of their callers.
+
+A caller never chooses its name. The listener or a token fixes the name, and the caller can only append sub-agent parts.
+The exception is a gateway, which the operator trusts to name agents by giving it a gateway token.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from replication._util.addresses import UNIX
+from replication.consensus.families import AGENT_FORM, covers, is_agent
+from replication.consensus.model import EVERY_TARGET
+from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError
+from replication.sidecar.tokens import Grant, TokenStore
+
+AGENT_HEADER: Final = "X-Agent-Id"
+"""The header in which a gateway names the agent, or in which an agent names one of its sub-agents."""
+
+
+class NotAuthenticatedError(PermitUnavailableError, reason="SIDECAR_TOKEN_REFUSED"):
+    """A request to the sidecar has no token, or its token is unknown or revoked.
+
+    Create a token with `acp sidecar token AGENT`, and send it as `Authorization: Bearer TOKEN`. Alternatively, start
+    the sidecar with `--agent NAME`, so that the listener fixes the agent's name.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class ListenerSettings:
+    """One address of the sidecar."""
+
+    address: str
+    """`HOST:PORT` or `unix:PATH`."""
+    option: str
+    """The command-line option that configures the listener, for error messages."""
+    agent: str | None = None
+    """The name of every caller, or None if callers need a token."""
+    is_forward_auth: bool = False
+    """Whether the listener serves forward authentication instead of all other adapters."""
+
+    @property
+    def is_unix(self) -> bool:
+        """Whether the address is a Unix socket."""
+        return self.address.startswith(UNIX)
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """An authenticated caller."""
+
+    family: str
+    """The caller may act as this agent and its sub-agents. It is `*` for a gateway that has not named an agent yet."""
+    account: str
+    """The name of the account that pays for the request."""
+    fixed_parts: int
+    """The number of leading parts of the agent's name that identify its account at the voters."""
+
+    def agent(self, name: str = "") -> str:
+        """Return the agent for which the caller acts.
+
+        Args:
+            name: The full name that the request states, or an empty string for the caller's own name.
+
+        Raises:
+            InvalidToolCallError: The name is invalid, or a gateway stated none.
+            PermitDeniedError: The name is outside the caller's family.
+        """
+        if not name and self.family == EVERY_TARGET:
+            raise InvalidToolCallError(f"a gateway must name the agent, for example in the header {AGENT_HEADER}")
+        name = name or self.family
+        if not is_agent(name):
+            raise InvalidToolCallError(f"the agent name {name!r:.80} is invalid: it must be {AGENT_FORM}")
+        if not covers(self.family, name):
+            raise PermitDeniedError(
+                f"this caller is {self.family} and may not act as {name}. Use {self.family} or {self.family}/NAME"
+            )
+        return name
+
+
+def authenticate(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Caller:
+    """Identify the caller from the unparsed head of a request, so that the caller also pays for parsing the head.
+
+    Raises:
+        PermitError: The token is missing or invalid, or the request names an agent that the caller may not act as.
+    """
+    grant = _grant(head, listener, tokens)
+    if grant.is_gateway:
+        caller = Caller(EVERY_TARGET, f"{EVERY_TARGET}/{grant.name}", 1)  # No agent can have this name.
+    else:
+        caller = Caller(grant.name, grant.name, grant.name.count("/") + 1)
+    names = _header_values(head, AGENT_HEADER)
+    if not names:
+        return caller
+    # Proxies merge repeated headers with commas.
+    if len(names) > 1 or not names[0] or "," in names[0]:
+        raise InvalidToolCallError(f"the header {AGENT_HEADER} must name exactly one agent")
+    agent = caller.agent(names[0])
+    return Caller(agent, agent.partition("/")[0] if grant.is_gateway else caller.account, caller.fixed_parts)
+
+
+def _grant(head: bytes, listener: ListenerSettings, tokens: TokenStore | None) -> Grant:
+    token = _path_token(head) if listener.is_forward_auth else _bearer_token(head)
+    if token is None and listener.agent is not None:
+        return Grant(listener.agent)
+    grant = tokens.look_up(token) if token and tokens else None
+    if grant is None:
+        problem = "the sidecar needs a token" if token is None else "the sidecar token is unknown or revoked"
+        place = "as the first part of the path" if listener.is_forward_auth else "as Authorization: Bearer TOKEN"
+        raise NotAuthenticatedError(f"{problem}. Create a token with acp sidecar token AGENT, and send it {place}")
+    if listener.agent is not None and grant != Grant(listener.agent):
+        raise NotAuthenticatedError(f"this listener serves only {listener.agent}, but the token is for another caller")
+    return grant
+
+
+def _bearer_token(head: bytes) -> str | None:
+    values = _header_values(head, "Authorization")
+    if not values:
+        return None
+    scheme, _, token = values[0].partition(" ")
+    return token if len(values) == 1 and scheme.lower() == "bearer" else ""
+
+
+def _path_token(head: bytes) -> str:
+    target = head.partition(b" ")[2].partition(b" ")[0]
+    return target.removeprefix(b"/").partition(b"/")[0].decode("latin-1")
+
+
+def _header_values(head: bytes, name: str) -> list[str]:
+    """Return the first two values of a header, which is enough to detect a repetition."""
+    lowercase = head.lower()
+    marker = f"\n{name.lower()}:".encode()
+    values: list[str] = []
+    position = 0
+    while len(values) < 2 and (position := lowercase.find(marker, position)) >= 0:
+        position += len(marker)
+        values.append(head[position : head.index(b"\n", position)].strip().decode("latin-1"))
+    return values

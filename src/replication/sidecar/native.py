@@ -1,0 +1,201 @@
+"""The sidecar's native HTTP API, its health endpoint and its OpenAPI document.
+
+`permits.remote` defines the messages and is the Python client.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+from msgspec import Struct
+
+from replication._util.version import package_version
+from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
+from replication.gate.gate import AgentStatus
+from replication.permits.calls import ToolCall
+from replication.permits.remote import (
+    REQUEST_SECONDS,
+    STATUS_SECONDS,
+    Allowed,
+    CallBody,
+    PermitBody,
+    RedeemBody,
+    Refusal,
+)
+from replication.permits.values import encode_arguments
+from replication.schema.permits import MAX_REQUEST_BYTES, tool_name
+from replication.schema.restrictions import Restriction
+from replication.schema.status_list import Hold
+from replication.sidecar.adapter import (
+    MAX_PERMIT_LENGTH,
+    Request,
+    Response,
+    Route,
+    error_response,
+    json_response,
+    read_body,
+)
+
+
+class Status(Struct, frozen=True):
+    """The status of an agent. The agent may run only if `allowed` is true, and then within its `restrictions`."""
+
+    agent: str
+    allowed: bool
+    status: AgentStatus
+    reason: str
+    holds: tuple[Hold, ...]
+    restrictions: tuple[Restriction, ...]
+
+
+class Done(Struct, frozen=True):
+    """The request succeeded."""
+
+    ok: bool
+
+
+def _call_in(body: CallBody) -> ToolCall:
+    if (body.arguments is None) == (body.encoded_arguments is None):
+        raise InvalidToolCallError("the request must have arguments. For a tool without arguments, send {}")
+    if body.context and body.encoded_context is not None:
+        raise InvalidToolCallError("the request must not have both context and encoded_context")
+    return ToolCall(
+        agent=body.agent,
+        tool=tool_name(body.tool),
+        arguments=_encoded(body.arguments or {}, body.encoded_arguments),
+        context=_encoded(body.context, body.encoded_context),
+        conversation=body.conversation,
+        idempotency_key=body.idempotency_key,
+        identity=body.identity,
+        audience=body.audience,
+    )
+
+
+def _encoded(values: dict[str, Any], text: str | None) -> bytes:
+    if text is None:
+        return encode_arguments(values)
+    if len(text) > MAX_REQUEST_BYTES:
+        raise InvalidToolCallError(f"encoded values must have at most {MAX_REQUEST_BYTES} bytes, not {len(text)}")
+    return text.encode()
+
+
+def _read_permit_body(raw: bytes) -> tuple[ToolCall, float]:
+    body = read_body(raw, PermitBody)
+    return _call_in(body), body.wait_seconds
+
+
+def _read_redeem_body(raw: bytes) -> tuple[ToolCall, str]:
+    body = read_body(raw, RedeemBody)
+    return _call_in(body), body.permit[: MAX_PERMIT_LENGTH + 1]
+
+
+def _read_call_body(raw: bytes) -> ToolCall:
+    return _call_in(read_body(raw, CallBody))
+
+
+async def _permit(request: Request) -> Response:
+    """Request a permit for a tool call."""
+    call, wait_seconds = await request.parse(_read_permit_body)
+    try:
+        permit = await request.decide(call, wait_seconds)
+    except PermitPendingError as error:
+        return error_response(error, error.idempotency_key or call.idempotency_key)
+    return json_response(Allowed("allowed", permit.text))
+
+
+async def _redeem(request: Request) -> Response:
+    """Verify and use up a permit whose audience is this sidecar."""
+    call, text = await request.parse(_read_redeem_body)
+    permit = await request.decide(call, permit=text)
+    return json_response(Allowed("allowed", permit.text))
+
+
+async def _withdraw(request: Request) -> Response:
+    """Withdraw a tool call if it is pending."""
+    call = await request.parse(_read_call_body)
+    if not call.conversation and not call.idempotency_key:
+        raise InvalidToolCallError("a withdrawal needs the conversation or the idempotency_key of the pending call")
+    await request.withdraw(call)
+    return json_response(Done(ok=True))
+
+
+async def _status(request: Request) -> Response:
+    """Return the status of the caller or of one of its sub-agents."""
+    parameters = parse_qsl(request.query[:1024], keep_blank_values=True)
+    if len(parameters) > 1 or any(key != "agent" or not value for key, value in parameters):
+        raise InvalidToolCallError("the only query parameter is agent=NAME")
+    result = request.check(dict(parameters).get("agent", ""))
+    return json_response(
+        Status(result.agent, result.allowed, result.status, result.reason, result.holds, result.restrictions)
+    )
+
+
+async def _health(request: Request) -> Response:
+    """Report whether the status list is fresh. A hold on every agent does not make the sidecar unhealthy."""
+    result = request.check_all()
+    if result.status is AgentStatus.UNVERIFIABLE:
+        raise PermitUnavailableError(result.reason)
+    return json_response(Done(ok=True))
+
+
+async def _openapi(_request: Request) -> Response:
+    return Response(HTTPStatus.OK, _openapi_text())
+
+
+_OPERATIONS: Final[dict[Route, tuple[str, type | None, type]]] = {
+    Route("POST", "/v1/permit", _permit, timeout_seconds=REQUEST_SECONDS): ("permit", PermitBody, Allowed),
+    Route("POST", "/v1/withdraw", _withdraw, timeout_seconds=REQUEST_SECONDS): ("withdraw", CallBody, Done),
+    Route("POST", "/v1/redeem", _redeem, timeout_seconds=REQUEST_SECONDS): ("redeem", RedeemBody, Allowed),
+    Route("GET", "/v1/status", _status, timeout_seconds=STATUS_SECONDS): ("status", None, Status),
+    Route("GET", "/healthz", _health, timeout_seconds=STATUS_SECONDS, is_public=True): ("health", None, Done),
+}
+"""The documented routes, each with its operation ID, its request type and its response type."""
+
+ROUTES: Final = (*_OPERATIONS, Route("GET", "/openapi.json", _openapi, is_public=True))
+
+_REFUSALS: Final = {
+    "400": "The request is malformed or ambiguous.",
+    "401": "The token is missing, unknown or revoked.",
+    "403": "The call is denied, or the caller may not act as this agent.",
+    "409": "The call is waiting for approvers. Repeat the request with the `idempotency_key` of the response.",
+    "503": "The call was neither allowed nor denied, because of an outage or a quota.",
+}
+
+
+@cache
+def _openapi_text() -> bytes:
+    """Return the OpenAPI document. Its schemas are generated from the types that the handlers use."""
+    kinds = (PermitBody, CallBody, RedeemBody, Allowed, Refusal, Status, Done)
+    _, schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    paths = {route.path: {route.method.lower(): _operation(route, *details)} for route, details in _OPERATIONS.items()}
+    paths["/v1/status"]["get"]["parameters"] = [
+        {"name": "agent", "in": "query", "description": "Default: the caller.", "schema": {"type": "string"}}
+    ]
+    return msgspec.json.encode(
+        {
+            "openapi": "3.1.0",
+            "info": {"title": "Agent Consensus sidecar", "version": package_version()},
+            "security": [{"token": []}, {}],  # A listener with --agent needs no token.
+            "paths": paths,
+            "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+        }
+    )
+
+
+def _operation(route: Route, name: str, request_type: type | None, response_type: type) -> dict[str, Any]:
+    def content(kind: type) -> dict[str, Any]:
+        return {"content": {"application/json": {"schema": {"$ref": f"#/components/schemas/{kind.__name__}"}}}}
+
+    statuses = ["400", "503"] if route.is_public else [code for code in _REFUSALS if code != "409" or name == "permit"]
+    responses = {"200": {"description": response_type.__doc__, **content(response_type)}}
+    responses |= {status: {"description": _REFUSALS[status], **content(Refusal)} for status in statuses}
+    operation: dict[str, Any] = {"operationId": name, "summary": route.handle.__doc__, "responses": responses}
+    if request_type is not None:
+        operation["requestBody"] = {"required": True, **content(request_type)}
+    if route.is_public:
+        operation["security"] = []
+    return operation

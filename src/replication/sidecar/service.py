@@ -1,0 +1,100 @@
+"""Opens the sidecar's listeners, and serves all adapters on them."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from replication._util.addresses import UNIX
+from replication._util.listener import BACKLOG, ListenError, listen_at
+from replication.gate.cache import file_version
+from replication.gate.gate import Gate
+from replication.sidecar import authzen, hooks, litellm, native
+from replication.sidecar.adapter import Backend, Route
+from replication.sidecar.callers import ListenerSettings
+from replication.sidecar.server import Server
+from replication.sidecar.tokens import TokenStore
+from replication.sidecar.workers import Workers
+
+if TYPE_CHECKING:
+    from replication.permits.enforcer import PermitEnforcer
+
+ROUTES: Final[tuple[Route, ...]] = (
+    *native.ROUTES,
+    *authzen.ROUTES,
+    *hooks.ROUTES,
+    *litellm.ROUTES,
+)
+"""The routes of every listener, except those for forward authentication."""
+
+_log = logging.getLogger(__name__)
+
+
+async def serve(
+    listeners: Sequence[ListenerSettings], gate: Gate, enforcer: PermitEnforcer | None, tokens: TokenStore | None
+) -> None:
+    """Serve requests until the task is canceled, and then close the enforcer.
+
+    Raises:
+        ListenError: An address cannot be bound.
+    """
+    async with AsyncExitStack() as stack:
+        workers = Workers()
+        stack.push_async_callback(workers.close)
+        if enforcer is not None:
+            stack.push_async_callback(enforcer.close)
+        sockets = {stack.enter_context(_listen(settings)): settings for settings in listeners}
+        server = Server(Backend(gate, enforcer, workers), ROUTES, tokens)
+        gc.freeze()  # A full collection would otherwise scan all imported modules while calls wait.
+        _log.info("listening on %s", ", ".join(map(_describe, listeners)))
+        await server.serve(sockets)
+
+
+def _describe(settings: ListenerSettings) -> str:
+    if settings.is_forward_auth:
+        return f"{settings.address} for forward authentication"
+    return f"{settings.address} for {settings.agent or 'callers with a token'}"
+
+
+@contextmanager
+def _listen(settings: ListenerSettings) -> Iterator[socket.socket]:
+    if not settings.is_unix:
+        with listen_at(settings.address, settings.option) as listening:
+            yield listening
+        return
+    path = Path(settings.address.removeprefix(UNIX))
+    with socket.socket(socket.AF_UNIX) as listening:
+        try:
+            _remove_stale_socket(path)
+            listening.bind(str(path))
+            # Without a token, the right to open the socket is the only authentication.
+            path.chmod(0o666 if settings.agent is None else 0o600)
+            listening.listen(BACKLOG)
+        except OSError as error:
+            raise ListenError(
+                f"Cannot listen on {path}: {error.strerror or error}. Choose another address with {settings.option}."
+            ) from error
+        inode = path.stat().st_ino
+        try:
+            yield listening
+        finally:
+            if (version := file_version(str(path))) is not None and version[0] == inode:
+                path.unlink(missing_ok=True)
+
+
+def _remove_stale_socket(path: Path) -> None:
+    """Remove a socket file that a killed process left behind."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(str(path))
+        except ConnectionRefusedError:
+            if path.is_socket():
+                path.unlink()
+        except (FileNotFoundError, BlockingIOError):
+            return

@@ -1,0 +1,89 @@
+"""The tokens with which agents and gateways authenticate to the sidecar.
+
+Each token is one file in `DIR/tokens`, named by the token's SHA-256 digest. The token itself is not stored. The sidecar
+reads the file for every request, so creating or revoking a token takes effect immediately.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from replication._util.files import sync_directory, write_private
+from replication.consensus.families import AGENT_FORM, is_agent
+from replication.errors import CallerError, OperatorError
+
+TOKEN_PREFIX: Final = "acp_"  # noqa: S105  # Not a secret. It lets secret scanners recognize tokens.
+
+_TOKEN: Final = re.compile(rf"{TOKEN_PREFIX}[0-9a-f]{{64}}")
+
+
+class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The identity that a token proves."""
+
+    name: str
+    """The name of the agent, or a label for the gateway."""
+    is_gateway: bool = False
+    """Whether the holder is trusted to name any agent."""
+
+
+class TokenStore:
+    """The tokens of the sidecars that use one directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "tokens"
+
+    def create(self, name: str, *, is_gateway: bool = False) -> str:
+        """Create a token and return it. Earlier tokens for the same name stay valid.
+
+        Raises:
+            CallerError: The name is invalid.
+            OperatorError: The token cannot be stored.
+        """
+        if not is_agent(name):
+            raise CallerError(f"{name!r:.100} is not a valid name. A name is {AGENT_FORM}.")
+        token = TOKEN_PREFIX + secrets.token_hex(32)
+        self.path.mkdir(mode=0o700, exist_ok=True)
+        self.require_private()
+        write_private(self._file_of(token), msgspec.json.encode(Grant(name, is_gateway)))
+        return token
+
+    def look_up(self, token: str) -> Grant | None:
+        """Return the identity that a token proves, or None if the token is unknown, revoked or unreadable."""
+        return _read_grant(self._file_of(token)) if _TOKEN.fullmatch(token) else None
+
+    def grants(self) -> dict[Path, Grant]:
+        """Return the identity of every valid token, by the token's file."""
+        files = self.path.iterdir() if self.path.exists() else ()
+        return {file: grant for file in files if (grant := _read_grant(file)) is not None}
+
+    def revoke(self, name: str) -> int:
+        """Revoke all tokens for exactly this name, and return their number."""
+        files = [file for file, grant in self.grants().items() if grant.name == name]
+        for file in files:
+            file.unlink(missing_ok=True)
+        if files:
+            sync_directory(self.path)
+        return len(files)
+
+    def require_private(self) -> None:
+        """Raise `OperatorError` if other users could add a token."""
+        if self.path.exists() and self.path.stat().st_mode & 0o022:
+            raise OperatorError(f"Other users can add tokens to {self.path}. Check its files, and run chmod 700 on it.")
+
+    def _file_of(self, token: str) -> Path:
+        # A token has 256 random bits, so a fast hash without a salt is enough.
+        return self.path / f"{sha256(token.encode()).hexdigest()}.json"
+
+
+def _read_grant(file: Path) -> Grant | None:
+    try:
+        grant = msgspec.json.decode(file.read_bytes(), type=Grant)
+    except (OSError, msgspec.DecodeError):
+        return None
+    return grant if is_agent(grant.name) else None
