@@ -17,6 +17,7 @@ APPROVER_STATUS: Final = "tests/unit/ui/test_approver_status.py"
 COMMAND_DELAYS: Final = "tests/unit/ordering/test_command_delays.py"
 MEMPOOL: Final = "tests/unit/ordering/test_mempool.py"
 HOLD_PROPERTIES: Final = "tests/integration/property/test_holds.py"
+RESTRICTIONS: Final = "tests/unit/permits/test_restrictions.py"
 HOLDS: Final = "tests/unit/ledger/test_holds.py"
 VERDICTS: Final = "tests/unit/permits/test_verdicts.py"
 REDEMPTION: Final = "tests/unit/permits/test_redemption.py"
@@ -26,9 +27,20 @@ FRESHNESS: Final = "tests/unit/ordering/test_freshness.py"
 STATUS_LIST: Final = "tests/unit/ledger/test_status_list.py"
 GATE: Final = "tests/integration/gate/test_gate.py"
 SYNC: Final = "tests/integration/gate/test_sync.py"
+SUPERVISOR: Final = "tests/integration/cli/test_supervise.py"
 EXECUTOR: Final = "tests/unit/executor/test_executor.py"
 
 MUTANTS_BY_TOPIC: Final = {
+    "supervisor": (
+        Mutant("supervisor-logs-synchronously", SUPERVISOR, "blocked_stderr",
+               "gate/supervisor.py", "logging.root.handlers = [self]", "pass"),
+        Mutant("stalled-gate-check-trusted", SUPERVISOR, "never_returns",
+               "gate/supervisor.py", "time.monotonic() - checked_at > STALL_SECONDS", "False"),
+        Mutant("evaded-suspension-ignored", SUPERVISOR, "sigcont",
+               "gate/supervisor.py", "failed_probes > MAX_FAILED_PROBES", "False"),
+        Mutant("gate-blocks-on-fifo", SUPERVISOR, "fifos",
+               "gate/cache.py", " | os.O_NONBLOCK", ""),
+    ),
     "approvers": (
         Mutant("outstanding-approvers-ignored", APPROVERS, "",
                "consensus/rules.py", "self.approvers.get(name, outstanding)", "self.approvers.get(name)"),
@@ -121,6 +133,16 @@ MUTANTS_BY_TOPIC: Final = {
                "ledger/apply.py", ".without(PendingAction, hold.proposal_id)", ""),
         Mutant("release-of-future-holds-accepted", HOLDS, "",
                "ledger/validate.py", "if proposal.seen <= state.proposals:", "if True:"),
+        Mutant("empty-restriction-admitted", RESTRICTIONS, "",
+               "ledger/admission.py", "if error := restriction_error(proposal.action, proposal.restriction):",
+               'if error := "":'),
+        Mutant("restrictions-of-parents-ignored", RESTRICTIONS, "",
+               "node/core/restrictions.py", "for name in lineage(agent):", "for name in lineage(agent)[:1]:"),
+        Mutant("restriction-ignored-until-commit-certificate", RESTRICTIONS, "",
+               "node/core/restrictions.py", "self._core.possible_states():", "self._core.possible_states()[:1]:"),
+        Mutant("policy-allows-despite-review-pattern", RESTRICTIONS, "",
+               "node/core/permit_evaluator.py",
+               "if restricted is None or judgment.value is VerdictValue.DENY", "if True"),
         Mutant("restrictions-per-voter-unlimited", HOLDS, "",
                "ledger/validate.py", "if own < share and ", "if "),
         Mutant("early-vote-for-later-block-discarded", HOLDS, "",

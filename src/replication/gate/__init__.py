@@ -5,5 +5,6 @@
 * `sync`: downloads the status list from several sources, and keeps the newest version that verifies.
 * `sources`: the web servers, nodes and directories from which status list files are fetched.
 * `supervisor`: runs an agent's process, and stops it when a hold blocks the agent.
+* `cgroup`: freezes and kills the processes of a supervised agent in one step.
 * `process_tree`: suspends, resumes and terminates a process with all its descendants.
 """

@@ -1,13 +1,15 @@
 """The status list cache on a host, and the clock that measures the age of a status list.
 
-`acp service follow` writes the cache directory, and gates read it.
+`acp sidecar` writes the cache directory, and gates read it.
 """
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import math
 import os
+import stat
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -31,6 +33,9 @@ MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
 CLOCK_FILE: Final = ".clock"
 """The file in which the writer saves its `StatusListClock` for newly started gates. It is valid on this host only."""
 
+MAX_CLOCK_BYTES: Final = 256
+"""The number of bytes that are read from `CLOCK_FILE`."""
+
 # CLOCK_BOOTTIME includes time spent suspended.
 _STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -40,7 +45,7 @@ class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
 
     The status list is missing, too old or dated in the future, or it could not be written.
 
-    Check that `acp service follow` (or `acp up`) is running and can write to its directory, and that the host's clock
+    Check that `acp sidecar` (or `acp up`) is running and can write to its directory, and that the host's clock
     is correct. The exception's `cause` attribute is "missing", "stale", "ahead" or "unwritable".
     """
 
@@ -49,6 +54,13 @@ class StatusListUnusableError(OperatorError, reason="STATUS_LIST_UNUSABLE"):
     def __init__(self, cause: str, message: str) -> None:
         super().__init__(message)
         self.cause = cause
+
+
+class StatusListLockedError(OperatorError, reason="STATUS_LIST_LOCKED"):
+    """Another process is already writing the status list to the directory.
+
+    Run one `acp service publish` per directory. A second `acp sidecar` stands by instead of failing.
+    """
 
 
 def wall_ms() -> float:
@@ -105,7 +117,7 @@ class StatusListClock:
                 "stale",
                 (
                     f"the status list is {age:.0f} s old, and the limit is "
-                    f"{rules.max_status_list_age_ms / 1000:g} s. Check the log of acp service follow, the output "
+                    f"{rules.max_status_list_age_ms / 1000:g} s. Check the log of acp sidecar, the output "
                     "of acp doctor, and this host's clock"
                 ),
             )
@@ -116,7 +128,7 @@ class StatusListClock:
         This can only increase a measured age.
         """
         with suppress(OSError, ValueError):
-            boot, offset_ms = (directory.path / CLOCK_FILE).read_text("ascii").split()
+            boot, offset_ms = _read_regular_file(directory.path / CLOCK_FILE, MAX_CLOCK_BYTES).decode("ascii").split()
             if boot == _boot_id():
                 self._offset_ms = max(self._offset_ms, float(offset_ms))
 
@@ -143,6 +155,19 @@ def file_version(path: str) -> tuple[int, int, int] | None:
     return metadata.st_ino, metadata.st_size, metadata.st_ctime_ns
 
 
+def _read_regular_file(path: Path, limit: int) -> bytes:
+    """Return up to `limit` bytes of a file. A FIFO, a device or a leased file raises OSError and never blocks."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    try:
+        metadata = os.fstat(descriptor)
+        if not stat.S_ISREG(metadata.st_mode):
+            raise OSError(errno.EINVAL, "Not a regular file")
+        with os.fdopen(descriptor, "rb", closefd=False) as file:
+            return file.read(min(metadata.st_size, limit))
+    finally:
+        os.close(descriptor)
+
+
 class StatusListCache:
     """A directory of status list files that every user can read, regardless of the umask."""
 
@@ -164,10 +189,9 @@ class StatusListCache:
             VerificationError: The content does not match the digest.
         """
         try:
-            with (self.path / name).open("rb") as file:
-                raw = file.read(min(os.fstat(file.fileno()).st_size, max_bytes(name)))
+            raw = _read_regular_file(self.path / name, max_bytes(name))
         except OSError as error:
-            advice = "Check that acp service follow (or acp up) is running for this directory, and read its log"
+            advice = "Check that acp sidecar (or acp up) is running for this directory, and read its log"
             raise StatusListUnusableError(
                 "missing", f"cannot read {self.path / name}: {error.strerror}. {advice}"
             ) from error
@@ -178,7 +202,7 @@ class StatusListCache:
         """Create the directory if necessary, and hold its writer lock.
 
         Raises:
-            OperatorError: Another process holds the lock.
+            StatusListLockedError: Another process holds the lock.
             OSError: The directory cannot be created or locked.
         """
         for directory in reversed((self.path, *self.path.parents)):
@@ -190,7 +214,7 @@ class StatusListCache:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise OperatorError(
+                raise StatusListLockedError(
                     f"Another process is already writing the status list to {self.path}. Run one process, and "
                     "give it all the source addresses."
                 ) from None

@@ -10,23 +10,34 @@ Each of the two kills the tree if the other dies. With CAP_SYS_ADMIN, the keeper
 No process in the tree can then signal the keeper or the supervisor, and the kernel kills the tree even if both die at
 once (see pid_namespaces(7)).
 
-The keeper adopts orphans (PR_SET_CHILD_SUBREAPER), so a process cannot escape with a double fork or a new session. The
-tree is empty exactly when the keeper has no children left. Two kinds of processes are out of reach: those that a
-service manager or container engine starts on the program's behalf, and those of other users, unless the keeper is root.
+The program runs in a cgroup if the caller provides one. The kernel then freezes and kills the tree in one step.
+
+The keeper also adopts orphans (PR_SET_CHILD_SUBREAPER), so a process stays its descendant after a double fork, a new
+session or a move to another cgroup. The tree is empty exactly when the keeper has no children left. Processes that a
+service manager or container engine starts on the program's behalf are out of reach.
+
+After the program has started, this module reads and writes only /proc, the cgroup and a non-blocking pipe.
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import logging
 import os
+import pwd
 import signal
 import subprocess
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Final, NoReturn
+
+from replication.errors import CallerError
+from replication.gate.cgroup import Cgroup
 
 TERMINATION_GRACE_SECONDS: Final = 2.0
 """The time between SIGTERM and SIGKILL. It is long enough to close files, and short enough to limit harm."""
@@ -34,15 +45,21 @@ TERMINATION_GRACE_SECONDS: Final = 2.0
 MAX_SCANS: Final = 20
 """The maximum number of times that the process table is scanned for new descendants while sending one signal."""
 
+MAX_REAPED: Final = 1000
+"""The maximum number of exited children that are collected at once. A fork loop can supply them indefinitely."""
+
 PAUSE_SECONDS: Final = 0.1
 """The maximum time to wait for a child to exit before checking the process tree again."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_PR_SET_NO_NEW_PRIVS: Final = 38
 _CLONE_NEWNS: Final = 0x20000
 _CLONE_NEWPID: Final = 0x20000000
 _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
 _MS_REC_SLAVE: Final = 0x84000
+
+_ACTIVITY_FIELDS: Final = (b"State:", b"voluntary_ctxt_switches:", b"nonvoluntary_ctxt_switches:")
 
 _TO_GROUP: Final = 0x80
 """The flag on a signal number in the keeper's pipe that directs the signal to the program's process group."""
@@ -62,6 +79,52 @@ logger = logging.getLogger(__name__)
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
+@dataclass(frozen=True)
+class User:
+    """The unprivileged user that a program runs as."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    environment: Mapping[str, str]
+    """The values of `HOME`, `USER` and `LOGNAME`."""
+
+    @classmethod
+    def resolve(cls, name: str) -> User:
+        """Look up a user by name or ID. An ID without an account gets the group with the same ID.
+
+        Raises:
+            CallerError: The user does not exist or is root, or this process cannot change its user.
+        """
+        user = cls._look_up(name)
+        if user.uid == 0:
+            raise CallerError(f"The user {name!r} is root and could stop the supervisor. Choose an unprivileged user.")
+        if os.geteuid() != 0:
+            raise CallerError(f"Only root can run a program as the user {name!r}. Run the supervisor as root.")
+        return user
+
+    @classmethod
+    def _look_up(cls, name: str) -> User:
+        # The largest ID means "unchanged" in the system calls that set the user.
+        is_id = name.isascii() and name.isdigit() and int(name) < 2**32 - 1
+        try:
+            account = pwd.getpwuid(int(name)) if is_id else pwd.getpwnam(name)
+        except KeyError:
+            if is_id:
+                return cls(int(name), int(name), (), {"HOME": "/", "USER": name, "LOGNAME": name})
+            raise CallerError(f"The user {name!r} does not exist. Create the user, or give a numeric ID.") from None
+        environment = {"HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}
+        return cls(account.pw_uid, account.pw_gid, tuple(os.getgrouplist(account.pw_name, account.pw_gid)), environment)
+
+    def become(self) -> None:
+        """Change the calling process to this user permanently. Set-user-ID programs such as sudo then gain nothing."""
+        os.setgroups(self.groups)
+        os.setresgid(self.gid, self.gid, self.gid)
+        os.setresuid(self.uid, self.uid, self.uid)
+        if _libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
+            raise OSError(ctypes.get_errno(), "cannot set no_new_privs")
+
+
 class ProcessTree:
     """A program that runs in its own session with this process's standard streams, together with its descendants.
 
@@ -72,7 +135,12 @@ class ProcessTree:
         OSError: The program cannot be started.
     """
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, command: Sequence[str], environment: Mapping[str, str], cgroup: Cgroup | None, user: User | None
+    ) -> None:
+        self._cgroup = cgroup
+        self._activity: dict[str, bytes] = {}
+        """The result of `_activity` at the last call of `is_still`."""
         self._is_suspended = False
         self._is_init = False
         """Whether this process is the init process of a PID namespace that contains only the tree."""
@@ -84,12 +152,19 @@ class ProcessTree:
         self._become_keeper()
 
         def prepare() -> None:
-            _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+            if cgroup:
+                cgroup.join()
+            if user:
+                user.become()
+            _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # A change of user would clear this setting.
             signal.pthread_sigmask(signal.SIG_SETMASK, original_mask)
 
-        self._program = subprocess.Popen(  # noqa: S603  # The caller chooses the command.
-            command, env=environment, start_new_session=True, close_fds=False, preexec_fn=prepare
-        )
+        try:
+            self._program = subprocess.Popen(  # noqa: S603  # The caller chooses the command.
+                command, env=environment, start_new_session=True, close_fds=False, preexec_fn=prepare
+            )
+        except subprocess.SubprocessError as error:
+            raise OSError(errno.EPERM, "cannot enter the cgroup or change the user") from error
         self._child = self._program.pid
 
     def _become_keeper(self) -> None:
@@ -126,50 +201,83 @@ class ProcessTree:
                 number = message & ~_TO_GROUP
                 if self._is_suspended and number in _TERMINATING:
                     number = signal.SIGKILL  # A stopped process cannot handle any other signal.
-                with suppress(PermissionError):
+                with suppress(PermissionError, ProcessLookupError):
                     (os.killpg if message & _TO_GROUP else os.kill)(self._child, number)
         self._reap()
         return self.exit_code is None
 
     def suspend(self) -> None:
-        """Send SIGSTOP to every process in the tree.
-
-        Call this repeatedly, because a process that was forked at the same moment may be missed.
-        """
+        """Freeze the cgroup or, without a cgroup, send SIGSTOP to every process in the tree."""
         self._is_suspended = True
-        self._send(signal.SIGSTOP)
+        if self._cgroup:
+            self._cgroup.set_frozen(True)
+        else:
+            self._send(signal.SIGSTOP)
+
+    def is_still(self) -> bool:
+        """Return whether the suspended tree has stayed suspended since the last call, and suspend it again.
+
+        A process can undo SIGSTOP with a timer that sends SIGCONT. A process with the supervisor's privileges can leave
+        the cgroup or thaw it. Without a cgroup, the first calls return False while the processes come to a stop.
+        """
+        if self._cgroup:
+            is_still = self._cgroup.is_frozen() and all(map(self._cgroup.contains, _descendants()))
+        else:
+            previous = self._activity
+            self._activity = _activity()
+            is_running = any(status.startswith(b"State:\tR") for status in self._activity.values())
+            is_still = self._activity == previous and not is_running
+        self.suspend()
+        return is_still
 
     def resume(self) -> None:
-        """Send SIGCONT to every process in the tree."""
+        """Undo `suspend`."""
         self._is_suspended = False
-        self._send(signal.SIGCONT)
+        if self._cgroup:
+            self._cgroup.set_frozen(False)
+        else:
+            self._send(signal.SIGCONT)
 
     def end(self) -> None:
-        """Terminate every process in the tree, and wait until all have exited."""
-        if self._reap():
-            self._send(signal.SIGTERM, signal.SIGCONT)  # A stopped process handles SIGTERM only after SIGCONT.
+        """Terminate every process in the tree, and wait until all have exited. A suspended tree never runs again."""
+        try:
+            if self._reap() and not self._is_suspended:
+                self._request_exit()
+        finally:
+            self._kill()
+
+    def _request_exit(self) -> None:
         deadline = time.monotonic() + TERMINATION_GRACE_SECONDS
+        if self._cgroup:
+            self._cgroup.set_frozen(True)  # Frozen processes cannot fork, or take CPU time from the scan.
+        self._send(signal.SIGTERM, signal.SIGCONT)  # A stopped process handles SIGTERM only after SIGCONT.
+        if self._cgroup:
+            self._cgroup.set_frozen(False)
         while self._reap() and time.monotonic() < deadline:
             signal.sigtimedwait({signal.SIGCHLD}, PAUSE_SECONDS)
-        self._kill()
 
     def _kill(self) -> None:
+        if self._cgroup:
+            self._cgroup.kill()
         while self._reap():
             self._send(signal.SIGKILL)
             signal.sigtimedwait({signal.SIGCHLD}, PAUSE_SECONDS)
+        if self._cgroup:
+            self._cgroup.remove()
 
     def _reap(self) -> bool:
-        """Collect the children that have exited, and return whether any child remains."""
-        while True:
+        """Collect up to `MAX_REAPED` children that have exited, and return whether any child may remain."""
+        for _ in range(MAX_REAPED):
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
                 return False
             if pid == 0:
-                return True
-            if pid == self._child:
+                break
+            if pid == self._child and self.exit_code is None:  # A later process can get the same PID.
                 code = os.waitstatus_to_exitcode(status)
                 self.exit_code = code if code >= 0 else 128 - code
+        return True
 
     def _send(self, *numbers: signal.Signals) -> None:
         """Send signals to every process in the tree, rescanning for new processes up to `MAX_SCANS` times."""
@@ -191,7 +299,7 @@ class ProcessTree:
                 except ProcessLookupError:
                     continue
                 except PermissionError:
-                    if pid not in self._out_of_reach:
+                    if not self._cgroup and pid not in self._out_of_reach:
                         logger.error(
                             ("cannot signal process %d because it belongs to another user. Run the supervisor as root"),
                             pid,
@@ -223,6 +331,17 @@ def _mount_proc() -> bool:
     return bool(_libc.mount(b"proc", b"/proc", b"proc", ctypes.c_ulong(_MS_NOSUID_NODEV_NOEXEC), None) == 0)
 
 
+def _activity() -> dict[str, bytes]:
+    """Return the state and context switch counts of every thread in the tree. They change when a thread runs."""
+    activity = {}
+    for pid in _descendants():
+        with suppress(OSError):  # The process has exited.
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                lines = (thread / "status").read_bytes().split(b"\n")
+                activity[thread.name] = b" ".join(line for line in lines if line.startswith(_ACTIVITY_FIELDS))
+    return activity
+
+
 def _descendants() -> set[int]:
     """Return the PIDs of all descendants of this process."""
     children = defaultdict[int, list[int]](list)
@@ -233,6 +352,8 @@ def _descendants() -> set[int]:
                 fields = file.read(1024).rpartition(b") ")[2]  # Skip the process name, which can contain any byte.
         except OSError:
             continue  # The process has exited.
+        if not fields:
+            continue
         children[int(fields.split(b" ", 2)[1])].append(int(pid))
     descendants = set[int]()
     unvisited = [os.getpid()]

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import os
+import pty
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
 from tests.support.fleet import Fleet
 from tests.support.real_cluster import until
+
+from replication.gate.cgroup import Cgroup, CgroupUnavailableError
 
 STUBBORN = """
 import os, signal, sys, time
@@ -33,6 +36,46 @@ while True:
 FORK_LOOP = "import os\nwhile True:\n    if os.fork(): os._exit(0)\n    os.setsid()\n"
 """A program that changes its process ID constantly by forking and exiting."""
 
+SELF_RESUMING = """
+import ctypes, os, signal, struct, time
+if os.fork():
+    os.wait()
+signal.signal(signal.SIGCONT, lambda *_: None)
+libc = ctypes.CDLL(None)
+timer = ctypes.c_void_p()
+assert libc.timer_create(1, struct.pack("Pii48x", 0, signal.SIGCONT, 0), ctypes.byref(timer)) == 0
+assert libc.timer_settime(timer, 0, struct.pack("4l", 0, 20_000_000, 0, 20_000_000), None) == 0
+print("ready", flush=True)
+while True:
+    time.sleep(0.01)
+"""
+"""A program whose child has the kernel send it SIGCONT every 20 ms."""
+
+STALLS = {
+    "terminal": "import termios; termios.tcflow(2, termios.TCOOFF)",
+    "pipe": "import fcntl, os; os.write(2, bytes(fcntl.fcntl(2, fcntl.F_GETPIPE_SZ)))",
+}
+"""Programs that make the next write to standard error block."""
+
+STALLING_GATE = """
+import os, sys, threading
+from replication.gate import gate, supervisor
+
+class StallingGate(gate.Gate):
+    def check(self, agent):
+        if os.path.exists("stall"):
+            threading.Event().wait()
+        return super().check(agent)
+
+supervisor.STALL_SECONDS = 0.3
+supervisor.supervise(StallingGate.from_directory("."), "agent-7", ["sh", "-c", "touch stall; sleep 600"], 0)
+"""
+"""A supervisor whose gate check never returns once the program runs, as on a network file system that hangs."""
+
+HIDE_CGROUPS = ["unshare", "--mount", "sh", "-c", 'umount --all --lazy --types cgroup2; exec "$@"', "sh"]
+DROP_SYS_ADMIN = ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin"]
+AS_OTHER_USER = ("--user", "54321")
+
 ACP = (sys.executable, "-m", "replication.cli")
 
 Supervisor = subprocess.Popen[str]
@@ -45,17 +88,46 @@ def fleet(tmp_path: Path) -> Fleet:
 
 @pytest.fixture
 def launcher(request: pytest.FixtureRequest, not_run: Callable[[str], NoReturn]) -> list[str]:
-    """Return the command prefix that allows or prevents the supervisor's creation of a PID namespace."""
+    """Return the command prefix that leaves the supervisor only the named mechanisms.
+
+    They are `namespace` (a PID namespace), `cgroup`, both, or `plain` (signals only).
+    """
     kind = getattr(request, "param", None)
-    can_unshare = (
-        subprocess.run(["unshare", "-pf", "--mount-proc", "true"], capture_output=True, check=False).returncode == 0
-    )
-    if kind == "namespace" and not can_unshare:
+    if kind is None:
+        return []
+    probe = subprocess.run(["unshare", "-pf", "--mount-proc", "true"], capture_output=True, check=False)
+    can_unshare = probe.returncode == 0
+    has_cgroups = can_create_cgroup()
+    if "namespace" in kind and not can_unshare:
         not_run("PID namespaces need root")
-    return ["setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin"] if kind == "plain" and can_unshare else []
+    if "cgroup" in kind and not has_cgroups:
+        not_run("cannot create a cgroup")
+    must_hide_cgroups = has_cgroups and "cgroup" not in kind
+    if must_hide_cgroups and not can_unshare:
+        not_run("hiding the cgroup file system needs root")
+    return HIDE_CGROUPS * must_hide_cgroups + DROP_SYS_ADMIN * (can_unshare and "namespace" not in kind)
 
 
-WITH_AND_WITHOUT_NAMESPACE = pytest.mark.parametrize("launcher", ["namespace", "plain"], indirect=True)
+def can_create_cgroup() -> bool:
+    try:
+        Cgroup().remove()
+    except CgroupUnavailableError:
+        return False
+    return True
+
+
+def using(*kinds: str) -> pytest.MarkDecorator:
+    """Run a test once with each of the given launchers."""
+    return pytest.mark.parametrize("launcher", kinds, indirect=True)
+
+
+WITH_AND_WITHOUT_NAMESPACE = using("namespace", "plain")
+
+
+@pytest.fixture
+def as_root(not_run: Callable[[str], NoReturn]) -> None:
+    if os.geteuid() != 0:
+        not_run("changing the user needs root")
 
 
 @pytest.fixture
@@ -63,10 +135,10 @@ def start_supervised(fleet: Fleet, launcher: list[str]) -> Iterator[Callable[...
     """Yield a function that starts a program under `acp service supervise`."""
     started: list[Supervisor] = []
 
-    def start(*command: str, options: tuple[str, ...] = (), agent: str = "agent-7") -> Supervisor:
+    def start(*command: str, options: tuple[str, ...] = (), agent: str = "agent-7", **streams: Any) -> Supervisor:
         words = [*launcher, *ACP, "service", "supervise", agent, *fleet.options, *options, "--", *command]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        started.append(subprocess.Popen(words, text=True, cwd=fleet.directory, **pipes))  # type: ignore[call-overload]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
+        started.append(subprocess.Popen(words, text=True, cwd=fleet.directory, **pipes))
         return started[-1]
 
     yield start
@@ -96,6 +168,25 @@ def programs(directory: Path) -> list[int]:
     return process_ids
 
 
+def cgroup_of(pid: int) -> Path:
+    """Return the directory of a process's cgroup."""
+    mount_point = subprocess.check_output(["findmnt", "-nf", "-t", "cgroup2", "-o", "TARGET"], text=True).strip()
+    return Path(mount_point + Path(f"/proc/{pid}/cgroup").read_text().rpartition("0::")[2].strip())
+
+
+def is_frozen(cgroup: Path) -> bool:
+    return "frozen 1" in (cgroup / "cgroup.events").read_text()
+
+
+def without_warnings(stderr: str) -> str:
+    return "".join(line for line in stderr.splitlines(keepends=True) if "level=warning" not in line)
+
+
+def first_line(process: Supervisor) -> str:
+    assert process.stdout
+    return process.stdout.readline().strip()
+
+
 def pids(file: Path, count: int) -> list[int]:
     """Wait until `count` processes have written to `file`, and return their process IDs."""
     until(lambda: file.exists() and file.read_text().count("\n") >= count, f"{count} processes run")
@@ -107,10 +198,12 @@ def test_supervise_allowed_agent_passes_through_streams_and_exit_code(
     start_supervised: Callable[..., Supervisor],
 ) -> None:
     process = start_supervised("sh", "-c", "cat; echo to stderr >&2; exit 3")
-    assert process.communicate("to the program") == ("to the program", "to stderr\n")
+    stdout, stderr = process.communicate("to the program")
+    assert (stdout, without_warnings(stderr)) == ("to the program", "to stderr\n")
+    assert "--user" in stderr, "the supervisor warns that the program shares its user"
     assert process.returncode == 3
     process = start_supervised("sh", "-c", "kill -KILL $$")
-    assert (process.communicate()[1], process.returncode) == ("", 128 + signal.SIGKILL)
+    assert (without_warnings(process.communicate()[1]), process.returncode) == ("", 128 + signal.SIGKILL)
     process = start_supervised("no-such-program")
     assert process.communicate()[1] == "Cannot run no-such-program: No such file or directory\n"
     assert process.returncode == 127
@@ -132,7 +225,7 @@ def test_terminate_hold_kills_process_tree_and_prevents_restart(
     stderr = process.communicate()[1]
     assert process.returncode == 77
     assert [state(pid) for pid in running] == ["", "", "", ""]
-    assert stderr.count("\n") == 1
+    assert without_warnings(stderr).count("\n") == 1
     assert f"{stopped} decided to terminate {'it' if target == 'agent-7' else 'every agent'}" in stderr
 
     process = start_supervised("touch", str(fleet.directory / "started"))
@@ -141,7 +234,7 @@ def test_terminate_hold_kills_process_tree_and_prevents_restart(
     assert not (fleet.directory / "started").exists()
 
 
-@WITH_AND_WITHOUT_NAMESPACE
+@using("cgroup", "namespace", "plain")
 def test_supervise_kills_program_that_forks_continuously(
     fleet: Fleet, start_supervised: Callable[..., Supervisor]
 ) -> None:
@@ -175,7 +268,7 @@ def test_supervise_without_status_list_exits_75_after_grace_period(
     fleet: Fleet, start_supervised: Callable[..., Supervisor]
 ) -> None:
     process = start_supervised("sleep", "600", options=("--grace", "0.1"))
-    until(lambda: children(process.pid), "the program is running")
+    until(lambda: programs(fleet.directory), "the program is running")
     fleet.delete_status_list()
     assert "suspended agent-7" in process.communicate()[1]
     assert process.returncode == 75
@@ -210,7 +303,13 @@ def test_supervise_kills_remaining_children_when_program_exits(
 
 @pytest.mark.parametrize(
     ("launcher", "victims"),
-    [("plain", "supervisor"), ("plain", "keeper"), ("namespace", "supervisor"), ("namespace", "keeper supervisor")],
+    [
+        ("plain", "supervisor"),
+        ("plain", "keeper"),
+        ("cgroup", "keeper"),
+        ("namespace", "supervisor"),
+        ("namespace", "keeper supervisor"),
+    ],
     indirect=["launcher"],
 )
 def test_killing_the_supervisor_kills_all_supervised_processes(
@@ -239,6 +338,132 @@ def test_supervised_program_cannot_suspend_the_supervisor(
     assert process.stdout.readline() == "sh\n", "/proc matches the program's PID namespace"
     fleet.decide("quarantine", "agent-7")
     assert process.wait(60) == 77
+
+
+@using("cgroup")
+def test_supervise_with_cgroup_freezes_program_that_sends_itself_sigcont(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    process = start_supervised(sys.executable, "-c", SELF_RESUMING, options=("--require-cgroup", "--grace", "600"))
+    assert first_line(process) == "ready"
+    (cgroup,) = {cgroup_of(pid) for pid in programs(fleet.directory)}
+    fleet.delete_status_list()
+    until(lambda: is_frozen(cgroup), "the kernel reports that every process is frozen")
+    fleet.refresh()
+    until(lambda: not is_frozen(cgroup), "the processes are thawed")
+    fleet.decide("terminate", "agent-7")
+    assert process.wait(60) == 77
+    assert not cgroup.exists()
+
+
+@using("plain")
+def test_supervise_without_cgroup_warns_and_kills_program_that_sends_itself_sigcont(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    process = start_supervised(sys.executable, "-c", SELF_RESUMING, options=("--grace", "600"))
+    assert first_line(process) == "ready"
+    fleet.delete_status_list()
+    stderr = process.communicate(timeout=60)[1]
+    assert process.returncode == 75
+    assert "cannot create a cgroup" in stderr
+
+
+@using("plain")
+def test_supervise_with_required_cgroup_unavailable_does_not_start_program(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    process = start_supervised("touch", "started", options=("--require-cgroup",))
+    assert process.wait(60) == 8
+    assert not (fleet.directory / "started").exists()
+
+
+@using("cgroup")
+def test_supervise_kills_suspended_program_that_left_its_cgroup(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    leave = f"echo 0 > {cgroup_of(os.getpid())}/cgroup.procs && echo left; sleep 600"
+    process = start_supervised("sh", "-c", leave, options=("--grace", "600"))
+    assert first_line(process) == "left"
+    fleet.delete_status_list()
+    assert process.wait(60) == 75
+    assert programs(fleet.directory) == []
+
+
+@using("cgroup")
+@pytest.mark.usefixtures("as_root")
+def test_program_of_other_user_cannot_signal_supervisor_or_leave_cgroup(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    attempts = f"""
+        kill -STOP $PPID && echo signaled
+        echo 0 > {cgroup_of(os.getpid())}/cgroup.procs && echo left
+        echo $(id -u) $(id -G) $(grep -E 'NoNewPrivs|CapEff' /proc/self/status)
+        sleep 600
+    """
+    process = start_supervised("sh", "-c", attempts, options=AS_OTHER_USER)
+    assert first_line(process) == "54321 54321 CapEff: 0000000000000000 NoNewPrivs: 1"
+    fleet.decide("terminate", "agent-7")
+    assert "level=warning" not in process.communicate(timeout=60)[1]
+    assert process.returncode == 77
+
+
+@using("cgroup")
+@pytest.mark.usefixtures("as_root")
+def test_supervise_with_cgroup_kills_fork_bomb(fleet: Fleet, start_supervised: Callable[..., Supervisor]) -> None:
+    bomb = '$SIG{TERM} = "IGNORE"; $| = 1; fork for 1..5; print "ready\\n"; while (1) { fork; sleep 1; fork and exit }'
+    process = start_supervised("prlimit", "--nproc=200", "perl", "-e", bomb, options=("--user", "54322"))
+    assert first_line(process) == "ready"
+    fleet.decide("terminate", "agent-7")
+    assert process.wait(60) == 77
+    assert programs(fleet.directory) == []
+
+
+@pytest.mark.parametrize("user", ["root", "no-such-user"])
+def test_supervise_with_root_or_unknown_user_is_usage_error(
+    start_supervised: Callable[..., Supervisor], user: str
+) -> None:
+    assert start_supervised("true", options=("--user", user)).wait(60) == 2
+
+
+@using("plain")
+@pytest.mark.parametrize("stream", STALLS)
+def test_supervise_with_blocked_stderr_still_terminates_program(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor], stream: str
+) -> None:
+    reader, writer = pty.openpty() if stream == "terminal" else os.pipe()
+    try:
+        program = f"input(); {STALLS[stream]}; print('stalled', flush=True); input()"
+        process = start_supervised(sys.executable, "-c", program, stderr=writer)
+        warnings = b""
+        while not (b"--user" in warnings and warnings.endswith(b"\n")):
+            warnings += os.read(reader, 4096)
+        print(file=process.stdin, flush=True)
+        assert first_line(process) == "stalled"
+        (pid,) = programs(fleet.directory)
+        fleet.delete_status_list()  # The supervisor logs the suspension.
+        until(lambda: state(pid) == "T", "the program is suspended")
+        fleet.decide("terminate", "agent-7")
+        assert process.wait(60) == 77
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def test_supervise_with_fifos_in_gate_directory_still_sees_hold(
+    fleet: Fleet, start_supervised: Callable[..., Supervisor]
+) -> None:
+    plant = "for name in .clock head.json; do mkfifo fifo; mv fifo gate/$name; done; sleep 600"
+    process = start_supervised("sh", "-c", plant, options=("--grace", "600"))
+    assert process.stderr
+    assert any("suspended agent-7" in line for line in process.stderr)
+    fleet.delete_status_list()
+    fleet.decide("terminate", "agent-7")
+    assert process.wait(60) == 77
+
+
+def test_supervise_with_gate_check_that_never_returns_exits_75(fleet: Fleet) -> None:
+    process = subprocess.run([sys.executable, "-c", STALLING_GATE], cwd=fleet.directory, timeout=60, check=False)
+    assert (process.returncode, programs(fleet.directory)) == (75, [])
 
 
 def test_hold_on_parent_agent_stops_only_its_sub_agents(
