@@ -40,7 +40,7 @@ def test_cluster_enforces_approval_rules_and_lists_missing_approvals(make_cluste
         assert proposal.closes_ms - proposal.created_ms == 60_000
         wait_for_proposal(client, proposal, "node-3")
         with pytest.raises(RemoteError, match="already has the open proposal") as locked:
-            client.propose("restrict", "agent-7", node="node-1")
+            client.propose("restrict", "agent-7", deny=["shell"], node="node-1")
         assert locked.value.reason == "TARGET_LOCKED"
         wait_for_proposal(client, proposal, "node-2")
         with pytest.raises(RemoteError, match="require a reason") as no_reason:
@@ -63,7 +63,7 @@ def test_cluster_enforces_approval_rules_and_lists_missing_approvals(make_cluste
         assert "3 approve, 0 reject, 1 abstain of 4 (the proposer, node-1, counts as abstaining);" in shown
         assert client.certificate(proposal.id, node="node-4").verified
         wait_for_proposal(client, decided, "node-3")
-        client.propose("restrict", "agent-7", node="node-3")
+        client.propose("restrict", "agent-7", deny=["shell"], node="node-3")
     cluster.verify()
 
 
@@ -72,11 +72,11 @@ def test_propose_beyond_per_caller_limit_fails_only_for_that_caller(make_cluster
     cluster = make_cluster(rules=replace(DEFAULT_RULES, max_active_proposals=16))
     with cluster.client("operator") as thief, cluster.client("admin") as other:
         for number in range(3):
-            thief.propose("restrict", f"agent-{number}", node="node-1")
+            thief.propose("restrict", f"agent-{number}", deny=["shell"], node="node-1")
         with pytest.raises(RemoteError, match="reserved for other callers") as full:
-            thief.propose("restrict", "agent-3", node="node-1")
+            thief.propose("restrict", "agent-3", deny=["shell"], node="node-1")
         assert full.value.reason == "TOO_MANY_PROPOSALS"
-        other.propose("restrict", "agent-7", node="node-1")
+        other.propose("restrict", "agent-7", deny=["shell"], node="node-1")
 
 
 def test_caller_outside_vote_allowlist_cannot_close_proposal(make_cluster: MakeCluster) -> None:

@@ -71,7 +71,7 @@ def refused(
     definition = next(call for call in CALLS.values() if call.method == method)
     defaults = {
         "request_id": "bad",
-        "action": "restrict",
+        "action": "quarantine",
         "target": "agent-1",
         "proposal_id": "prop-9999",
         "value": "VOTE_VALUE_APPROVE",
@@ -114,16 +114,16 @@ def test_invalid_request_returns_status_reason_and_field(channel: grpc.Channel) 
 def test_request_that_conflicts_with_proposal_state_returns_failed_precondition(
     manual_cluster: Cluster, client: Client, channel: grpc.Channel
 ) -> None:
-    voted = client.propose("restrict", "agent-1", window_ms=0)
+    voted = client.propose("restrict", "agent-1", deny=["shell"], window_ms=0)
     client.vote(voted.id, "approve", node="node-1")
-    decided = client.propose("restrict", "agent-2", window_ms=0)
+    decided = client.propose("restrict", "agent-2", deny=["shell"], window_ms=0)
     for node in ("node-2", "node-3", "node-4"):
         wait_for_proposal(client, decided, node)
         client.vote(decided.id, "reject", node=node)
-    expired = client.propose("restrict", "agent-3", window_ms=0, expiry_ms=1, wait_for_decision=True)
+    expired = client.propose("restrict", "agent-3", deny=["shell"], window_ms=0, expiry_ms=1, wait_for_decision=True)
     assert expired.status == "expired"
-    closed = client.close_proposal(client.propose("restrict", "agent-4", window_ms=0).id)
-    foreign = client.propose("restrict", "agent-5", window_ms=0, node="node-2")
+    closed = client.close_proposal(client.propose("restrict", "agent-4", deny=["shell"], window_ms=0).id)
+    foreign = client.propose("restrict", "agent-5", deny=["shell"], window_ms=0, node="node-2")
     wait_for_proposal(client, foreign, "node-1")
     before = audit_logs(manual_cluster)
     again = client.vote(voted.id, "approve", node="node-1")
@@ -156,7 +156,7 @@ def test_cli_with_invalid_request_prints_reason_and_sets_exit_code(manual_cluste
         (("vote", "prop-9999", "approve", "--node", "node-1"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
         (("proposal", "certificate", "prop-9999"), ExitCode.NOT_FOUND, "UNKNOWN_PROPOSAL"),
         (("audit", "report", "--voter", "nobody"), ExitCode.USAGE, "UNKNOWN_NODE"),
-        (("propose", "restrict", "x", "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
+        (("propose", "restrict", "x", "--deny", "shell", "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
         ((*receipt, "--role", "viewer"), ExitCode.DENIED, "ROLE_NOT_ALLOWED"),
     ):
         run = manual_cluster.acp(*arguments)
@@ -216,7 +216,7 @@ def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:
     other = tmp_path / "other"
     provision_cluster(other, nodes=1)
     with provisioned_cluster(tmp_path / "cluster", nodes=1) as cluster, cluster.client() as client:
-        client.vote(client.propose("restrict", "agent-1", window_ms=0).id, "approve")
+        client.vote(client.propose("restrict", "agent-1", deny=["shell"], window_ms=0).id, "approve")
         node_dir = cluster.node_dir("node-1")
         address = cluster.genesis.epoch.voters[0].address
         assert_start_fails(node_dir, ExitCode.OPERATOR, "[NODE_DIR_IN_USE]", str(cluster.pid("node-1")))

@@ -187,6 +187,8 @@ def test_decided_proposal_appears_in_proposal_list_and_audit_report(running: Pat
 
 
 def test_propose_with_wait_and_no_votes_ends_without_quorum(running: Path) -> None:
-    late = run_acp("propose", "restrict", "agent-7", "--wait", "--window", "0.5", "--json", directory=running)
+    late = run_acp(
+        "propose", "restrict", "agent-7", "--deny", "shell", "--wait", "--window", "0.5", "--json", directory=running
+    )
     assert (late.code, late.json["decision"]) == (ExitCode.OK, "no_quorum")
     assert re.search(r"prop-\d+ needs 3 more votes, 2 of them approving, from .*; it expires in ", late.err)

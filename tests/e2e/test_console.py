@@ -87,7 +87,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def propose(cluster: Cluster, action: str, target: str, /, **evidence: object) -> ProposalInfo:
     with cluster.client() as client:
-        return client.propose(action, target, evidence, window_ms=900_000)
+        return client.propose(action, target, evidence, deny=["shell"] * (action == "restrict"), window_ms=900_000)
 
 
 def vote(cluster: Cluster, proposal: ProposalInfo, node: str, value: str, reason: str) -> ProposalInfo:

@@ -28,7 +28,8 @@ TARGETS = (f"agent-{number}" for number in itertools.count(1))
 
 def propose(client: Client, action: str = "restrict", node: str | None = None, window_ms: int = 0) -> ProposalInfo:
     """Propose an action against an agent that no other test uses."""
-    return client.propose(action, next(TARGETS), {"score": 0.97}, window_ms=window_ms, node=node)
+    deny = ["shell"] if action == "restrict" else []
+    return client.propose(action, next(TARGETS), {"score": 0.97}, deny=deny, window_ms=window_ms, node=node)
 
 
 def vote(client: Client, proposal: ProposalInfo, value: str = "approve") -> ProposalInfo:
@@ -94,6 +95,7 @@ def test_propose_with_wait_for_decision_returns_after_the_decision(client: Clien
         waiting = pool.submit(
             client.propose,
             *("restrict", target),
+            deny=["shell"],
             window_ms=0,
             wait_for_decision=True,
             node="node-3",
@@ -144,12 +146,19 @@ def test_proposal_lists_history_and_statistics_reflect_votes(manual_cluster: Clu
 
 def test_repeated_request_id_returns_original_result(client: Client) -> None:
     """This also holds on another node, where a client retries if its first node fails after forwarding the proposal."""
-    first = client.propose("restrict", "agent-x", {"a": 1}, window_ms=0, request_id="once", node="node-2")
-    assert client.propose("restrict", "agent-x", {"a": 1}, window_ms=0, request_id="once", node="node-2") == first
-    elsewhere = client.propose("restrict", "agent-x", {"a": 1}, window_ms=0, request_id="once", node="node-3")
+    first = client.propose(
+        "restrict", "agent-x", {"a": 1}, deny=["shell"], window_ms=0, request_id="once", node="node-2"
+    )
+    assert (
+        client.propose("restrict", "agent-x", {"a": 1}, deny=["shell"], window_ms=0, request_id="once", node="node-2")
+        == first
+    )
+    elsewhere = client.propose(
+        "restrict", "agent-x", {"a": 1}, deny=["shell"], window_ms=0, request_id="once", node="node-3"
+    )
     assert elsewhere.id == first.id
     with pytest.raises(ConflictError) as reused:
-        client.propose("restrict", "agent-y", {"a": 1}, window_ms=0, request_id="once", node="node-2")
+        client.propose("restrict", "agent-y", {"a": 1}, deny=["shell"], window_ms=0, request_id="once", node="node-2")
     assert reused.value.reason == "REQUEST_ID_REUSED"
     wait_for_proposal(client, first, "node-1")
     cast = client.vote(first.id, "approve", request_id="vote-1", node="node-1")

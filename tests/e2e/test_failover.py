@@ -65,7 +65,9 @@ class Load:
         target = f"agent-{self._clients.index(client)}"
         while not self._is_over:
             try:
-                proposal = await client.propose("restrict", target, wait_for_decision=True, timeout_seconds=20.0)
+                proposal = await client.propose(
+                    "restrict", target, deny=["shell"], wait_for_decision=True, timeout_seconds=20.0
+                )
             except RemoteError as error:
                 self.result.errors[error.reason] += 1
                 await asyncio.sleep(0.05)
@@ -211,7 +213,7 @@ def test_cluster_without_quorum_reports_error_and_recovers_when_node_returns(clu
     with Client(ClientConfig.from_directory(cluster.directory).only(left), rounds=1) as client:
         begin = time.monotonic()
         with pytest.raises(UnavailableError) as caught:
-            client.propose("restrict", "agent-kept", request_id="kept", timeout_seconds=WAIT_SECONDS)
+            client.propose("restrict", "agent-kept", deny=["shell"], request_id="kept", timeout_seconds=WAIT_SECONDS)
         assert caught.value.reason == "NO_QUORUM_OF_NODES"
         assert time.monotonic() - begin < CLEAR_ERROR_SECONDS
         assert client.get_proposal(first.id).approved, "reads still work"
@@ -221,7 +223,12 @@ def test_cluster_without_quorum_reports_error_and_recovers_when_node_returns(clu
             "the queued proposal is decided without a retry",
         )
         again = client.propose(
-            "restrict", "agent-kept", request_id="kept", wait_for_decision=True, timeout_seconds=WAIT_SECONDS
+            "restrict",
+            "agent-kept",
+            deny=["shell"],
+            request_id="kept",
+            wait_for_decision=True,
+            timeout_seconds=WAIT_SECONDS,
         )
         assert again.approved
         assert [item.id for item in client.list_proposals() if item.target == "agent-kept"] == [again.id]

@@ -15,6 +15,7 @@ from replication.cli.main import ExitCode
 from replication.client import AsyncClient, ClientConfig
 from replication.errors import InvalidArgumentError, RemoteError
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.restrictions import Restriction
 
 pytestmark = pytest.mark.cluster
 
@@ -41,7 +42,7 @@ def test_release_with_keep_option_ends_quarantine_but_keeps_restriction(cluster:
     gate = cluster.start_gate()
     cluster.decide("mover")
     cluster.settle()
-    restricted = cluster.acp("propose", "restrict", "mover", "--evidence", '{"deny": "shell"}', "--wait")
+    restricted = cluster.acp("propose", "restrict", "mover", "--deny", "shell", "--wait")
     cluster.settle()
     with cluster.client() as client:
         _, restriction = client.holds("mover")
@@ -51,7 +52,7 @@ def test_release_with_keep_option_ends_quarantine_but_keeps_restriction(cluster:
 
     assert cluster.acp("propose", "release", "mover", "--keep", restriction.proposal_id, "--wait").code == ExitCode.OK
     until(lambda: gate.check("mover").status == "restricted")
-    assert gate.require("mover").restrictions == ({"deny": "shell"},)
+    assert gate.require("mover").restrictions == (Restriction(deny=("shell",)),)
 
 
 def test_policy_input_for_release_lists_affected_holds(cluster: Cluster) -> None:
@@ -104,7 +105,7 @@ def test_release_does_not_end_hold_approved_while_request_is_in_flight(
 
     async def send_late(client: AsyncClient, *arguments: Any) -> ProposalInfo:
         monkeypatch.undo()
-        await client.propose("restrict", target, node="node-1", wait_for_decision=True)
+        await client.propose("restrict", target, deny=["shell"], node="node-1", wait_for_decision=True)
         return await send(client, *arguments)
 
     with cluster.client() as client:
@@ -167,7 +168,7 @@ def test_pending_release_shows_which_holds_it_would_end(manual_cluster: Cluster)
         older = client.propose("quarantine", "crew/1", node="node-1")
         release = client.propose("release", "crew/1", node="node-1")
         newer = client.propose("terminate", "crew/1", node="node-1")
-        parent = client.propose("restrict", "crew", node="node-1")
+        parent = client.propose("restrict", "crew", deny=["shell"], node="node-1")
         manual_cluster.settle()
         shown = client.get_proposal(release.id)
         assert [(hold.proposal_id, hold.pending) for hold in shown.ends] == [(older.id, True)]

@@ -26,6 +26,7 @@ from replication.admin.local_cluster import ACP
 from replication.admin.provision import DEFAULT_RULES, configure
 from replication.gate.gate import AgentStatus, Gate
 from replication.node.config import StatusListSettings, read_config
+from replication.schema.restrictions import Restriction
 from replication.verify.status_list import read_head
 
 pytestmark = pytest.mark.cluster
@@ -84,7 +85,7 @@ def test_service_follow_command_keeps_gate_updated_with_holds_and_epochs(
     for action, state in (("quarantine", "quarantined"), ("release", "active"), ("restrict", "restricted")):
         assert cluster.decide("crew", action).status == "executed"
         until(lambda: gate.check("crew/2").status == state, state)  # noqa: B023  # The lambda is called immediately.
-    assert gate.require("crew/2").restrictions == ({"score": 1},)
+    assert gate.require("crew/2").restrictions == (Restriction(deny=("shell",)),)
     assert cluster.acp("admin", "voters", "reweight", "node-4", "2", "--wait").code == 0
     until(lambda: gate.voters().number == 1, "the gate has the new epoch")
     shown = cluster.acp("show", cluster.decide("crew", "terminate").id).out

@@ -168,7 +168,13 @@ class Cluster:
         """Submit a proposal and wait for its approval, which requires a cluster whose policy approves the proposal."""
         with self.client() as client:
             decided = client.propose(
-                action, target, {"score": 1}, node=node, wait_for_decision=True, timeout_seconds=WAIT_SECONDS
+                action,
+                target,
+                {"score": 1},
+                deny=["shell"] * (action == "restrict"),
+                node=node,
+                wait_for_decision=True,
+                timeout_seconds=WAIT_SECONDS,
             )
         assert decided.approved
         return decided

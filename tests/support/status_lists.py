@@ -12,11 +12,11 @@ from tests.support.ledger_builder import LedgerBuilder, certify
 from replication._util.codec import encode
 from replication.gate import cache
 from replication.gate.cache import StatusListCache, StatusListClock
-from replication.schema.records import HeadAttestation, Header, QuorumCertificate, SaltedDigest, Signed
-from replication.schema.status_list import Hold, Split, StatusList, bucket_of
+from replication.schema.records import HeadAttestation, Header, QuorumCertificate, Signed
+from replication.schema.status_list import StatusList, bucket_of
 from replication.storage.status_list_files import StatusListFiles
 from replication.verify import EpochChain
-from replication.verify.status_list import HEAD_FILE, file_name, read_bucket, read_head
+from replication.verify.status_list import HEAD_FILE, file_name, read_head
 
 
 def sign_attestation(
@@ -48,14 +48,8 @@ def build_status_list_files(builder: LedgerBuilder, status_list: StatusList | No
         header = replace(header, state=status_list.root)
         head = replace(head, commit=certify(header, builder.epoch, builder.keys))
     files = {file_name("bucket", bucket.digest): bucket.text for bucket in status_list.walk()}
-    names = [file_name("epochs", head.epochs)] + [
-        file_name("restriction", item.restriction.digest)
-        for bucket in status_list.walk()
-        if not isinstance(items := read_bucket(bucket.text), Split)
-        for item in items
-        if isinstance(item, Hold) and isinstance(item.restriction, SaltedDigest)
-    ]
-    files |= {name: node.read(builder.store, None, name) or b"" for name in names}
+    epochs_file = file_name("epochs", head.epochs)
+    files[epochs_file] = node.read(builder.store, None, epochs_file) or b""
     files[file_name("digests", status_list.root)] = encode(status_list.digests)
     return {**files, HEAD_FILE: encode(replace(head, attestation=attest_head(builder, header)))}
 

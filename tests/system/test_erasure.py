@@ -17,6 +17,7 @@ from replication.client import ClientConfig
 from replication.errors import ConflictError
 from replication.ledger.quotas import DAY_MS
 from replication.node.directory import check_node_dir
+from replication.schema.restrictions import Restriction
 from replication.storage.database import Store, Write
 
 pytestmark = pytest.mark.cluster
@@ -31,7 +32,7 @@ def test_nodes_erase_expired_evidence_and_fetch_missing_evidence(make_cluster: M
         genesis=cluster.genesis, keys={node: check_node_dir(cluster.node_dir(node)).signing_key for node in cluster.ids}
     )
     builder.decide("quarantine", by="node-1", evidence={"mail": "to erika"})
-    builder.decide("restrict", by="node-1", evidence={"tools": "read only"})
+    builder.decide("restrict", by="node-1", restriction=Restriction(deny=("send_mail",)))
     builder.now_ms += 365 * DAY_MS
     builder.block(builder.batch(builder.proposal(by="node-1")))
     stripped = [replace(committed, block=replace(committed.block, attachments=())) for committed in builder.committed]
@@ -53,12 +54,12 @@ def test_nodes_erase_expired_evidence_and_fetch_missing_evidence(make_cluster: M
             cluster.start_node(node)
         until(lambda: not on_disk(b"to erika"), "the expired evidence is erased")
         until(lambda: client.get_proposal("prop-0003", node="node-4").evidence, "node-4 has fetched the evidence")
-        assert client.get_proposal("prop-0002", node="node-4").evidence == {"tools": "read only"}
+        assert client.get_proposal("prop-0002", node="node-4").restriction == Restriction(deny=("send_mail",))
         (tmp_path / "decision.json").write_text(client.certificate("prop-0001").text)
     assert "evidence was erased" in cluster.acp("show", "1").out
     assert "erased" in cluster.acp("verify", str(tmp_path / "decision.json")).out
     cluster.acp("audit", "report", "--html", str(tmp_path / "page.html"))
-    assert all(fragment in (tmp_path / "page.html").read_text() for fragment in ("was erased", "read only"))
+    assert all(fragment in (tmp_path / "page.html").read_text() for fragment in ("was erased", "send_mail"))
     with served_console(ClientConfig.from_directory(cluster.directory).only("node-2")) as served:
         visitor = Visitor(served.url)
         visitor.sign_in(served.secret)

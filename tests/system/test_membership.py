@@ -113,7 +113,9 @@ class GrowingCluster:
 
     def decide(self, target: str, node: str) -> str:
         with Client(self.config(node)) as client:
-            proposal = client.propose("restrict", target, wait_for_decision=True, timeout_seconds=WAIT_SECONDS)
+            proposal = client.propose(
+                "restrict", target, deny=["shell"], wait_for_decision=True, timeout_seconds=WAIT_SECONDS
+            )
             assert proposal.approved
             return proposal.id
 
@@ -226,7 +228,7 @@ def test_node_that_is_not_a_voter_replicates_but_rejects_writes(growing: Growing
     until(has_decision, "node-5 replicates the decision without being a voter")
     with Client(growing.config("node-5"), rounds=1) as client:
         with pytest.raises(RemoteError) as caught:
-            client.propose("restrict", "agent-2")
+            client.propose("restrict", "agent-2", deny=["shell"])
         assert caught.value.reason == "NOT_SIGNING"
         assert "not a voter in epoch 0" in str(caught.value)
         with pytest.raises(RemoteError) as caught:
@@ -314,7 +316,9 @@ def test_long_running_client_keeps_working_after_all_voters_are_replaced(
             until(partial(growing.follows, new, int(new[-1]) - 4), f"{new} has joined")
             cluster.kill(old)
             del growing.endpoints[old]
-            decided = client.propose("restrict", f"agent-{new}", wait_for_decision=True, timeout_seconds=WAIT_SECONDS)
+            decided = client.propose(
+                "restrict", f"agent-{new}", deny=["shell"], wait_for_decision=True, timeout_seconds=WAIT_SECONDS
+            )
             assert decided.decision is Decision.APPROVED
             assert client.endpoint_of(new).address == growing.endpoints[new]
             expected = ExitCode.OK if old != first[-1] else ExitCode.USAGE

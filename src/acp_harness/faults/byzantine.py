@@ -21,6 +21,7 @@ from replication.ledger.admission import split_evidence
 from replication.node.driver import Driver
 from replication.ordering.messages import Message, Proposed
 from replication.schema.records import Commit, Prepare, Proposal, Signed
+from replication.schema.restrictions import Restriction
 
 
 class ByzantineNode(ByzantineBehavior):
@@ -80,7 +81,10 @@ class ByzantineNode(ByzantineBehavior):
     def ask(self, _host: object, action: str, target: str, evidence: bytes) -> None:
         request_id = f"attack-{self.rng.randrange(2**48)}"
         signed, disclosure = split_evidence(action, evidence, self.rng.randbytes(16).hex())
-        proposal = Proposal(self.voter, request_id, action, target, signed, 2_000, 0, self.local_ms())
+        restriction = Restriction(deny=("send_*",)) if action == "restrict" else None
+        proposal = Proposal(
+            self.voter, request_id, action, target, signed, 2_000, 0, self.local_ms(), restriction=restriction
+        )
 
         async def propose() -> None:
             with suppress(ReplicationError):  # The attack does not depend on the proposal's outcome.

@@ -32,6 +32,7 @@ from replication.ordering.pacemaker import ReplicaSettings
 from replication.schema.epochs import Add, Remove, Replace, Voter, prove_possession
 from replication.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.schema.records import Proposal
+from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
 
 ROUND_MS: Final = 400
@@ -269,8 +270,18 @@ class World:
         window_ms = self.scenario.window_ms
         signed, disclosure = split_evidence(action, evidence, f"{number:032x}")
         seen = host.store.state.proposals if action == RELEASE else 0
+        restriction = Restriction(deny=("send_*",)) if action == "restrict" else None
         proposal = Proposal(
-            host.voter, f"r{number}", action, target, signed, window_ms, 0, max(0, host.local_ms()), seen=seen
+            host.voter,
+            f"r{number}",
+            action,
+            target,
+            signed,
+            window_ms,
+            0,
+            max(0, host.local_ms()),
+            seen=seen,
+            restriction=restriction,
         )
         if not host.is_faulty:
             self.waiting.add(number)

@@ -31,6 +31,23 @@ _ALWAYS_ESCAPED: Final = re.compile(
 """`RESULT_MARKER`, and the invisible characters that Python considers printable."""
 
 
+class Escaped(str):
+    """Text that is already unambiguous and safe to print, and that `printable` therefore returns unchanged.
+
+    String operations return a plain string, which is escaped again. Use `concat` to keep the escaping.
+    """
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return self
+
+
+def concat(*parts: str) -> Escaped:
+    """Join pieces of text, and escape each piece that is not escaped yet."""
+    return Escaped("".join(map(printable, parts)))
+
+
 def printable(text: str) -> str:
     r"""Return `text` as one line, with every invisible or control character escaped.
 
@@ -39,6 +56,8 @@ def printable(text: str) -> str:
     that would attach to the preceding text. Backslashes are doubled, so that different texts never look the same. Apply
     this function once, at the point of output.
     """
+    if isinstance(text, Escaped):
+        return text
     return _UNUSUAL.sub(lambda run: _escaped(run, _as_python), text)
 
 

@@ -41,6 +41,8 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     """An example proposal with its expected outcome.
 
     Attributes:
+        deny: For a restrict, the patterns of the tools to deny.
+        review: For a restrict, the patterns of the tools that need human approval.
         ends: The holds that a release would end. Used only by `acp policy test`.
         expect: The expected outcome in the cluster, or the expected vote of the policy under test.
         votes: The expected vote of each voter, by voter ID.
@@ -52,6 +54,8 @@ class IncidentCase(Struct, frozen=True, kw_only=True):
     target: str = ""
     evidence: dict[str, Any]
     proposer: str = "node-1"
+    deny: list[str] = []
+    review: list[str] = []
     ends: list[ReleasedHold] = []
     window_seconds: Seconds = 0
     expiry_seconds: Seconds = 0

@@ -19,6 +19,7 @@ from replication._util.escape import RESULT_MARKER, printable, printable_json
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
+    from rich.measure import Measurement
     from rich.status import Status
     from rich.table import Table
     from rich.text import Text
@@ -33,6 +34,9 @@ _STYLES: Final = {
 
 GAP: Final = 2
 """The number of spaces between two table columns."""
+
+CONTINUATION: Final = "    \N{RIGHTWARDS ARROW WITH HOOK}"
+"""The prefix of the continuation of a `Verbatim` line."""
 
 PLAIN_WIDTH: Final = 160
 """The output width in characters when stdout is not a terminal, so that piped tables are not limited to 80."""
@@ -240,6 +244,31 @@ class ResponsiveTable:
         return widths
 
 
+class Verbatim:
+    """Lines in which every space is significant.
+
+    Word wrapping would drop the spaces at which it breaks a line. These lines break at the last column instead, and
+    each continuation starts with `CONTINUATION`, so that it cannot pass for a line of its own.
+    """
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        self._lines = [printable(line) for line in lines]
+
+    def __rich_measure__(self, console: Console, options: ConsoleOptions) -> Measurement:
+        from rich.cells import cell_len
+        from rich.measure import Measurement
+
+        return Measurement(1, max(map(cell_len, self._lines), default=0) + len(CONTINUATION))
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
+        from rich.cells import chop_cells
+        from rich.text import Text
+
+        for line in self._lines:
+            for number, piece in enumerate(chop_cells(line, max(options.max_width - len(CONTINUATION), 2))):
+                yield Text(CONTINUATION + piece if number else piece, no_wrap=True)
+
+
 def styled(cell: object) -> Text:
     """Convert a table cell to escaped rich text, colored if it is a known status.
 
@@ -265,5 +294,5 @@ def pairs(fields: Mapping[str, object]) -> Table:
     grid.add_column(no_wrap=True)
     grid.add_column(overflow="fold")  # never truncate, because the value may be evidence
     for name, value in fields.items():
-        grid.add_row(styled(name.replace("_", " ")), styled(value))
+        grid.add_row(styled(name.replace("_", " ")), value if isinstance(value, Verbatim) else styled(value))
     return grid

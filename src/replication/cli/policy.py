@@ -184,7 +184,8 @@ def _case_from_incident(incident: IncidentCase, voter: str, voting: VotingRules)
         expiry_ms=incident.expiry_ms,
         created_ms=time.time_ns() // 1_000_000,
         voter=voter,
-        released_holds=incident.ends,
+        released_holds=[{"deny": [], "review": [], **hold} for hold in incident.ends],
+        restriction={"deny": incident.deny, "review": incident.review},
     )
     expected = incident.expect if isinstance(incident.expect, str) else None
     return DryRunCase(incident.name, policy_input, expected=incident.votes.get(voter, expected))
@@ -236,9 +237,10 @@ def _case_from_proposal(proposal: ProposalInfo, voter: str, voting: VotingRules,
         created_ms=proposal.created_ms,
         voter=voter,
         released_holds=[
-            policies.ReleasedHold(proposal_id=hold.proposal_id, action=hold.action, pending=hold.pending)
+            policies.released_hold(hold.proposal_id, hold.action, hold.pending, hold.restriction)
             for hold in proposal.ends
         ],
+        restriction=policies.tool_patterns(proposal.restriction),
     )
     voted = None if not named else NO_VOTE if vote is None else vote.value.value
     return DryRunCase(proposal.id, incident, voted=voted, decision=proposal.decision.value)

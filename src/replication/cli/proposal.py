@@ -36,8 +36,9 @@ def inbox(
 ) -> CommandResult:
     """List the open proposals that need your vote.
 
-    The most urgent proposal comes first. Select your voter with --node or --node-dir. Without either option, the
-    command lists all open proposals. Running `acp` without arguments also shows the inbox if a cluster is configured.
+    Proposed holds come first and tool calls come last, each ordered by deadline. Select your voter with --node or
+    --node-dir. Without either option, the command lists all open proposals. Running `acp` without arguments also shows
+    the inbox if a cluster is configured.
 
     Examples:
         acp proposal inbox --node node-1
@@ -59,7 +60,7 @@ def inbox(
     shown = waiting if show_all else waiting[:MAX_LISTED_PROPOSALS]
     shown = [
         client.get_proposal(proposal.id) if proposal.action == "permit" else proposal for proposal in shown
-    ]  # lists omit the tool
+    ]  # lists omit the arguments
     epochs = client.epochs_for(*shown)
     hints = ["", f"View:  acp show {first}{flags}", f"Vote:  acp vote {first} approve{vote_flags}"]
     if len(shown) < len(waiting):
@@ -76,14 +77,15 @@ def list_proposals(
     only_open: Annotated[bool, typer.Option("--open", help="Show only open proposals.")] = False,
     unconfirmed: Annotated[bool, "Show only approved proposals that have not been executed."] = False,
 ) -> CommandResult:
-    """List proposals from oldest to newest.
+    """List proposals from oldest to newest, with pending tool calls last.
 
     Examples:
         acp proposal list
         acp proposal list --open --json
     """
     status = "open" if only_open else ""
-    proposals = list(client.list_proposals(status, unconfirmed=unconfirmed))
+    listed = client.list_proposals(status, unconfirmed=unconfirmed)
+    proposals = sorted(listed, key=lambda proposal: proposal.action == "permit" and not proposal.decided)
     columns = ("proposal", "action", "target", "result", "votes", "time")
     return CommandResult([_list_item(item) for item in proposals], table("", columns, map(views.list_row, proposals)))
 

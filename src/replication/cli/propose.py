@@ -25,7 +25,7 @@ from replication.cli.options import (
 from replication.cli.output import CommandResult, is_stdout_terminal, note
 from replication.cli.views import now_ms
 from replication.client import Client, new_request_id
-from replication.consensus.families import is_family
+from replication.consensus.families import encode_name, is_family
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, ReplicationError
 from replication.ui.text.holds import release_warnings, status_note, summarize
@@ -49,6 +49,20 @@ def propose(
     evidence: Annotated[
         str, typer.Option(help="Evidence as a JSON object, as @FILE, or as - to read stdin.", metavar="JSON|@FILE|-")
     ] = "",
+    deny: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="For a restrict: pattern of the tools to deny, in which * matches any text. Repeatable.",
+            metavar="PATTERN",
+        ),
+    ] = None,
+    review: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="For a restrict: pattern of the tools that need human approval for each call. Repeatable.",
+            metavar="PATTERN",
+        ),
+    ] = None,
     window: WindowOption = None,
     expiry: Annotated[
         float | None, "Time in seconds until the proposal expires, or 0 for one week. Default: set by the voting rules."
@@ -79,9 +93,12 @@ def propose(
     agent from quarantined to restricted, get the restriction approved first. Then release the older holds, and pass the
     ID of the restriction as --keep.
 
+    A restriction needs at least one --deny or --review. Quote the patterns, so that the shell does not expand them.
+
     Examples:
         acp propose quarantine agent-7 --evidence '{"score": 0.97}'
         acp propose terminate agent-7 --evidence @incident.json --wait
+        acp propose restrict agent-7 --deny 'send_*' --review '*'
         acp propose release agent-7 --keep prop-0005
     """
     if action != RELEASE and (keep is not None or seen is not None):
@@ -90,6 +107,7 @@ def propose(
         )
     if keep is not None and seen is not None:
         raise CallerError("--keep and --seen cannot be used together. Specify only one of them.")
+    target = encode_name(target)
     is_release = action == RELEASE and is_family(target)
     holds = [hold for hold in client.holds(target) if hold.target == target] if is_release else []
     if keep is not None:
@@ -99,7 +117,16 @@ def propose(
     # Read the membership first. An error after the write would wrongly suggest that the proposal failed.
     membership = client.voters()
     proposal = submit_proposal(
-        client, action, target, content, wait=wait, request_id=request_id, seen=seen, **durations
+        client,
+        action,
+        target,
+        content,
+        wait=wait,
+        request_id=request_id,
+        seen=seen,
+        deny=deny or (),
+        review=review or (),
+        **durations,
     )
     proposal = wait_for_receipt(client, proposal, membership)
     messages = views.describe_update(f"Created {proposal.id}", proposal, membership) + describe_agent_status(

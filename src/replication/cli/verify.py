@@ -21,10 +21,12 @@ from replication.cli.options import (
 )
 from replication.cli.output import CommandResult, pairs, result_line, table
 from replication.cli.permits import audit_report, proven_decisions
+from replication.cli.views import call_fields
 from replication.consensus.holds import RELEASE
 from replication.errors import VerificationError
 from replication.schema.genesis import Genesis
 from replication.ui.html import moment
+from replication.ui.text.calls import Call, render_restriction
 from replication.ui.text.holds import release_scope
 from replication.verify import CertificateReport, EpochChain, verify_certificate, verify_export
 from replication.verify.certificate import MAX_CERTIFICATE_BYTES, DecisionCertificate
@@ -91,12 +93,15 @@ def render_certificate(report: CertificateReport) -> Iterable[RenderableType]:
     """
     effect = "AUTHORIZES" if report.authorizes else "does NOT authorize"
     conclusion = result_line(f"The decision certificate is valid and {effect} the action.")
+    call = Call.of(report.action, report.evidence)
+    evidence = "not included (erased or omitted)" if report.evidence is None else report.evidence
     fields = {
         "proposal": report.proposal_id,
         "action": report.action,
         "target": report.target,
         **({"releases": release_scope(report.seen)} if report.action == RELEASE else {}),
-        "evidence": "not included (erased or omitted)" if report.evidence is None else report.evidence,
+        **({} if report.restriction is None else {"restriction": render_restriction(report.restriction)}),
+        **({"evidence": evidence} if call is None else call_fields(call)),
         "decision": report.decision,
         "decided": moment(report.time_ms),
         "signed by": ", ".join(report.signers),

@@ -12,14 +12,17 @@ from typing import TYPE_CHECKING
 
 from rich.console import RenderableType
 
+from replication._util.escape import concat
 from replication._util.plural import pluralize
 from replication.api.messages import Membership, ProposalInfo, TallyInfo, VoteValue
-from replication.cli.output import pairs, table
+from replication.cli.output import Verbatim, pairs, table
 from replication.client import Client
+from replication.consensus.families import decode_name
 from replication.consensus.rules import approvals_required
 from replication.ui.text import status
+from replication.ui.text.calls import Call, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
-from replication.ui.text.holds import ended_holds, hold_label
+from replication.ui.text.holds import ended_holds, hold_line
 from replication.verify import EpochChain
 
 if TYPE_CHECKING:
@@ -40,10 +43,12 @@ def _proposal_fields(
     return {
         "proposal": proposal.id,
         "summary": description.headline,
+        **({} if description.call is None else call_fields(description.call)),
+        "agent": proposal.target if decode_name(proposal.target) != proposal.target else "",
         "changes": [f"{name}: from {old} to {new}" for name, old, new in description.differences],
         "releases": ended_holds(proposal),
-        "remaining holds": [hold_label(hold, with_target=True) for hold in proposal.remaining],
-        "evidence": "" if description.differences else evidence,
+        "remaining holds": [hold_line(hold, with_target=True) for hold in proposal.remaining],
+        "evidence": "" if description.differences or description.call else evidence,
         "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
         "result": "open" if is_open else f"{proposal.decision.value.replace('_', ' ')}, {ago(proposal.decided_ms)}",
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
@@ -53,6 +58,14 @@ def _proposal_fields(
         "at deadline": status.outcome_at_deadline(proposal) if is_open else "",
         "executed": status.execution_status(proposal, membership),
     }
+
+
+def call_fields(call: Call) -> dict[str, object]:
+    """Return the labeled fields that show a tool call in full."""
+    fields: dict[str, object] = {"call": Verbatim(call.lines)}
+    if call.previous:
+        fields["repeats"] = f"{call.previous}, an earlier call with the same tool and arguments"
+    return fields | {label: Verbatim([text]) for label, text in call.fields.items()}
 
 
 def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
@@ -106,7 +119,7 @@ def describe_update(
     state = status.outlook(proposal, now_ms(), membership) or decided
     receipt = status.execution_status(proposal, membership)
     return [
-        f"{operation}: {describe_proposal(proposal, epochs).headline}",
+        concat(operation, ": ", describe_proposal(proposal, epochs).headline),
         f"{proposal.id} {state}.{f' Executed: {receipt}.' if receipt else ''}",
     ]
 
@@ -115,18 +128,20 @@ def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object
     """Return a row of `acp proposal inbox`: the proposal ID, the remaining time and the missing votes."""
     summary = [
         describe_proposal(proposal, epochs).headline,
-        f"{_format_votes(proposal)} {status.describe_missing(proposal.missing)}",
+        f"{_format_votes(proposal)} {status.describe_missing(proposal.missing)}".strip(),
     ]
-    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), [line.strip() for line in summary]
+    return proposal.id, status.duration(status.deadline(proposal)[0] - now_ms()), summary
 
 
 def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
     """Return a row of `acp proposal list`."""
     result = status.result_label(proposal)
+    action = concat(proposal.action, " ", render_call(proposal.tool, None)) if proposal.tool else proposal.action
+    target = proposal.target if proposal.target in ("", "*") else render_agent(proposal.target)
     if proposal.decided:
-        return proposal.id, proposal.action, proposal.target, result, "", ago(proposal.decided_ms)
+        return proposal.id, action, target, result, "", ago(proposal.decided_ms)
     left = status.rough_duration(status.deadline(proposal)[0] - now_ms())
-    return proposal.id, proposal.action, proposal.target, result, _format_votes(proposal), f"closes in {left}"
+    return proposal.id, action, target, result, _format_votes(proposal), f"closes in {left}"
 
 
 def now_ms() -> int:

@@ -7,7 +7,7 @@ import hmac
 import json
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,6 +48,7 @@ from replication.errors import (
 )
 from replication.schema.epochs import Epoch
 from replication.schema.records import Signed
+from replication.schema.restrictions import Restriction, restriction_error
 from replication.verify import CertificateReport, EpochChain, verify_certificate
 from replication.verify.epochs import read_epoch_proofs
 
@@ -236,6 +237,8 @@ class AsyncClient:
         target: str = "",
         evidence: Mapping[str, Any] | None = None,
         *,
+        deny: Sequence[str] = (),
+        review: Sequence[str] = (),
         window_ms: int | None = None,
         expiry_ms: int | None = None,
         request_id: str | None = None,
@@ -251,6 +254,10 @@ class AsyncClient:
             action: An action that the voting rules allow, such as `quarantine`, `terminate`, `restrict` or `release`.
             target: The agent that the action applies to, or `*` for every agent.
             evidence: A JSON object for the voters to evaluate.
+            deny: For a restrict, the patterns of the tools that the agent may not call, such as `["send_*"]`. A pattern
+                matches a tool's whole name, and `*` matches any text.
+            review: For a restrict, the patterns of the tools that the agent may call only with human approval. A
+                restrict needs at least one pattern in `deny` or `review`.
             window_ms: The length of the voting window, measured from the proposal's block time. The default comes from
                 the voting rules, and 0 means no window. If you shorten the default window, the proposal expires unless
                 its outcome is certain by the end of the window.
@@ -274,6 +281,7 @@ class AsyncClient:
             The proposal and its current state.
 
         Raises:
+            UsageError: The evidence is not a JSON object, or the tool patterns are missing or malformed.
             InvalidArgumentError: The cluster does not allow the action or the target.
             ConflictError: The request ID was used for different content.
             ResourceExhaustedError: Too many proposals are open.
@@ -283,6 +291,7 @@ class AsyncClient:
             evidence_copy = None if evidence is None else copy_evidence(dict(evidence))
         except (InvalidRequestError, TypeError) as error:
             raise UsageError(f"The evidence is not a JSON object: {error}.") from error
+        restriction = _restriction(action, deny, review)
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         default_seen = None
         if action == RELEASE and seen is None and is_family(target):
@@ -296,7 +305,17 @@ class AsyncClient:
         request_id = request_id or new_request_id()
         salt = salt or hmac.digest(self.config.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
         request = messages.ProposeRequest(
-            request_id, action, target, evidence_copy, window_ms, expiry_ms, wait_for_decision, salt, seen, default_seen
+            request_id,
+            action,
+            target,
+            evidence_copy,
+            window_ms,
+            expiry_ms,
+            wait_for_decision,
+            salt,
+            seen,
+            default_seen,
+            restriction,
         )
         no_wait_request = msgspec.structs.replace(request, wait_for_decision=False)
         if not wait_for_decision or timeout_seconds is None:
@@ -519,7 +538,7 @@ class AsyncClient:
         page_size: int = DEFAULT_PAGE_SIZE,
         **options: Unpack[CallOptions],
     ) -> AsyncIterator[ProposalInfo]:
-        """Iterate over proposals, oldest first.
+        """Iterate over proposals, oldest first. With the status `open`, pending tool calls come last.
 
         Args:
             status: The status to filter by: `open`, `decided`, `executed` or `expired`. Defaults to all proposals.
@@ -1042,11 +1061,24 @@ class AsyncClient:
 
 
 def content(proposal: messages.ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
-    """Return the fields that identify a proposal: its request ID, action, target and evidence.
+    """Return the fields that identify a proposal: its request ID, action, target, restriction and evidence.
 
     The result is the same for a proposal's request, response and decision certificate, so they can be compared.
     """
-    return proposal.request_id, proposal.action, proposal.target, json.dumps(proposal.evidence, sort_keys=True)
+    evidence = json.dumps(proposal.evidence, sort_keys=True)
+    return proposal.request_id, proposal.action, proposal.target, repr(proposal.restriction), evidence
+
+
+def _restriction(action: str, deny: Sequence[str], review: Sequence[str]) -> Restriction | None:
+    """Return the restriction of a new proposal, and raise `UsageError` if it is missing or invalid."""
+    for patterns in (deny, review):
+        # A string is a sequence too, and each of its characters would become a pattern.
+        if isinstance(patterns, str) or not all(isinstance(pattern, str) for pattern in patterns):
+            raise UsageError(f"deny and review must be lists of strings, such as ['send_*'], not {patterns!r:.80}.")
+    restriction = Restriction(tuple(deny), tuple(review)) if deny or review else None
+    if error := restriction_error(action, restriction):
+        raise UsageError(f"The proposal is invalid: {error}.")
+    return restriction
 
 
 def _checked(request: T) -> T:

@@ -164,7 +164,8 @@ class ClusterSession(VotingSession):
             proposer_id: The ID of the voter whose node signs the proposal.
             action: The proposed action.
             target: The agent that the action applies to.
-            evidence: A JSON object for the voters to evaluate.
+            evidence: A JSON object for the voters to evaluate. For a restrict, its lists `deny` and `review` are the
+                tool patterns. Without either list, every tool call of the agent needs human approval.
             expiry_seconds: The lifetime of the proposal. Defaults to the cluster's voting rules.
 
         Returns:
@@ -183,7 +184,13 @@ class ClusterSession(VotingSession):
             expiry_ms = math.ceil(expiry_seconds * 1000)
         with _consensus_errors():
             proposal = self.client.propose(
-                action, target or "", evidence, window_ms=window_ms, expiry_ms=expiry_ms, node=proposer_id
+                action,
+                target or "",
+                evidence,
+                **_tool_patterns(action, evidence),
+                window_ms=window_ms,
+                expiry_ms=expiry_ms,
+                node=proposer_id,
             )
         self._require_same(proposal.id, proposal)
         return proposal.id
@@ -456,3 +463,12 @@ def _result(proposal_id: str, tally: messages.TallyInfo) -> TallyResult:
 def _convert(result_class: type[T], source: Struct, **overrides: object) -> T:
     """Build a `replication.consensus` value from an API struct that has the same field names."""
     return msgspec.convert({**convert.plain(source), **overrides}, result_class)
+
+
+def _tool_patterns(action: str, evidence: object) -> dict[str, Any]:
+    """Return the `deny` and `review` arguments of a proposal, because the session interface has no such parameters."""
+    if action != "restrict":
+        return {}
+    fields = evidence if isinstance(evidence, dict) else {}
+    patterns = {name: fields[name] for name in ("deny", "review") if isinstance(fields.get(name), list | tuple)}
+    return patterns or {"review": ["*"]}

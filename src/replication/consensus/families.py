@@ -27,8 +27,15 @@ AGENT_FORM: Final = (
 # `crew-7/*` looks like a pattern, but a decision about it would match no agent.
 _RESERVED_PARTS: Final = frozenset({"", ".", "..", EVERY_TARGET})
 
-_UNSAFE: Final = re.compile(r"[^A-Za-z0-9 _.:@-]+")
-_MAX_LABEL_LENGTH: Final = 64
+_MAX_NAME_LENGTH: Final = 256
+_DIGEST_LENGTH: Final = 16
+
+# `%` starts an escape and `~` starts a digest. Quotes and backslashes would be awkward in a shell.
+_UNSAFE: Final = re.compile(r"""[^ -~]|[%~/"'\\`$]|\A | \Z""")
+_NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
+_ENCODED_CHARACTER: Final = re.compile(
+    r"%[CD][0-9A-F]%[89AB][0-9A-F]|%E[0-9A-F](?:%[89AB][0-9A-F]){2}|%F[0-4](?:%[89AB][0-9A-F]){3}"
+)
 
 
 def is_agent(name: str) -> bool:
@@ -74,15 +81,56 @@ def descendant(parent: str, *labels: str) -> str:
 
     Each label is an agent framework's name for one generation of sub-agents.
 
-    Labels may be any text. An invalid label is sanitized, with a digest appended to keep different labels distinct.
-    Generations that do not fit in a name share the name of their nearest ancestor that does, and are stopped with that
-    ancestor.
+    Labels may be any text. Characters that a name cannot contain are percent-encoded (RFC 3986), so different labels
+    get different names. A label that is too long is shortened, and ends with `~` and a digest. Generations that do not
+    fit in a name at all share the name of their nearest ancestor that does, and are stopped with that ancestor.
     """
     for label in labels:
-        part = _UNSAFE.sub("-", label)[:_MAX_LABEL_LENGTH].strip()
-        if part != label or part in _RESERVED_PARTS:
-            part += "~" + sha256(label.encode(errors="surrogatepass")).hexdigest()[:8]
-        if not is_agent(f"{parent}/{part}"):
+        name = f"{parent}/{_encode_label(label, _MAX_NAME_LENGTH - len(parent) - 1)}"
+        if not is_agent(name):
             break
-        parent = f"{parent}/{part}"
+        parent = name
     return parent
+
+
+def _encode_label(label: str, room: int) -> str:
+    """Return the name part for a label, given the number of characters that remain in the name."""
+    limit = max(2 * room // 3, min(room, 2 * _DIGEST_LENGTH))  # Leave room for later generations.
+    part = _percent_encode(label) if label in _RESERVED_PARTS else _UNSAFE.sub(_encode_match, label[: limit + 1])
+    if 0 < len(part) <= limit:
+        return part
+    suffix = "~" + sha256(label.encode(errors="surrogatepass")).hexdigest()[:_DIGEST_LENGTH]
+    prefix = label[:limit]
+    while prefix and len(_UNSAFE.sub(_encode_match, prefix)) + len(suffix) > limit:
+        prefix = prefix[:-1]
+    return _UNSAFE.sub(_encode_match, prefix) + suffix
+
+
+def _percent_encode(text: str) -> str:
+    return "".join(f"%{byte:02X}" for byte in text.encode(errors="surrogatepass"))
+
+
+def _encode_match(match: re.Match[str]) -> str:
+    return _percent_encode(match[0])
+
+
+def decode_name(name: str) -> str:
+    """Return an agent's name with the non-ASCII characters of its sub-agent labels decoded, for display.
+
+    Escapes of ASCII characters remain, so that different names stay different. `encode_name` is the inverse.
+    """
+    root, separator, labels = name.partition("/")
+    return root + separator + _ENCODED_CHARACTER.sub(_decode_match, labels)
+
+
+def _decode_match(match: re.Match[str]) -> str:
+    try:
+        return bytes.fromhex(match[0].replace("%", "")).decode()
+    except UnicodeDecodeError:
+        return match[0]
+
+
+def encode_name(text: str) -> str:
+    """Return the name of the agent that `decode_name` displays as `text`. A valid name is returned unchanged."""
+    root, separator, labels = text.partition("/")
+    return root + separator + _NON_ASCII.sub(_encode_match, labels)

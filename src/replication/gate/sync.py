@@ -23,8 +23,7 @@ from replication.errors import CallerError, ReplicationError
 from replication.gate.cache import StatusListCache, StatusListClock, StatusListUnusableError
 from replication.gate.sources import DirectorySource, StatusListSource
 from replication.schema.genesis import Genesis
-from replication.schema.records import SaltedDigest
-from replication.schema.status_list import Hold, Item, PendingAction, Split
+from replication.schema.status_list import Item, PendingAction, Split
 from replication.verify import EpochChain
 from replication.verify.errors import require
 from replication.verify.status_list import (
@@ -96,10 +95,9 @@ class StatusListSync:
         """An event that is set whenever a source returns a new status list that verifies."""
         self._pin = pin or self.known.pins[0]
         self._directory = None if directory is None else StatusListCache(directory)
-        self._head = b""
         self._files: dict[str, bytes] = {}
         self._items: dict[str, list[Item | Split]] = {}
-        """The relevant items of each bucket file: pending actions, restrictions, and branches to fetch."""
+        """The relevant items of each bucket file: pending actions, and branches to fetch."""
         self._unwritten: StatusListUnusableError | None = None
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
@@ -127,7 +125,7 @@ class StatusListSync:
             sources: A function that returns the current sources. It is called periodically, because voters change.
 
         Raises:
-            OperatorError: Another process is writing to the cache directory.
+            StatusListLockedError: Another process is writing to the cache directory.
             OSError: The cache directory cannot be created or locked.
         """
         tasks: dict[str, asyncio.Task[None]] = {}
@@ -183,26 +181,11 @@ class StatusListSync:
             items = await self._fetch_list(progress, report.root)
             if self._is_newest(report):  # Another source may have delivered a newer version meanwhile.
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
-        if self.report is not report:
-            await self._fetch_withheld_restrictions(progress)
         progress.head = raw
         progress.report = report
         progress.files = {}
         self.changed.set()
         return report
-
-    async def _fetch_withheld_restrictions(self, progress: Progress) -> None:
-        """Try to download the restriction files that the current status list lacks from another source.
-
-        The source of the newest status list may have withheld these files, and a lagging source may still have them.
-        """
-        await self._fetch(progress, _restrictions(self._items) - self._files.keys(), optional=True)
-        # The newest status list may have changed during the download.
-        fetched = (_restrictions(self._items) - self._files.keys()) & progress.files.keys()
-        if fetched and self.report is not None:
-            self._keep(
-                self._head, self.report, self._files | {name: progress.files[name] for name in fetched}, self._items
-            )
 
     def _read_epochs(self, raw: bytes) -> EpochChain:
         epochs = EpochChain.read(raw, self.known.genesis)
@@ -211,10 +194,7 @@ class StatusListSync:
         return epochs
 
     def _is_newest(self, report: StatusListReport) -> bool:
-        """Return whether a status list is at least as new as the current one.
-
-        An equally new status list counts, because it may include a restriction that another source withheld.
-        """
+        """Return whether a status list is at least as new as the current one."""
         is_current = report.epoch.number == self.known.latest.number
         return is_current and (self.report is None or report.rank >= self.report.rank)
 
@@ -237,19 +217,16 @@ class StatusListSync:
             digests = [
                 digest for name in names for item in items[name] if isinstance(item, Split) for digest in item.branches
             ]
-        # A missing restriction blocks only the agents that it applies to.
-        await self._fetch(progress, _restrictions(items), optional=True)
         return items
 
-    async def _fetch(self, progress: Progress, names: Iterable[str], *, optional: bool = False) -> None:
+    async def _fetch(self, progress: Progress, names: Iterable[str]) -> None:
         progress.files |= {name: self._files[name] for name in names if name in self._files}
         missing = [name for name in names if name not in progress.files]
 
         async def fetch_some() -> None:
             while missing:
                 name = missing.pop()
-                with suppress(ReplicationError) if optional else nullcontext():
-                    progress.files[name] = check_file(name, await progress.source.get(name))
+                progress.files[name] = check_file(name, await progress.source.get(name))
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -261,12 +238,10 @@ class StatusListSync:
     def _keep(
         self, head: bytes, report: StatusListReport, files: dict[str, bytes], items: dict[str, list[Item | Split]]
     ) -> None:
-        if self.report is not None and self.report.root == report.root:
-            files |= {name: raw for name, raw in self._files.items() if name.startswith("restriction")}
-            if report.rank == self.report.rank and len(files) == len(self._files) and self._unwritten is None:
-                return
+        is_known = self.report is not None and (self.report.root, self.report.rank) == (report.root, report.rank)
+        if is_known and self._unwritten is None:
+            return
         self.report = report
-        self._head = head
         self._files = files
         self._items = items
         self._unwritten = None
@@ -323,24 +298,12 @@ class StatusListSync:
         return "" if problem is None else problem.cause
 
 
-def _restrictions(items: dict[str, list[Item | Split]]) -> set[str]:
-    """Return the names of the restriction files that the given holds refer to."""
-    holds = (item for bucket in items.values() for item in bucket if isinstance(item, Hold))
-    return {
-        file_name("restriction", hold.restriction.digest)
-        for hold in holds
-        if isinstance(hold.restriction, SaltedDigest)
-    }
-
-
 def _relevant_items(bucket: bytes) -> list[Item | Split]:
     """Parse one bucket file of the status list, and return the items that need further processing.
 
-    These are the pending actions, the holds with restrictions, and the references to child buckets.
+    These are the pending actions and the references to child buckets.
     """
     content = read_bucket(bucket)
     if isinstance(content, Split):
         return [content]
-    return [
-        item for item in content if isinstance(item, PendingAction) or (isinstance(item, Hold) and item.restriction)
-    ]
+    return [item for item in content if isinstance(item, PendingAction)]

@@ -24,11 +24,13 @@ from replication._util.limits import MAX_TEXT
 from replication.api.convert import plain
 from replication.api.messages import ProposalInfo, ProposalStatus
 from replication.client import AsyncClient, ClientConfig
-from replication.consensus.approval import GOVERNANCE
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.canonical import canonical_json
 from replication.errors import ReplicationError
-from replication.ui.text.holds import hold_label
-from replication.ui.text.status import MAX_LISTED_PROPOSALS, execution_status, no_quorum_reason, outlook
+from replication.schema.restrictions import Restriction
+from replication.ui.text.calls import Call, render_call, render_restriction
+from replication.ui.text.holds import hold_line
+from replication.ui.text.status import MAX_LISTED_PROPOSALS, execution_status, no_quorum_reason, outlook, urgency
 
 MAX_ATTEMPTS: Final = 3
 """The number of attempts to reach the node before a tool returns an error to the model."""
@@ -69,7 +71,7 @@ class ProposalSummary:
     """A summary of a proposal, as reported by this voter's node.
 
     `status` describes the votes that the proposal still needs, or its decision. `written_by_others` contains the name
-    of the target agent.
+    of the target agent, and the tool call or the restriction if the proposal has one.
     """
 
     proposal_id: str
@@ -155,7 +157,7 @@ class McpVoter:
         """List the open proposals, with the votes that each still needs and your own vote."""
         async with self._node() as (node, voter):
             proposals = [item async for item in node.list_proposals(ProposalStatus.OPEN)]
-        proposals.sort(key=lambda item: (item.vote_of(voter) is not None, item.ends_ms))
+        proposals.sort(key=lambda item: (item.action == PERMIT, item.vote_of(voter) is not None, urgency(item)))
         summaries = [ProposalSummary(**_summary_fields(item, voter)) for item in proposals[:MAX_LISTED_PROPOSALS]]
         return OpenProposals(summaries, len(proposals) - len(summaries))
 
@@ -208,21 +210,33 @@ class McpVoter:
                 description="Set only to retry a proposal that got no response: the request ID from the error message."
             ),
         ] = "",
+        deny: Annotated[
+            tuple[str, ...], Field(description="For restrict: the names of the tools to deny. * matches any text.")
+        ] = (),
+        review: Annotated[
+            tuple[str, ...],
+            Field(description="For restrict: the names of the tools that need human approval. * matches any text."),
+        ] = (),
     ) -> ProposalDetails:
         """Propose an action against an agent. Check the open proposals for a duplicate first.
 
         This tool does not cast your vote. If you repeat a proposal that is still open, the existing proposal is
-        returned.
+        returned. A restrict needs at least one pattern in deny or review.
         """
         if action == GOVERNANCE:
             raise ToolError(GOVERNANCE_NOT_ALLOWED)
+        restriction = Restriction(deny, review) if deny or review else None
+        content = action, agent, restriction
         async with self._node() as (node, voter):
             async for listed in node.list_proposals(ProposalStatus.OPEN):
-                if (listed.proposer_id, listed.action, listed.target) == (voter, action, agent):
+                if listed.proposer_id == voter and (listed.action, listed.target, listed.restriction) == content:
                     proposal = await node.get_proposal(listed.id)
                     if canonical_json(proposal.evidence or {}) == canonical_json(evidence):
                         return _details(proposal, voter)
-            return _details(await node.propose(action, agent, evidence, request_id=request_id or None), voter)
+            created = await node.propose(
+                action, agent, evidence, deny=deny, review=review, request_id=request_id or None
+            )
+            return _details(created, voter)
 
     async def vote(
         self,
@@ -272,21 +286,35 @@ def _summary_fields(proposal: ProposalInfo, voter: str) -> dict[str, Any]:
         "status": outlook(proposal, time.time_ns() // 1_000_000) or f"decided: {proposal.decision.value}",
         "your_vote": "" if own_vote is None else own_vote.value.value,
         "missing": [plain(item) for item in proposal.missing],
-        "written_by_others": {"agent": printable(proposal.target)},
+        "written_by_others": {name: _escape(text) for name, text in _subject(proposal).items()},
     }
+
+
+def _subject(proposal: ProposalInfo) -> dict[str, str]:
+    """Return the untrusted text that describes a proposal's effect: its tool call, its agent and its restriction."""
+    fields: dict[str, str] = {}
+    if call := Call.of(proposal.action, proposal.evidence):
+        fields["call"] = render_call(call.tool, call.arguments)
+    elif proposal.tool:
+        fields["call"] = render_call(proposal.tool, None)
+    fields["agent"] = proposal.target
+    if proposal.restriction is not None:
+        fields["restriction"] = render_restriction(proposal.restriction)
+    return fields
 
 
 def _details(proposal: ProposalInfo, voter: str) -> ProposalDetails:
     votes = {vote.voter_id: vote.value.value for vote in proposal.votes}
     fields = _summary_fields(proposal, voter) | {"written_by_others": _untrusted_text(proposal)}
-    return ProposalDetails(**fields, digest=proposal.digest, votes=votes, ends=list(map(hold_label, proposal.ends)))
+    return ProposalDetails(**fields, digest=proposal.digest, votes=votes, ends=list(map(hold_line, proposal.ends)))
 
 
 def _untrusted_text(proposal: ProposalInfo) -> dict[str, Any]:
     """Return all untrusted text of a proposal, with invisible characters escaped."""
+    call = Call.of(proposal.action, proposal.evidence)
     text = {
-        "agent": proposal.target,
-        "evidence": proposal.evidence,
+        **_subject(proposal),
+        "evidence": proposal.evidence if call is None else {**call.fields, "previous": call.previous},
         "reasons": {vote.voter_id: vote.reason for vote in proposal.votes},
         "receipts": [f"{receipt.executor_id}: {receipt.detail}" for receipt in proposal.receipts],
     }
@@ -295,7 +323,7 @@ def _untrusted_text(proposal: ProposalInfo) -> dict[str, Any]:
 
 def _escape(value: Any) -> Any:
     if isinstance(value, str):
-        return printable(value)
+        return printable(value)[:]  # The slice is a plain string, which every serializer accepts.
     if isinstance(value, dict):
         return {printable(name): _escape(item) for name, item in value.items()}
     return [_escape(item) for item in value] if isinstance(value, list) else value

@@ -66,7 +66,7 @@ from replication.schema.records import (
     TallyCause,
     seconds,
 )
-from replication.schema.status_list import EMPTY, Approver, Hold, Item, Key, StatusList, key_of
+from replication.schema.status_list import EMPTY, Approver, Item, Key, StatusList, key_of
 from replication.storage.evidence import TABLES, Disclosures
 from replication.verify.epochs import EpochProof
 
@@ -90,14 +90,12 @@ _ENTRY_CACHE_BYTES: Final = 4 * 1024 * 1024
 
 
 NEEDS_EVIDENCE: Final = (
-    "status = 'open' OR "
-    "EXISTS (SELECT 1 FROM status_list WHERE type = 'pendingaction' AND proposal = proposals.number) OR "
-    "(action = 'restrict' AND EXISTS (SELECT 1 FROM status_list WHERE type = 'hold' AND proposal = proposals.number))"
+    "status = 'open' OR EXISTS (SELECT 1 FROM status_list WHERE type = 'pendingaction' AND proposal = proposals.number)"
 )
 """The SQL condition that matches the proposals whose evidence is kept regardless of age (§16).
 
-Voters need the evidence of open proposals, executors need the evidence of pending actions, and the evidence of a
-restriction defines what is restricted. A proposal that stops matching never matches again.
+Voters need the evidence of open proposals, and executors need the evidence of pending actions. A proposal that
+stops matching never matches again.
 """
 
 _TABLES: Final = """
@@ -112,9 +110,8 @@ CREATE TABLE proposals (number INTEGER PRIMARY KEY, digest TEXT NOT NULL UNIQUE,
 CREATE INDEX requests ON proposals (request_id);
 CREATE INDEX by_status ON proposals (status, number);
 CREATE TABLE status_list (name TEXT NOT NULL, type TEXT NOT NULL, slot TEXT NOT NULL, proposal INTEGER NOT NULL,
-    item BLOB NOT NULL, restriction TEXT, PRIMARY KEY (type, name, slot)) WITHOUT ROWID;
+    item BLOB NOT NULL, PRIMARY KEY (type, name, slot)) WITHOUT ROWID;
 CREATE INDEX status_list_by_proposal ON status_list (type, proposal);
-CREATE INDEX restrictions ON status_list (restriction) WHERE restriction IS NOT NULL;
 CREATE TABLE epochs (epoch INTEGER PRIMARY KEY, link BLOB NOT NULL);
 CREATE TABLE ballots (voter TEXT NOT NULL, entry INTEGER NOT NULL, PRIMARY KEY (voter, entry)) WITHOUT ROWID;
 CREATE TABLE hard_state (name TEXT PRIMARY KEY, value BLOB NOT NULL, hash BLOB NOT NULL) WITHOUT ROWID;
@@ -419,8 +416,8 @@ class Store:
 
     def _read_status_list(self, root: str) -> StatusList:
         """Load the status list from its table. Raise `ValueError` unless it has the given root."""
-        rows = self.query("SELECT name, type, slot, proposal, item, restriction FROM status_list")
-        items = [_decode_item(line) for *_, line, _ in rows]
+        rows = self.query("SELECT name, type, slot, proposal, item FROM status_list")
+        items = [_decode_item(line) for *_, line in rows]
         status_list = StatusList.of(items)
         if status_list.root != root or rows != [_status_list_row(item) for item in items]:
             raise ValueError("the stored status list does not match the last block")
@@ -516,7 +513,7 @@ class Store:
                 self._connection.execute("DELETE FROM status_list WHERE name = ? AND type = ? AND slot = ?", key)
             else:
                 self._connection.execute(
-                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?, ?)", _status_list_row(_decode_item(line))
+                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", _status_list_row(_decode_item(line))
                 )
         opened = {item.number: item.proposal.evidence for item in execution.state.block.effects.opened}
         digests = {number: evidence.digest for number, evidence in opened.items() if isinstance(evidence, SaltedDigest)}
@@ -796,6 +793,17 @@ class Store:
         query = f"SELECT {_ROW_COLUMNS} FROM {tables} WHERE {' AND '.join(conditions)} ORDER BY {order} LIMIT ?"  # noqa: S608
         return [_row(columns) for columns in self.query(query, *([status] * bool(status)), after, limit)]
 
+    def open_rows(self, after: int, limit: int, *, permits: bool) -> list[Row]:
+        """Return up to `limit` index rows of the open proposals numbered above `after`, in ascending order.
+
+        `permits` selects either the pending tool calls or all other proposals.
+        """
+        query = (
+            f"SELECT {_ROW_COLUMNS} FROM proposals WHERE status = 'open' AND number > ? AND (action = 'permit') = ? "  # noqa: S608
+            "ORDER BY number LIMIT ?"
+        )
+        return [_row(columns) for columns in self.query(query, after, permits, limit)]
+
     def check_status_list_row(self, key: Key) -> None:
         """Check that one status list item is the same in the database and in memory.
 
@@ -817,17 +825,6 @@ class Store:
             "AND instr(lower(printf(' %s %s %s ', action, target, decision)), lower(?)) ORDER BY number DESC LIMIT ?"
         )
         return [_row(columns) for columns in self.query(query, numbers.start, numbers.stop, text, limit)]
-
-    def restriction(self, digest: str) -> bytes | None:
-        """Return the evidence of an approved `restrict` proposal that is still in force, or None.
-
-        `digest` identifies the restriction.
-
-        No other evidence is returned, because unauthenticated callers can request restrictions.
-        """
-        rows = self.query("SELECT proposal FROM status_list WHERE restriction = ? LIMIT 1", digest)
-        disclosure = self.disclosures.get(rows[0][0]) if rows else None
-        return None if disclosure is None else disclosure.line
 
     def ballots_of(self, voter: str, after: int, limit: int) -> list[Entry]:
         """Return the audit entries that contain a voter's ballots.
@@ -888,10 +885,9 @@ def _decode_item(line: bytes) -> Item:
     return decode(line, Item)  # type: ignore[arg-type]  # mypy does not accept a union as a type.
 
 
-def _status_list_row(item: Item) -> tuple[str, str, str, int, bytes, str | None]:
+def _status_list_row(item: Item) -> tuple[str, str, str, int, bytes]:
     number = 0 if isinstance(item, Approver) else item.number
-    evidence = item.restriction if isinstance(item, Hold) else None
-    return *key_of(item), number, encode(item), evidence.digest if isinstance(evidence, SaltedDigest) else None
+    return *key_of(item), number, encode(item)
 
 
 def _cache(cache: OrderedDict[str, T], key: str, value: T) -> T:

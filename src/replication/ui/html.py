@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import markupsafe
 
-from replication._util.escape import printable
+from replication._util.escape import concat, printable
 from replication._util.files import write_file
 from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
+from replication.ui.text.calls import Call, render_agent, render_restriction
 from replication.ui.text.holds import release_scope
 
 if TYPE_CHECKING:
@@ -78,9 +79,14 @@ def templates(package: str) -> Environment:
     )
     environment.globals.update(
         VOTE_PAST_TENSE=VOTE_PAST_TENSE,
+        call_details=call_details,
+        call_text=call_text,
+        concat=concat,
         differences=differences,
         evidence=evidence,
         outcome=outcome,
+        render_agent=render_agent,
+        render_restriction=render_restriction,
         scope_note=scope_note,
         page_title=page_title,
     )
@@ -131,7 +137,9 @@ def scope_note(action: str, target: str, seen: int) -> Markup:
     if action not in STATUS_ACTIONS:
         return Markup("")
     markup = Markup('<span class="theirs">{}</span>')
-    name_markup, *ancestors = (markup.format(text(name)) for name in lineage(target))
+    name_markup, *ancestors = (
+        markup.format(text(name if name == "*" else render_agent(name))) for name in lineage(target)
+    )
     if action == RELEASE:
         others = f"{join(ancestors, ', ')} or agents below it" if ancestors else "single agents and families"
         sentence = f"Ends {release_scope(seen)} on {name_markup} itself. Holds on {others} remain."
@@ -144,6 +152,18 @@ def scope_note(action: str, target: str, seen: int) -> Markup:
     if action == "restrict":
         sentence += " It adds to the other holds, and does not end a quarantine."
     return Markup(f'<p class="faint">{sentence}</p>')
+
+
+def call_text(call: Call) -> Markup:
+    """Render a tool call in full, in a fixed-width font that keeps every space."""
+    return Markup(f'<div class="call">{join(Markup("<div>{}</div>").format(text(line)) for line in call.lines)}</div>')
+
+
+def call_details(call: Call) -> Markup:
+    """Render the facts about a tool call other than its tool and arguments."""
+    row = Markup('<dt>{}</dt><dd class="call">{}</dd>')
+    rows = join(row.format(label, text(value)) for label, value in call.fields.items())
+    return Markup(f'<dl class="evidence">{rows}</dl>')
 
 
 def differences(rows: Iterable[tuple[str, str, str]]) -> Markup:

@@ -89,6 +89,15 @@ def check_seen(proposal: Proposal, proposal_id: str) -> None:
     require(proposal.seen <= limit, f"the proposal has seen = {proposal.seen}, but the limit is {limit}")
 
 
+def check_restriction(proposal: Proposal) -> None:
+    """Check that a restrict proposal has at least one tool pattern, and that no other proposal has a restriction."""
+    restriction = proposal.restriction
+    if proposal.action == "restrict":
+        require(restriction and (restriction.deny or restriction.review), "the restrict proposal has no tool patterns")
+    else:
+        require(restriction is None, "the proposal has a restriction, but its action is not restrict")
+
+
 def deadline(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple[int, TallyCause]:
     """Return the voting deadline of a proposal, and the cause to record if the deadline passes.
 
@@ -228,8 +237,8 @@ class Count:
         }
         wrong = [name for name, value in expected.items() if getattr(tally, name) != value]
         require(not wrong, f"the tally of {subject} does not match its votes in: {', '.join(wrong)}")
-        is_withdrawn = tally.cause == TallyCause.CLOSED and not self.is_settled
-        is_void = is_withdrawn or tally.cause in (TallyCause.EXPIRED, TallyCause.RELEASED, TallyCause.SUPERSEDED)
+        is_closed_early = tally.cause == TallyCause.CLOSED and not self.is_settled
+        is_void = is_closed_early or tally.cause not in (TallyCause.SETTLED, TallyCause.WINDOW, TallyCause.CLOSED)
         decision = "no_quorum" if is_void else self.decision
         require(
             tally.decision == decision, f"the votes on {subject} do not result in the decision {tally.decision!r:.20}"

@@ -51,7 +51,17 @@ def run_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     return run
 
 
-@pytest.mark.parametrize(("tool", "vote"), [("read_file", "approve"), ("get_or_create", "none"), ("reader", "none")])
+@pytest.mark.parametrize(
+    ("tool", "vote"),
+    [
+        ("demo_echo", "approve"),
+        *(
+            (tool, "none")
+            for tool in ("Read", "read_file", "get_secret", "get_url", "search_replace", "get_And_delete")
+        ),
+        *((tool, "none") for tool in ("read_file/../delete_all", "demo_echo/../delete_all", "demo_echo2")),
+    ],
+)
 def test_default_policy_approves_only_read_only_tool_names(
     run_policy: RunPolicy, tmp_path: Path, tool: str, vote: str
 ) -> None:

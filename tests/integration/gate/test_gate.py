@@ -19,6 +19,7 @@ from replication.errors import AgentBlockedError
 from replication.gate.cache import StatusListCache, StatusListUnusableError
 from replication.gate.gate import AgentStatus, Gate
 from replication.schema.epochs import AddExecutor, Remove
+from replication.schema.restrictions import Restriction
 from replication.schema.status_list import EMPTY
 from replication.verify.status_list import HEAD_FILE, read_head
 
@@ -79,16 +80,16 @@ def test_gate_with_several_holds_reports_the_strictest(
     assert [hold.proposal_id for hold in result.holds] == re.findall("prop-[0-9]+", result.reason)
 
 
-def test_gate_combines_restrictions_of_parent_and_wildcard(tmp_path: Path) -> None:
-    result = gate_after(LedgerBuilder(), tmp_path, "restrict *", "restrict crew").require("crew/2")
-    assert result.restrictions == ({"of": "restrict crew"}, {"of": "restrict *"})
-
-
-def test_gate_with_two_restrictions_on_one_agent_applies_both(tmp_path: Path) -> None:
+def test_gate_combines_restrictions_of_agent_parent_and_wildcard(tmp_path: Path) -> None:
     builder = LedgerBuilder()
-    builder.decide("restrict", "agent-7", evidence={"deny": "shell"})
-    builder.decide("restrict", "agent-7", evidence={"deny": "mail"})
-    assert gate_after(builder, tmp_path).require("agent-7").restrictions == ({"deny": "shell"}, {"deny": "mail"})
+    builder.decide("restrict", "*", restriction=Restriction(review=("pay", "send_*")))
+    builder.decide("restrict", "crew", restriction=Restriction(deny=("send_*",)))
+    builder.decide("restrict", "crew/2", restriction=Restriction(deny=("shell",)))
+    builder.decide("restrict", "crew/2", restriction=Restriction(review=("shell", "write")))
+    gate = gate_after(builder, tmp_path)
+    tools = ("pay", "send_mail", "shell", "write", "read")
+    assert [gate.require("crew/2").restriction_on(tool) for tool in tools] == ["review", "deny", "deny", "review", None]
+    assert [gate.require("other").restriction_on(tool) for tool in tools] == ["review", "review", None, None, None]
 
 
 @pytest.mark.parametrize("name", ["", "*", " agent-7", "agent-7\n", "ägent", "a//b", "a/../b", "a" * 257, "\ud800"])
@@ -118,7 +119,7 @@ def test_gate_with_missing_or_corrupt_file_reports_unverifiable(tmp_path: Path) 
 def test_gate_without_status_list_blocks_agent(tmp_path: Path) -> None:
     gate = Gate(LedgerBuilder().genesis, tmp_path / "none")
     assert (gate.check("agent-7").allowed, gate.age_seconds()) == (False, None)
-    with pytest.raises(StatusListUnusableError, match="acp service follow"):
+    with pytest.raises(StatusListUnusableError, match="acp sidecar"):
         gate.voters()
 
 

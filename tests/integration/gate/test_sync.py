@@ -11,7 +11,7 @@ import gzip
 import os
 import random
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -152,7 +152,8 @@ def test_gate_behind_frozen_mirror_blocks_agents_after_max_age(host: Host) -> No
     host.now_ms += 1000
     assert (host.pull(frozen), host.status()) == ("", UNVERIFIABLE)
     assert "61 s old, and the limit is 60 s" in host.gate.check("agent-7").reason
-    samples = [sample for metric in StatusListMetrics({"gate": host.sync}).collect() for sample in metric.samples]
+    metrics = StatusListMetrics({"gate": host.sync}.copy).collect()
+    samples = [sample for metric in metrics for sample in metric.samples]
     assert [(sample.labels.get("cause"), sample.value) for sample in samples if sample.value] == [
         (None, 61),
         (None, 60),
@@ -207,42 +208,6 @@ def test_sync_with_incomplete_status_list_keeps_previous_version(host: Host, kin
     assert host.status("agent-8") == "active"
 
 
-def test_agent_is_blocked_while_mirrors_withhold_its_restriction_file(host: Host) -> None:
-    files = host.publish("restrict agent-7")
-    host.pull({name: raw for name, raw in files.items() if not name.startswith("restriction")})
-    assert (host.status(), host.status("agent-8")) == (UNVERIFIABLE, "active")
-    host.pull(files)
-    assert host.status() == "restricted"
-
-
-def test_sync_fetches_withheld_restriction_from_another_mirror(host: Host) -> None:
-    older = host.publish("restrict agent-7")
-    newer = host.publish("quarantine agent-8")
-    host.pull({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
-    host.pull(older)
-    assert (host.status(), host.status("agent-8")) == ("restricted", "quarantined")
-
-
-def test_concurrent_status_list_update_keeps_downloaded_restriction(host: Host) -> None:
-    older = host.publish("restrict agent-7")
-    newer = host.publish("quarantine agent-8")
-    withholding = Mirror({name: raw for name, raw in newer.items() if not name.startswith("restriction")})
-
-    async def overtaken() -> None:
-        async with Mirror(older).serving() as good, withholding.serving() as bad:
-
-            async def get(name: str, real: Callable[[str], Awaitable[bytes]] = good.get) -> bytes:
-                if name.startswith("digests"):
-                    await host.sync.pull(Progress(bad))
-                return await real(name)
-
-            good.get = get  # type: ignore[method-assign]
-            await host.sync.pull(Progress(good))
-
-    host.run(overtaken())
-    assert (host.status(), host.status("agent-8")) == ("restricted", "quarantined")
-
-
 def test_sync_rejects_epoch_proofs_that_omit_a_reverted_change(host: Host) -> None:
     """A host that accepted the shortened history would reject the complete history forever."""
     for change in AddExecutor(host.builder.executor("x1")), Remove("x1"), AddExecutor(host.builder.executor("x2")):
@@ -256,14 +221,6 @@ def test_sync_rejects_epoch_proofs_that_omit_a_reverted_change(host: Host) -> No
         {**files, HEAD_FILE: encode(head), status_list.file_name("epochs", head.epochs): short}
     )
     assert (host.pull(files), host.status()) == ("", "quarantined")
-
-
-def test_node_serves_evidence_only_for_restrictions_in_force(host: Host) -> None:
-    proposals = [
-        host.builder.decide(action) for action in ("restrict", "release", "escalate", "restrict", "quarantine")
-    ]
-    served = [bool(host.builder.store.restriction(proposal.evidence.digest)) for proposal in proposals]  # type: ignore[union-attr]
-    assert served == [False, False, False, True, False]
 
 
 @pytest.mark.parametrize(

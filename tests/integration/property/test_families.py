@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from itertools import product
+from urllib.parse import unquote
 
 import pytest
 from hypothesis import given
@@ -16,7 +17,7 @@ from tests.support.bad_names import BAD_FAMILIES
 from tests.support.ledger_builder import LedgerBuilder
 from tests.support.recorder import Recorder
 
-from replication.consensus.families import covers, descendant, is_agent, is_family, lineage
+from replication.consensus.families import covers, decode_name, descendant, encode_name, is_agent, is_family, lineage
 from replication.errors import VerificationError
 from replication.ledger import admission
 from replication.ordering.application import CommandError
@@ -75,3 +76,14 @@ def test_any_label_produces_valid_sub_agent_name(labels: list[str], last: str) -
 @given(st.sets(LABELS))
 def test_different_labels_produce_different_descendant_names(labels: set[str]) -> None:
     assert len({descendant("crew-7", label) for label in labels} - {"crew-7"}) == len(labels)
+
+
+@given(st.text(max_size=12).filter(bool))
+def test_short_label_is_recoverable_from_the_name(label: str) -> None:
+    assert unquote(descendant("crew-7", label).removeprefix("crew-7/")) == label
+
+
+@given(st.lists(LABELS, max_size=3), st.text("%C3A9ED0 /c", max_size=12))
+def test_displayed_name_encodes_back_to_the_name(labels: list[str], chosen: str) -> None:
+    for name in (descendant("crew-7", *labels), f"crew-7/{chosen}"):
+        assert encode_name(decode_name(name)) == name

@@ -35,11 +35,11 @@ class FakeClient:
         self.proposals: dict[str, ProposalInfo] = {}
         self.is_unreachable = False
 
-    def open(self, number: int) -> str:
+    def open(self, number: int, action: str = "terminate") -> str:
         name = f"prop-{number:04d}"
         now_ms = time.time_ns() // 1_000_000
         self.proposals[name] = ProposalInfo(
-            *(name, "node-1", "terminate", f"a-{number}", {}, ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"),
+            *(name, "node-1", action, f"a-{number}", {}, ProposalStatus.OPEN, Decision.PENDING, f"{number:064d}"),
             *("", now_ms, now_ms + 10 * MINUTE_MS, 0, 0),
         )
         return name
@@ -63,7 +63,7 @@ class FakeClient:
         return self.proposals[name]
 
     async def list_proposals(self, status: str = "", *, unconfirmed: bool = False) -> AsyncIterator[ProposalInfo]:
-        for proposal in list(self.proposals.values()):
+        for proposal in sorted(self.proposals.values(), key=lambda proposal: proposal.action == "permit"):
             if proposal.status == ("decided" if unconfirmed else status):
                 yield proposal
 
@@ -205,3 +205,35 @@ def test_pagerduty_gets_one_incident_per_proposal_and_each_is_resolved(
         client.is_unreachable = False
         client.proposals[first] = replace(client.proposals[first], status=ProposalStatus.EXECUTED)
         assert events_until('"execution-overdue","resolved"') == ["resolve cluster", f"resolve {first}"]
+
+
+def test_notifier_with_flood_of_tool_calls_names_every_proposed_hold(client: FakeClient, tmp_path: Path) -> None:
+    for number in range(1, 41):
+        client.open(number, "permit")
+    holds = [client.open(number) for number in range(41, 53)]
+    with webhook() as approvers:
+        asyncio.run(run(client, tmp_path / "state", approvers, until=lambda: len(approvers.received) == 3))
+        text = "\n".join(message["message"] for message in approvers.received)
+        assert f"{VOTE_NEEDED(41)} (and 9 more)" in approvers.titles
+    assert all(f"acp show {hold}" in text for hold in holds)
+
+
+def test_notifier_with_stalled_message_about_tool_calls_still_sends_a_hold(client: FakeClient, tmp_path: Path) -> None:
+    async def work() -> None:
+        delivered = asyncio.Event()
+
+        async def send(title: str, **_: object) -> bool:
+            if title.startswith("allow"):
+                client.open(2)
+                await asyncio.Event().wait()
+            delivered.set()
+            return True
+
+        client.open(1, "permit")
+        builder = NotificationBuilder(NotifySettings(("json://127.0.0.1",), vote_delay_seconds=0))
+        services = [notifier.NotificationService("chat", "key", send)]
+        task = asyncio.create_task(Notifier(client, builder, services, tmp_path / "state").run())  # type: ignore[arg-type]
+        await asyncio.wait_for(delivered.wait(), 60)
+        task.cancel()
+
+    asyncio.run(work())

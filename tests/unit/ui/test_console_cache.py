@@ -1,4 +1,4 @@
-"""Tests for the shutdown of the console's cache."""
+"""Tests for the order of proposals in the console's cache, and for its shutdown."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 from types import SimpleNamespace
 from typing import Any
 
-from replication.api.messages import AuditHead
+from replication.api.messages import AuditHead, Decision, ProposalInfo, ProposalStatus
 from replication.ui.console.cache import ConsoleCache
 
 
@@ -33,3 +33,27 @@ def test_console_cache_shuts_down_despite_swallowed_cancellation() -> None:
             await asyncio.sleep(0)
 
     asyncio.run(work())
+
+
+def test_open_page_with_flood_of_tool_calls_starts_with_the_holds() -> None:
+    cache = ConsoleCache(CancellationSwallowingClient(), "node-1")  # type: ignore[arg-type]  # a stand-in
+    cache.open = tuple(
+        ProposalInfo(
+            f"prop-{number:04d}",
+            "node-1",
+            action,
+            "a",
+            {},
+            ProposalStatus.OPEN,
+            Decision.PENDING,
+            "",
+            "",
+            0,
+            number,
+            0,
+            0,
+        )
+        for number, action in enumerate(["permit"] * 80 + ["quarantine", "terminate"], 1)
+    )
+    waiting, others, _ = cache.open_page(lambda proposal: proposal.action != "quarantine", 0)
+    assert [waiting[0].action, waiting[1].action, others[0].action] == ["terminate", "permit", "quarantine"]

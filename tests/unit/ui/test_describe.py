@@ -26,14 +26,14 @@ def requiring(**requires: int) -> ClusterRules:
         ("terminate", "*", "terminate every agent"),
         ("quarantine", "*", "quarantine every agent"),
         ("quarantine", "every agent", 'quarantine "every agent"'),
-        ("terminate", 'x": rejected', 'terminate "x\': rejected"'),
+        ("terminate", 'x": rejected', r'terminate "x\": rejected"'),
         ("escalate", "", "escalate"),
-        ("permit", "agent-7", "allow agent-7 to call deploy once"),
+        ("permit", "agent-7", "allow deploy() once for agent-7"),
         ("governance", "a typo", "change voters or rules"),
     ],
 )
 def test_proposal_headline_names_action_and_quotes_ambiguous_targets(action: str, target: str, headline: str) -> None:
-    assert describe(action, target, {"tool": "deploy"}).headline == headline
+    assert describe(action, target, {"tool": "deploy", "arguments": {}}).headline == headline
 
 
 def test_governance_headline_uses_the_evidence_and_ignores_the_target() -> None:

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from replication.api.messages import Decision, ProposalInfo, ProposalStatus, UnmetCondition, VoteInfo, VoteValue
+from replication.schema.restrictions import Restriction
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
     EventType,
@@ -15,7 +16,9 @@ from replication.ui.notify.messages import (
     NotificationBuilder,
     NotifySettings,
     defang,
+    next_batch,
 )
+from replication.ui.text.describe import describe_target
 
 BEGAN_MS = 1_000_000_000
 OPEN = ProposalInfo(
@@ -124,7 +127,9 @@ def test_notification_neutralizes_mentions_links_and_line_breaks_in_untrusted_te
     text: str, expected_text: str
 ) -> None:
     assert defang(text) == expected_text
-    assert expected_text.replace("*", "every agent") in message_text(action="x", target=text).split("\n")[0]
+    title = message_text(action="x", target=text).split("\n")[0]
+    target = title.removeprefix("x ").removesuffix(": your vote is needed by 13:56 UTC")
+    assert target == defang(describe_target(text, chat=True))
 
 
 def test_burst_of_notifications_is_merged_into_one_message() -> None:
@@ -143,3 +148,30 @@ def test_message_shows_deadline_in_configured_time_zone() -> None:
     )
     with pytest.raises(ValueError, match="such as Europe/Berlin"):
         NotifySettings(("x",), timezone="Berlin")
+
+
+def test_message_with_long_agent_name_starts_with_the_tool() -> None:
+    evidence = {"tool": "drop_database", "arguments": {"name": "*prod* @all"}, "previous": "prop-0003"}
+    facts: dict[str, Any] = {
+        "action": "permit",
+        "target": "crew-7/reader call read_file once" + " ." * 100,
+        "evidence": evidence,
+    }
+    text = message_text(**facts)
+    assert text.startswith('allow drop_database(…) once for "crew-7/reader')
+    assert "repeats prop-0003" in text
+    assert "prod" not in text
+    title, body = message_text(replace(SETTINGS, include_evidence=True), **facts).split("\n", 1)
+    assert r'call: drop_database(name="\u002aprod\u002a [@]all")' in body
+    assert "prod" not in title, "titles are logged"
+
+
+def test_message_for_restrict_shows_the_patterns() -> None:
+    text = message_text(action="restrict", restriction=Restriction(("send_*",), ("*",)))
+    assert 'deny "send_[*]"; review "[*]"' in text
+
+
+def test_next_batch_with_too_many_holds_leaves_the_mildest_due() -> None:
+    actions = ["escalate"] * 12 + ["quarantine"] * 12 + ["terminate"]
+    batch = next_batch([Notification(EventType.VOTE_NEEDED, replace(OPEN, action=action)) for action in actions])
+    assert [item.action for item in batch] == ["terminate"] + ["quarantine"] * 9 + ["escalate"] * 12

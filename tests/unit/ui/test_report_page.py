@@ -121,7 +121,7 @@ def test_report_states_which_agents_a_decision_applies_to() -> None:
     for action, target in (("quarantine", "<b>crew"), ("release", "a/b"), ("restrict", "*"), ("escalate", "other")):
         recorder.decide(action, target)
     output = re.sub(r"<[^>]*>", "", render(report_input_of(recorder)))
-    assert "Applies to &lt;b&gt;crew and all agents below it" in output
+    assert "Applies to &#34;&lt;b&gt;crew&#34; and all agents below it" in output
     assert "Ends the holds up to prop-0001 on a/b itself. Holds on a, * or agents below it remain." in output
     assert "Applies to every agent. It adds to the other holds" in output
     assert "Applies to other" not in output

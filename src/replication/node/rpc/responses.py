@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
+import msgspec
 from msgspec import Raw
 
 from replication._util.codec import encode
@@ -14,7 +15,7 @@ from replication._util.limits import MAX_INTEGER, format_proposal_id, parse_prop
 from replication._util.version import package_version
 from replication.api import messages
 from replication.consensus.analysis import AgreementCounts, find_blocs
-from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.families import lineage
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
@@ -24,6 +25,7 @@ from replication.ledger.state import HoldSummary, State
 from replication.node.driver import Driver
 from replication.node.quotas import PAGE_BYTES
 from replication.schema.epochs import Voter
+from replication.schema.permits import Tool
 from replication.schema.records import (
     CommittedBallot,
     CountedApproval,
@@ -42,6 +44,9 @@ from replication.schema.voting_rules import MAX_LIFETIME_MS
 from replication.storage.database import Row, Store
 
 T = TypeVar("T")
+
+FIRST_CALL_POSITION: Final = 10**15
+"""The position at which pending tool calls begin in a list of open proposals. Every proposal number is lower."""
 
 
 def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.ProposalInfo:
@@ -98,6 +103,7 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         entry=row.entry,
         proposer_id=record.proposer,
         evidence=None if listed and record.action != GOVERNANCE else _evidence(store, row.number, record),
+        tool=_tool(store, row.number, record) if item is not None and record.action == PERMIT else "",
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=proposed_ms,
@@ -106,6 +112,17 @@ def proposal(store: Store, row: Row, *, listed: bool = False) -> messages.Propos
         decided_ms=0 if tally is None else tally.time_ms,
         **details,
     )
+
+
+def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, messages.ProposalInfo]]:
+    """Return up to `count` open proposals after the position `after`, each with its own position.
+
+    Pending tool calls come after all other proposals.
+    """
+    rows = [(row.number, row) for row in store.open_rows(after, count, permits=False)]
+    calls = store.open_rows(max(after - FIRST_CALL_POSITION, 0), count - len(rows), permits=True)
+    rows += [(FIRST_CALL_POSITION + row.number, row) for row in calls]
+    return [(position, proposal(store, row, listed=True)) for position, row in rows]
 
 
 def holds(state: State, target: str) -> messages.Holds:
@@ -130,6 +147,21 @@ def entry(store: Store, height: int, audit_entry: Entry) -> messages.EntryInfo:
 def _evidence(store: Store, number: int, record: Proposal) -> dict[str, Any] | None:
     text = evidence_text(record.evidence, store.disclosures.get(number))
     return None if text is None else as_json(text)
+
+
+def _tool(store: Store, number: int, record: Proposal) -> str:
+    """Return the tool's name from the evidence of a permit proposal, or an empty string if the evidence is missing."""
+    text = evidence_text(record.evidence, store.disclosures.get(number))
+    try:
+        return msgspec.json.decode(text or b"{}", type=_ToolName).tool
+    except msgspec.DecodeError:
+        return ""
+
+
+class _ToolName(msgspec.Struct):
+    """The part of a permit proposal's evidence that lists need. Decoding it skips the arguments."""
+
+    tool: Tool
 
 
 def past_votes(audit_entry: Entry) -> list[messages.PastVote]:

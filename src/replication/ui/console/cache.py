@@ -20,11 +20,12 @@ from typing import Final, TypeVar
 from replication.api import messages
 from replication.api.messages import Membership, ProposalInfo, VoteValue
 from replication.client import AsyncClient, ClusterOverview, merge
+from replication.consensus.approval import PERMIT
 from replication.errors import ReplicationError, UnavailableError
 from replication.schema.epochs import Epoch
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe_proposal
-from replication.ui.text.status import MAX_LISTED_PROPOSALS, describe_awaited_approvals
+from replication.ui.text.status import MAX_LISTED_PROPOSALS, describe_awaited_approvals, urgency
 from replication.verify import EpochChain
 
 T = TypeVar("T")
@@ -177,11 +178,13 @@ class ConsoleCache:
             The page's proposals that await the user's vote, the page's other proposals, and the total number of
             proposals that await the user's vote.
         """
-        urgent = sorted(self.open, key=lambda proposal: (proposal.ends_ms, proposal.id))
-        awaiting = [proposal for proposal in urgent if awaits_vote(proposal)]
-        others = [proposal for proposal in urgent if not awaits_vote(proposal)]
-        end = start + MAX_LISTED_PROPOSALS
-        return awaiting[start:end], others[max(start - len(awaiting), 0) : max(end - len(awaiting), 0)], len(awaiting)
+        urgent = sorted(self.open, key=urgency)
+        awaiting = {proposal.id for proposal in urgent if awaits_vote(proposal)}
+        # Tool calls cannot push any other proposal off the page, even one on which the user has already voted.
+        urgent.sort(key=lambda proposal: (proposal.action == PERMIT, proposal.id not in awaiting))
+        page = urgent[start : start + MAX_LISTED_PROPOSALS]
+        own = [proposal for proposal in page if proposal.id in awaiting]
+        return own, [proposal for proposal in page if proposal.id not in awaiting], len(awaiting)
 
     def submitted_vote(self, proposal_id: str) -> SubmittedVote | None:
         """Return the latest vote that was submitted through this console for a proposal, or None."""

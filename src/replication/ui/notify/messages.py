@@ -20,18 +20,24 @@ from zoneinfo import ZoneInfo
 
 from msgspec import Meta, Struct
 
-from replication._util.escape import printable, printable_json
+from replication._util.escape import Escaped, printable, printable_json
 from replication.api.convert import plain
 from replication.api.messages import Membership, ProposalInfo
-from replication.ui.text.describe import describe_proposal
-from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook
+from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.consensus.holds import HOLD_ACTIONS
+from replication.ui.text.calls import Call, render_call, render_restriction
+from replication.ui.text.describe import describe_proposal, describe_target
+from replication.ui.text.status import execution_status, is_superseded, no_quorum_reason, on_behalf, outlook, priority
 from replication.verify import EpochChain
 
 MAX_NOTIFICATIONS_PER_MESSAGE: Final = 10
-"""The maximum number of notifications that one message shows in full. Further notifications are only counted."""
+"""The maximum number of notifications that one message shows in full.
+
+Further proposed holds go into the next message. Other notifications are only counted.
+"""
 
 MAX_HEADLINE_CHARS: Final = 100
-"""The maximum length of a proposal's headline in a title, so that a long name cannot push the outcome out of view."""
+"""The maximum length of a name or a summary in a title, so that a long name cannot push the outcome out of view."""
 
 MAX_EVIDENCE_CHARS: Final = 600
 """The maximum number of characters of evidence in a notification."""
@@ -105,7 +111,7 @@ class NotifySettings(Struct, frozen=True):
     default is all of them except "cluster-unavailable".
     """
     include_evidence: bool = False
-    """Whether notifications include the first 600 characters of a proposal's evidence."""
+    """Whether notifications include the first 600 characters of a proposal's evidence or of a tool call's arguments."""
     vote_delay_seconds: Annotated[float, Meta(ge=0)] = 10
     """The time in seconds that policies have to vote on a new proposal before approvers are notified."""
     execution_timeout_seconds: Annotated[float, Meta(ge=0)] = 300
@@ -148,6 +154,29 @@ class Notification:
     problem: str = ""
     epochs: EpochChain | None = None
     awaited_approvals: str = ""
+
+    @property
+    def action(self) -> str:
+        """The action of the affected proposal, or an empty string."""
+        return "" if self.proposal is None else self.proposal.action
+
+
+def next_batch(due: Sequence[Notification]) -> list[Notification]:
+    """Select the notifications that the next message accounts for, most important first.
+
+    An open proposal for a hold is never merely counted. If the message has no room for it, it stays due.
+    """
+
+    def is_proposed_hold(notification: Notification) -> bool:
+        proposal = notification.proposal
+        return proposal is not None and proposal.action in HOLD_ACTIONS and not proposal.decided
+
+    def rank(notification: Notification) -> tuple[bool, bool, int]:
+        return notification.proposal is not None, not is_proposed_hold(notification), priority(notification.action)
+
+    ordered = sorted(due, key=rank)
+    counted = [item for item in ordered[MAX_NOTIFICATIONS_PER_MESSAGE:] if not is_proposed_hold(item)]
+    return ordered[:MAX_NOTIFICATIONS_PER_MESSAGE] + counted
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,8 +247,7 @@ class NotificationBuilder:
         if proposal is None:
             is_resolved = notification.event is EventType.RESOLVED
             return "The cluster is available again" if is_resolved else "The cluster is unreachable or has no quorum"
-        headline = describe_proposal(proposal, notification.epochs).headline
-        headline = defang(headline if len(headline) <= MAX_HEADLINE_CHARS else f"{headline[:MAX_HEADLINE_CHARS]}...")
+        headline = _subject(proposal, notification.epochs)
         if proposal.decided:
             late = (
                 ", but not executed"
@@ -242,6 +270,11 @@ class NotificationBuilder:
             f"{name.replace('.', ' ')}: from {old} to {new}"
             for name, old, new in changes[:MAX_NOTIFICATIONS_PER_MESSAGE]
         ]
+        call = Call.of(proposal.action, proposal.evidence)
+        if call is not None and call.previous:
+            lines.append(f"repeats {call.previous}, an earlier call with the same tool and arguments")
+        if proposal.restriction is not None:
+            lines.append(render_restriction(proposal.restriction, chat=True))
         if proposal.approvals:
             lines.append(
                 "signed: " + ", ".join(f"{approval.approver} {approval.value}s" for approval in proposal.approvals)
@@ -254,12 +287,32 @@ class NotificationBuilder:
         elif proposal.tally is not None:
             lines.append(no_quorum_reason(proposal.tally))
         safe_lines = [defang(line) for line in lines if line]
-        if self.settings.include_evidence and proposal.evidence is not None and not changes:
+        if self.settings.include_evidence and call is not None:
+            safe_lines.append(f"call: {defang(render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))}")
+        elif self.settings.include_evidence and proposal.evidence is not None and not changes:
             text = json.dumps(plain(proposal.evidence), ensure_ascii=False)
             more = "..." if len(text) > MAX_EVIDENCE_CHARS else ""
             safe_lines.append(f"evidence: {_bracket_triggers(printable_json(text[:MAX_EVIDENCE_CHARS]))}{more}")
         safe_lines.append(f"acp show {proposal.id}{self.options}")
         return safe_lines + [f"{console}/proposals/{proposal.id}" for console in self.settings.consoles]
+
+
+def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
+    """Return the part of a title that describes a proposal. For a call, it has the tool but no arguments."""
+    description = describe_proposal(proposal, epochs)
+    if proposal.action == GOVERNANCE or not proposal.target:
+        return _shorten(description.headline)
+    target = _shorten(describe_target(proposal.target, chat=True))
+    if proposal.action == PERMIT:
+        call = description.call
+        return f"allow {defang(render_call(call.tool, None, chat=True)) if call else 'a tool call'} once for {target}"
+    detail = "" if proposal.restriction else description.detail  # The body has the patterns.
+    return f"{defang(proposal.action)} {target}" + (f": {_shorten(detail)}" if detail else "")
+
+
+def _shorten(text: str) -> str:
+    escaped = printable(text)
+    return defang(Escaped(escaped if len(escaped) <= MAX_HEADLINE_CHARS else f"{escaped[:MAX_HEADLINE_CHARS]}..."))
 
 
 def defang(text: str) -> str:

@@ -8,6 +8,9 @@ Destinations are independent. A destination that is down does not delay the othe
 are still relevant when it recovers. A state file prevents duplicates after a restart, except after a crash between
 sending a message and saving the file.
 
+Tool calls have their own polling loop, messages and backoff. An agent can open many of them, and must not be able to
+delay or bury the notification about a proposal to stop it.
+
 Apprise is an optional dependency, so it is imported only in `create_services`.
 """
 
@@ -29,6 +32,7 @@ import msgspec
 from replication._util.files import write_private
 from replication.api.messages import Membership, ProposalInfo
 from replication.client.async_client import AsyncClient
+from replication.consensus.approval import PERMIT
 from replication.errors import OperatorError, ReplicationError, UsageError
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
@@ -36,6 +40,7 @@ from replication.ui.notify.messages import (
     Notification,
     NotificationBuilder,
     NotifySettings,
+    next_batch,
 )
 from replication.ui.text.status import describe_awaited_approvals
 
@@ -161,7 +166,11 @@ class Notifier:
         self._services = create_services
         self._state = state
         self._snapshot: _Snapshot | None = None
-        """The result of the latest poll, or None while no node responds."""
+        """The result of the latest poll, or None while no node responds. It has no tool calls."""
+        self._calls: _Snapshot | None = None
+        """The result of the latest poll for tool calls, or None while no node responds."""
+        self._call_ids: set[str] = set()
+        """The IDs of the tracked proposals that are known to be tool calls."""
         self._outage = ""
         # The cluster ID comes from local files, so that incident keys stay the same while no node responds.
         genesis = client.config.genesis
@@ -185,7 +194,12 @@ class Notifier:
         Raises:
             CertificateError: The client's TLS certificate expired. A restart loads the renewed certificate.
         """
-        await asyncio.gather(self._poll(), *map(self._deliver_forever, self._services))
+        deliveries = (
+            self._deliver_forever(service, collect)
+            for service in self._services
+            for collect in (self._collect_due, self._collect_due_calls)
+        )
+        await asyncio.gather(self._poll(), self._poll_calls(), *deliveries)
 
     # ---------------------------------------------------------------------------------------------------------- polling
 
@@ -208,23 +222,57 @@ class Notifier:
 
     async def _fetch_snapshot(self) -> _Snapshot:
         membership = await self._client.voters()
-        proposals = {item.id: item async for item in self._client.list_proposals("open")}
+        proposals = {}
+        async for item in self._client.list_proposals("open"):
+            if item.action == PERMIT:  # All remaining items are tool calls.
+                break
+            proposals[item.id] = item
         unconfirmed = frozenset[str]()
         if membership.executors:  # Without executors, execution is manual and has no deadline.
             unconfirmed_proposals = {item.id: item async for item in self._client.list_proposals(unconfirmed=True)}
             unconfirmed = frozenset(unconfirmed_proposals)
             proposals = proposals | unconfirmed_proposals
-        for subject in {subject for service in self._services for subject in service.sent} - {CLUSTER, *proposals}:
-            proposals[subject] = await self._client.get_proposal(subject)
+        for subject in self._tracked() - proposals.keys() - self._call_ids:
+            if subject in self._call_ids:  # The other polling loop has found it meanwhile.
+                continue
+            proposal = await self._client.get_proposal(subject)
+            if proposal.action == PERMIT:
+                self._call_ids.add(subject)
+            else:
+                proposals[subject] = proposal
         return _Snapshot(proposals, unconfirmed, membership)
+
+    async def _poll_calls(self) -> None:
+        while True:
+            try:
+                self._calls = await self._fetch_calls()
+            except ReplicationError:  # `_poll` reports the outage.
+                self._calls = None
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    async def _fetch_calls(self) -> _Snapshot:
+        membership = await self._client.voters()
+        calls = {item.id: item async for item in self._client.list_proposals("open") if item.action == PERMIT}
+        known = {} if self._calls is None else self._calls.proposals
+        self._call_ids = (self._call_ids & self._tracked()) | calls.keys() | known.keys()
+        for subject in (self._call_ids & self._tracked()) - calls.keys():
+            is_final = subject in known and known[subject].decided
+            calls[subject] = known[subject] if is_final else await self._client.get_proposal(subject)
+        return _Snapshot(calls, frozenset(), membership)
+
+    def _tracked(self) -> set[str]:
+        """Return the IDs of the proposals about which a destination was notified and may need further notifications."""
+        return {subject for service in self._services for subject in service.sent} - {CLUSTER}
 
     # ---------------------------------------------------------------------------------------------------------- sending
 
-    async def _deliver_forever(self, service: NotificationService) -> None:
+    async def _deliver_forever(
+        self, service: NotificationService, collect: Callable[[NotificationService], list[Notification]]
+    ) -> None:
         """Deliver notifications to one destination until canceled, with exponential backoff after failures."""
         pause = SEND_INTERVAL_SECONDS
         while True:
-            notifications = self._collect_due(service)
+            notifications = next_batch(collect(service))
             # A pager needs a separate message for each incident. Each round is limited to the size of one combined
             # message.
             messages = (
@@ -243,7 +291,7 @@ class Notifier:
                 pause = min(2 * pause, MAX_BACKOFF_SECONDS)
 
     def _collect_due(self, service: NotificationService) -> list[Notification]:
-        """Return the notifications to send to a destination now.
+        """Return the notifications to send to a destination now, except those about tool calls.
 
         Proposals and outages that need no further notifications are no longer tracked.
         """
@@ -257,8 +305,16 @@ class Notifier:
         ):
             wanted = EventType.CLUSTER_UNAVAILABLE in self._builder.settings.events
             notifications += [Notification(EventType.CLUSTER_UNAVAILABLE, problem=self._outage)] * wanted
-        if (snapshot := self._snapshot) is None:
-            return notifications
+        return notifications + self._due_in(self._snapshot, service)
+
+    def _collect_due_calls(self, service: NotificationService) -> list[Notification]:
+        """Return the notifications about tool calls to send to a destination now."""
+        return self._due_in(self._calls, service)
+
+    def _due_in(self, snapshot: _Snapshot | None, service: NotificationService) -> list[Notification]:
+        if snapshot is None:
+            return []
+        notifications = []
         now_ms = time.time_ns() // 1_000_000
         for subject, proposal in snapshot.proposals.items():
             event = self._builder.next_event(

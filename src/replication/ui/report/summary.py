@@ -39,6 +39,7 @@ from replication.schema.records import (
     Tally,
     TallyCause,
 )
+from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
 from replication.ui.text.describe import Description, describe, describe_change
 from replication.ui.text.entries import describe_equivocation, read_change
@@ -89,6 +90,7 @@ class ProposalHistory:
     target: str = ""
     proposer: str = ""
     seen: int = 0
+    restriction: Restriction | None = None
     proposed_ms: int | None = None
     decided_ms: int | None = None
     state: str = "open"
@@ -210,7 +212,7 @@ def build_report_data(
     for history in data.proposals:
         history.evidence = (evidence or {}).get(history.id, {})
         before = data.decided_under.get(history.id, (data.rules, data.membership))
-        history.description = describe(history.action, history.target, history.evidence, *before)
+        history.description = describe(history.action, history.target, history.evidence, *before, history.restriction)
     return data
 
 
@@ -302,6 +304,7 @@ class ReportData:
                     target=proposal.target,
                     proposer=proposal.proposer,
                     seen=proposal.seen,
+                    restriction=proposal.restriction,
                     requested_by=proposal.requested_by,
                     proposed_ms=entry.time_ms,
                     sequence=entry.sequence,

@@ -7,7 +7,6 @@ is only a label that the proposer chose.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -16,17 +15,23 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from replication._util.codec import MalformedError, decode, encode
+from replication._util.escape import concat
 from replication._util.plural import pluralize
 from replication.api.messages import ProposalInfo
-from replication.consensus.approval import GOVERNANCE
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.schema.epochs import Add, AddExecutor, Approvable, Remove, Replace, UpdateRules, Voter
 from replication.schema.records import Device, DeviceSigned, EnrollApprover, RemoveApprover
+from replication.schema.restrictions import Restriction
 from replication.schema.voting_rules import ClusterRules
+from replication.ui.text.calls import Call, render_agent, render_call, render_restriction
 from replication.ui.text.holds import summarize
 from replication.verify import EpochChain
 
 NOT_SET: Final = "not set"
+
+MAX_HEADLINE_ARGUMENTS: Final = 160
+"""The number of characters above which a headline shortens the arguments of a tool call."""
 
 _DENY_LABELS: Final = {
     # Rejecting a proposal does not end any hold, so no label promises that the agent will run.
@@ -57,17 +62,21 @@ class Description:
         detail: The most important detail, if any.
         differences: The settings that a governance change modifies.
         deny_label: The label of the button that rejects the proposal.
+        call: The tool call of a permit proposal, if it is known.
+        restriction: The tool patterns of a restrict proposal.
     """
 
     title: str
     detail: str = ""
     differences: tuple[Difference, ...] = ()
     deny_label: str = _DENY_LABELS[GOVERNANCE]
+    call: Call | None = None
+    restriction: Restriction | None = None
 
     @property
     def headline(self) -> str:
         """The title and the detail of the proposal on one line."""
-        return f"{self.title}: {self.detail}" if self.detail else self.title
+        return concat(self.title, ": ", self.detail) if self.detail else self.title
 
 
 def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) -> Description:
@@ -78,8 +87,10 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
     parts = proposal.action, proposal.target, proposal.evidence
     if proposal.action == RELEASE and not proposal.decided:
         return replace(describe(*parts), detail=f"ends {summarize(proposal.ends)}")
+    if proposal.tool and proposal.evidence is None:
+        return _describe_call(proposal.target, Call(proposal.tool, None, {}))
     if epochs is None or proposal.action != GOVERNANCE:
-        return describe(*parts)
+        return describe(*parts, restriction=proposal.restriction)
     epoch = epochs.epochs[sum(not proposal.decided or end.time_ms < proposal.decided_ms for end in epochs.ends)]
     return describe(*parts, epoch.rules, epoch.voters)
 
@@ -90,6 +101,7 @@ def describe(
     evidence: Mapping[str, Any] | None = None,
     rules: ClusterRules | None = None,
     voters: Iterable[Voter] = (),
+    restriction: Restriction | None = None,
 ) -> Description:
     """Return a human-readable description of a proposal from its action, target and evidence.
 
@@ -101,12 +113,25 @@ def describe(
             return describe_change(change, rules, voters)
         except MalformedError:
             return Description("change voters or rules")
-    subject = "every agent" if target == "*" else _quote_name(target)
-    title = f"{action} {subject}".strip()
-    if action == "permit":
-        tool = (evidence or {}).get("tool")
-        title = f"allow {subject} to call {_quote_name(tool) if isinstance(tool, str) else 'a tool'} once"
-    return Description(title, deny_label=_DENY_LABELS.get(action, "Deny"))
+    if action == PERMIT:
+        return _describe_call(target, Call.of(action, evidence))
+    title = concat(action, " ", describe_target(target)) if target else action
+    detail = "" if restriction is None else render_restriction(restriction)
+    return Description(title, detail, deny_label=_DENY_LABELS.get(action, "Deny"), restriction=restriction)
+
+
+def describe_target(target: str, *, chat: bool = False) -> str:
+    """Return a proposal's target as it appears in a sentence.
+
+    A name with spaces is quoted. Otherwise "every agent" or "x: rejected" could be mistaken for the surrounding text.
+    """
+    return "every agent" if target == "*" else render_agent(target, chat=chat)
+
+
+def _describe_call(agent: str, call: Call | None) -> Description:
+    """Describe a permit proposal. The tool comes before the agent, so that a long name cannot push the tool out."""
+    text = "a tool call" if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
+    return Description(concat("allow ", text, " once for ", render_agent(agent)), "", (), _DENY_LABELS[PERMIT], call)
 
 
 def describe_change(
@@ -155,14 +180,6 @@ def fingerprint(key: bytes) -> str:
 def device_text(request: DeviceSigned[Device]) -> str:
     """Describe a new device by its label, its key fingerprint and the location of its key."""
     return f"{request.record.label} (key {fingerprint(request.key)}, in {request.record.origin or 'a key file'})"
-
-
-def _quote_name(text: str) -> str:
-    """Put quotes around a name that contains whitespace or quotes, so that it stands out in a sentence.
-
-    Otherwise a name such as "every agent" or "x: rejected" could be mistaken for the surrounding text.
-    """
-    return text if re.fullmatch(r"[^\s\"]*", text) else f'"{text.replace(chr(34), chr(39))}"'
 
 
 def _voter_settings(voter: Voter) -> dict[str, str]:

@@ -102,6 +102,8 @@ def summarize_entry(entry: Entry) -> str:
             return f"{action} {target}".strip()
         case CommittedBallot() as ballot:
             return _summarize_votes(ballot)
+        case Tally(decision=decision, blocked_by=hold) if hold:
+            return f"{decision} (closed by {hold})"
         case Tally(decision=decision, cause=cause):
             return f"{decision} ({cause})"
         case Signed(record=Receipt(outcome=outcome, detail=detail)):

@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from replication._util.escape import shell_quote
+from replication._util.escape import concat, shell_quote
 from replication._util.limits import format_proposal_id, parse_proposal_id
 from replication.api.messages import HoldInfo, ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
+from replication.ui.text.calls import render_restriction
 
 MAX_NAMED: Final = 3
 """The maximum number of holds that a one-line summary lists individually. More holds are counted by action."""
@@ -21,6 +22,12 @@ def hold_label(hold: HoldInfo, *, with_target: bool = False) -> str:
     """Return a short label for a hold, such as "quarantine prop-0003 (pending)"."""
     label = f"{hold.action} {hold.proposal_id}{' (pending)' if hold.pending else ''}"
     return f"{label} on {hold.target}" if with_target else label
+
+
+def hold_line(hold: HoldInfo, *, with_target: bool = False) -> str:
+    """Return the label of a hold, followed by its tool patterns if it is a restriction."""
+    label = hold_label(hold, with_target=with_target)
+    return label if hold.restriction is None else concat(label, ": ", render_restriction(hold.restriction))
 
 
 def summarize(holds: Sequence[HoldInfo]) -> str:
@@ -49,7 +56,7 @@ def ended_holds(proposal: ProposalInfo) -> list[str]:
         return []
     if proposal.decided:
         return [release_scope(proposal.seen)] if proposal.approved else []
-    return list(map(hold_label, proposal.ends)) or ["no holds"]
+    return list(map(hold_line, proposal.ends)) or ["no holds"]
 
 
 def release_warnings(
@@ -127,6 +134,6 @@ def holds_ended_when_proposed(release: ProposalInfo, proposals: Sequence[Proposa
         if is_pending or other.approved:
             # The status list keeps only the newest quarantine and the newest terminate.
             slot = other.id if is_pending or other.action == "restrict" else other.action
-            holds[slot] = HoldInfo(other.id, other.action, other.target, is_pending)  # type: ignore[arg-type]  # checked above
+            holds[slot] = HoldInfo(other.id, other.action, other.target, is_pending, other.restriction)  # type: ignore[arg-type]  # checked above
     ended = (hold for hold in holds.values() if parse_proposal_id(hold.proposal_id) <= release.seen)
     return sorted(ended, key=lambda hold: parse_proposal_id(hold.proposal_id))

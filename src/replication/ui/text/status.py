@@ -23,7 +23,8 @@ from replication.api.messages import (
     UnmetCondition,
     VoteInfo,
 )
-from replication.consensus.approval import GOVERNANCE
+from replication.consensus.approval import GOVERNANCE, PERMIT
+from replication.consensus.holds import HOLD_ACTIONS
 from replication.schema.records import TallyCause
 from replication.schema.status_list import count_trust_domains
 
@@ -33,10 +34,25 @@ MAX_LISTED_PROPOSALS: Final = 50
 SAME_CONSOLE_NOTE: Final = "all devices of one console are one trust domain"
 
 
+def priority(action: str) -> int:
+    """Return the rank of an action in lists and notifications: holds from the strictest, other actions, tool calls.
+
+    An agent can open many tool calls, and must not be able to bury the proposal to stop it.
+    """
+    if action in HOLD_ACTIONS:
+        return HOLD_ACTIONS.index(action)
+    return len(HOLD_ACTIONS) + (action == PERMIT)
+
+
+def urgency(proposal: ProposalInfo) -> tuple[int, int, str]:
+    """Return the sort key that puts the most urgent open proposal first: by `priority`, and then by deadline."""
+    return priority(proposal.action), proposal.ends_ms, proposal.id
+
+
 def waiting_for(voter: str, proposals: Iterable[ProposalInfo]) -> list[ProposalInfo]:
     """Return the open proposals on which a voter has not voted, most urgent first."""
     waiting = [item for item in proposals if not item.decided and item.vote_of(voter) is None]
-    return sorted(waiting, key=lambda item: (item.ends_ms, item.id))
+    return sorted(waiting, key=urgency)
 
 
 def find_vote(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | None:
@@ -169,6 +185,10 @@ def no_quorum_reason(tally: TallyInfo) -> str:
         return "a release ended the proposal before it was decided; propose it again if it is still needed"
     if tally.cause == TallyCause.SUPERSEDED:
         return "another proposal on the same subject was decided first; propose it again if it is still needed"
+    if tally.cause == TallyCause.WITHDRAWN:
+        return "the enforcement point withdrew the call, because the agent no longer waits for it"
+    if tally.cause == TallyCause.BLOCKED:
+        return f"the call was closed by {tally.blocked_by}, which quarantined or terminated the agent"
     if not tally.quorum_met:
         return f"too few votes were cast: the quorum is {pluralize(tally.quorum_required, 'vote')} for or against"
     return "the vote was closed while missing votes could still have changed the result, so it authorizes nothing"

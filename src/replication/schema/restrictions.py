@@ -1,0 +1,110 @@
+"""Restrictions: the tools that a restricted agent may not call, or may call only after a review by approvers.
+
+A restriction is a signed field of its `restrict` proposal and of the resulting hold. Unlike evidence, it is never
+erased, and every node and gate has it as part of the status list.
+
+A pattern matches a tool's whole name, case-sensitively. `*` matches any text, and every other character matches itself.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from replication._util.codec import CanonicalStruct, cached, encode
+from replication.consensus.canonical import is_text
+
+MAX_PATTERNS: Final = 32
+"""The maximum number of patterns in one restriction."""
+
+MAX_WILDCARDS: Final = 8
+"""The maximum number of `*` in one pattern, which bounds the number of searches in a tool's name."""
+
+MAX_RESTRICTION_BYTES: Final = 2048
+"""The maximum size of a restriction as JSON. Every gate downloads every restriction that is in force."""
+
+# These characters have a meaning in regular expressions, shell patterns or lists. A pattern such as `send_(mail|sms)`
+# or `send_*,pay` would be approved and then match nothing.
+_FOREIGN_SYNTAX: Final = re.compile(r"""[\x00-\x1f\x7f-\x9f?\[\](){}|^$+\\,"']|\A | \Z""")
+
+
+class Restriction(CanonicalStruct, frozen=True, omit_defaults=False):
+    """The limits that one `restrict` decision places on an agent and its sub-agents.
+
+    Attributes:
+        deny: The patterns of the tools that the agent may not call, such as `send_*`.
+        review: The patterns of the tools that the agent may call only after approvers have approved the call. `deny`
+            takes precedence.
+    """
+
+    deny: tuple[str, ...] = ()
+    review: tuple[str, ...] = ()
+
+    def denies(self, tool: str) -> bool:
+        """Return whether a `deny` pattern matches the tool's name."""
+        return any(_matches(parts, tool) for parts in self._deny_parts)
+
+    def reviews(self, tool: str) -> bool:
+        """Return whether a `review` pattern matches the tool's name."""
+        return any(_matches(parts, tool) for parts in self._review_parts)
+
+    @cached
+    def _deny_parts(self) -> list[list[str]]:
+        return [pattern.split("*") for pattern in self.deny]
+
+    @cached
+    def _review_parts(self) -> list[list[str]]:
+        return [pattern.split("*") for pattern in self.review]
+
+
+def _matches(parts: list[str], tool: str) -> bool:
+    """Return whether a tool's name matches a pattern, given as the literal parts between its wildcards.
+
+    The leftmost occurrence of each part is always a valid choice, so the search never backtracks.
+    """
+    if len(parts) == 1:
+        return tool == parts[0]
+    position = len(parts[0])
+    end = len(tool) - len(parts[-1])
+    if position > end or not tool.startswith(parts[0]) or not tool.endswith(parts[-1]):
+        return False
+    for part in parts[1:-1]:
+        position = tool.find(part, position, end)
+        if position < 0:
+            return False
+        position += len(part)
+    return True
+
+
+def restriction_error(action: str, restriction: Restriction | None) -> str:
+    """Return why a proposal with this action cannot have this restriction, or an empty string if it can."""
+    if action != "restrict":
+        return "" if restriction is None else f"only a restrict proposal can have tool patterns, not {action!r:.80}"
+    patterns = () if restriction is None else restriction.deny + restriction.review
+    if not patterns:
+        return (
+            "a restrict proposal without tool patterns would have no effect. List the tools to deny or to review, "
+            "such as --deny 'send_*' --review '*'"
+        )
+    if len(patterns) > MAX_PATTERNS:
+        return f"a restriction has {len(patterns)} patterns, and the limit is {MAX_PATTERNS}. Split the proposal"
+    if error := _pattern_error(patterns):
+        return error
+    if (size := len(encode(restriction))) > MAX_RESTRICTION_BYTES:
+        return f"a restriction has {size} bytes, and the limit is {MAX_RESTRICTION_BYTES}. Split the proposal"
+    return ""
+
+
+def _pattern_error(patterns: Iterable[str]) -> str:
+    for pattern in patterns:
+        if not pattern or not is_text(pattern):
+            return f"the tool pattern {pattern!r:.80} is empty or is not valid Unicode. Use a tool's name or *"
+        if foreign := _FOREIGN_SYNTAX.search(pattern):
+            return (
+                f"the tool pattern {pattern!r:.80} contains {foreign[0]!r}, but the only special character is *. List "
+                "each pattern separately, and write * in place of this character if a tool's name contains it"
+            )
+        if pattern.count("*") > MAX_WILDCARDS:
+            return f"the tool pattern {pattern!r:.80} has more than {MAX_WILDCARDS} wildcards. Use a simpler pattern"
+    return ""

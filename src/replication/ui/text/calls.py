@@ -1,0 +1,213 @@
+"""The one renderer of tool calls, such as `transfer_funds(amount=4200, to="ACME Ltd")`.
+
+The caller of a tool chooses the tool's name, the keys and the values. Two different calls never look the same, and the
+caller cannot control the layout:
+
+* Strings are always quoted (see `quoting`). Names and keys are quoted unless they are plain ASCII identifiers.
+* A tagged value of `schema.values` is written as `int(...)`, `float(...)`, `decimal(...)`, `bytes(...)`,
+  `Class{...}` or `hidden(...)`.
+* A shortened call is marked with `…`, ends with a digest of the whole call, and keeps the whole name of the tool.
+
+All results are `Escaped`, and can be printed as they are. For HTML, they still need HTML escaping.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any, Final
+
+from replication._util.escape import Escaped
+from replication.consensus.families import decode_name
+from replication.schema import values as tags
+from replication.schema.restrictions import Restriction
+from replication.ui.text.quoting import LEFT_TO_RIGHT_MARK, quote
+
+ELLIPSIS: Final = "\N{HORIZONTAL ELLIPSIS}"
+"""The mark of omitted text. `quote` escapes it, so a caller cannot forge it."""
+
+MAX_SINGLE_LINE: Final = 60
+"""The length above which `call_lines` puts each argument on its own line."""
+
+MIN_STRING_LENGTH: Final = 40
+"""The number of characters of each string that a shortened call keeps, as far as its limit allows."""
+
+_KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
+_NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
+_NUMBER: Final = re.compile(r"[-+.0-9A-Za-z]{1,1000}")
+_HEX: Final = re.compile(r"[0-9a-f]{64}")
+_NUMBER_TAGS: Final = {tags.INT: "int", tags.FLOAT: "float", tags.DECIMAL: "decimal"}
+
+
+def render_name(name: str, *, chat: bool = False) -> Escaped:
+    """Render the name of a tool or a class, in quotes unless it is a plain identifier."""
+    is_plain = _NAME.fullmatch(name) and not (chat and "__" in name)
+    return Escaped(name if is_plain else quote(name, chat=chat))
+
+
+def render_agent(agent: str, *, chat: bool = False) -> Escaped:
+    """Render an agent's name, with its sub-agent labels in their own language."""
+    return render_name(decode_name(agent), chat=chat)
+
+
+def render_value(value: Any) -> Escaped:
+    """Render one JSON value in full, such as the context of a call."""
+    return Escaped(_Renderer().value(value))
+
+
+def render_restriction(restriction: Restriction, *, chat: bool = False) -> Escaped:
+    """Render the patterns of a restriction, such as `deny "send_*"; review "*"`."""
+    effects = ("deny", restriction.deny), ("review", restriction.review)
+    return Escaped(
+        "; ".join(
+            f"{effect} {', '.join(_quote_pattern(pattern, chat) for pattern in patterns)}"
+            for effect, patterns in effects
+            if patterns
+        )
+    )
+
+
+def _quote_pattern(pattern: str, chat: bool) -> str:
+    # In a chat, `*` would start bold text. Its escape is hard to read, so it is bracketed like a mention instead.
+    return re.sub(r"(\\u005f)?\\u002a", lambda match: "_[*]" if match[1] else "[*]", quote(pattern, chat=chat))
+
+
+def render_call(
+    tool: str, arguments: Mapping[str, Any] | None, limit: int | None = None, *, chat: bool = False
+) -> Escaped:
+    """Render a tool call on one line.
+
+    Args:
+        tool: The name of the tool.
+        arguments: The decoded JSON arguments, or None to show `…` in their place.
+        limit: The number of characters above which the arguments are shortened. By default, nothing is omitted.
+        chat: Whether to also escape the characters that chat services treat as formatting.
+    """
+    name = render_name(tool, chat=chat)
+    if arguments is None:
+        return Escaped(f"{name}({ELLIPSIS})")
+    text = ", ".join(_Renderer(chat).entries(arguments))
+    if limit is None or len(text) <= limit:
+        return Escaped(f"{name}({text})")
+    # Shorten long strings first, so that one long argument does not push out the others.
+    text = ", ".join(_Renderer(chat, max(limit // len(arguments), MIN_STRING_LENGTH)).entries(arguments))
+    if len(text) > limit:
+        text = text[:limit] + LEFT_TO_RIGHT_MARK * (text.count(LEFT_TO_RIGHT_MARK, 0, limit) % 2) + ELLIPSIS
+    digest = sha256(json.dumps([tool, arguments], sort_keys=True).encode()).hexdigest()[:32]
+    return Escaped(f"{name}({text}) [shortened, digest {digest}]")
+
+
+def call_lines(tool: str, arguments: Mapping[str, Any]) -> list[Escaped]:
+    """Render a tool call in full. A long call has one indented line for each argument."""
+    name = render_name(tool)
+    entries = _Renderer().entries(arguments)
+    line = f"{name}({', '.join(entries)})"
+    if len(line) <= MAX_SINGLE_LINE or not entries:
+        return [Escaped(line)]
+    return [Escaped(f"{name}("), *(Escaped(f"  {entry},") for entry in entries), Escaped(")")]
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """The tool call that a permit proposal asks to approve.
+
+    Attributes:
+        tool: The name of the tool.
+        arguments: The arguments, or None if they are not available.
+        details: The other fields of the evidence, such as the context.
+    """
+
+    tool: str
+    arguments: Mapping[str, Any] | None
+    details: Mapping[str, Any]
+
+    @classmethod
+    def of(cls, action: str, evidence: Mapping[str, Any] | None) -> Call | None:
+        """Return the call in a proposal's evidence, or None if the proposal is not a permit or lacks its evidence."""
+        match action, evidence:
+            case "permit", {"tool": str(tool), "arguments": dict(arguments), **details}:
+                return cls(tool, arguments, details)
+        return None
+
+    @property
+    def lines(self) -> list[Escaped]:
+        """The call in full."""
+        if self.arguments is None:
+            return [render_call(self.tool, None)]
+        return call_lines(self.tool, self.arguments)
+
+    @property
+    def previous(self) -> str:
+        """The proposal ID of an earlier, identical call, as reported by the enforcement point, or an empty string."""
+        previous = self.details.get("previous")
+        return previous if isinstance(previous, str) and re.fullmatch(r"prop-[0-9]{1,16}", previous) else ""
+
+    @property
+    def fields(self) -> dict[str, Escaped]:
+        """The labeled facts about the call that an approver sees beside it."""
+        labels = {"context": "context", "enforcer": "enforcement point", "audience": "audience"}
+        return {label: render_value(self.details[key]) for key, label in labels.items() if self.details.get(key)}
+
+
+@dataclass(frozen=True, slots=True)
+class _Renderer:
+    """The renderer of JSON values. Strings are shortened to `max_string` characters unless it is None."""
+
+    chat: bool = False
+    max_string: int | None = None
+
+    def entries(self, mapping: Mapping[str, Any]) -> list[str]:
+        return [f"{self._key(key)}={self.value(mapping[key])}" for key in sorted(mapping)]
+
+    def value(self, value: Any) -> str:
+        if isinstance(value, str):
+            return self._string(value)
+        if isinstance(value, list):
+            return f"[{', '.join(map(self.value, value))}]"
+        if isinstance(value, dict):
+            return self._tagged(value) or self._object(value)
+        return json.dumps(value)
+
+    def _object(self, mapping: Mapping[str, Any]) -> str:
+        return f"{{{', '.join(self.entries(mapping))}}}"
+
+    def _string(self, text: str) -> str:
+        shown = text[: self.max_string]
+        return quote(shown, chat=self.chat) + ELLIPSIS * (len(shown) < len(text))
+
+    def _key(self, key: str) -> str:
+        """Render a key. A reserved key is bare, and a caller's key that resembles one is quoted."""
+        return key if key in tags.RESERVED_KEYS or _KEY.fullmatch(key) else self._string(tags.unescape_key(key))
+
+    def _tagged(self, value: dict[str, Any]) -> str:
+        """Render a well-formed tagged value. Return an empty string for any other object."""
+        if isinstance(name := value.get(tags.CLASS), str):
+            attributes = {key: item for key, item in value.items() if key != tags.CLASS}
+            is_wrapper = attributes.keys() == {tags.VALUE}
+            content = f"{{{self.value(value[tags.VALUE])}}}" if is_wrapper else self._object(attributes)
+            return render_name(name, chat=self.chat) + content
+        match list(value.items()):
+            case [(tag, str(number))] if tag in _NUMBER_TAGS and _NUMBER.fullmatch(number):
+                return f"{_NUMBER_TAGS[tag]}({number})"
+            case [(tags.BYTES, str(encoded))]:
+                return self._bytes(encoded)
+            case [(tags.SECRET, str(digest))] if _HEX.fullmatch(digest):
+                return f"hidden(secret, digest {digest})"
+            case [(tags.LARGE, {"sha256": str(digest), "length": length, "prefix": str(prefix), **others})]:
+                if _HEX.fullmatch(digest) and type(length) is int and not others:
+                    return f"hidden(too large, length {length}, starts with {self._string(prefix)}, sha256 {digest})"
+        return ""
+
+    def _bytes(self, encoded: str) -> str:
+        """Render bytes as the text that policies see, or in base64 if they are not UTF-8."""
+        try:
+            raw = b64decode(encoded, validate=True)
+            if b64encode(raw).decode() == encoded:
+                return f"bytes({self._string(raw.decode())})"
+        except ValueError:
+            pass
+        return f"bytes(base64 {self._string(encoded)})"

@@ -1,0 +1,157 @@
+"""Restrictions and the display of tool calls on real nodes, whose policy allows everything."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+import pytest
+from playwright.sync_api import ViewportSize, sync_playwright
+from tests.support.real_cluster import APPROVE_ALL, Cluster, provisioned_cluster, until
+from tests.support.served_console import served_console
+
+from replication import PermitClient
+from replication.api.messages import ProposeRequest
+from replication.cli.main import ExitCode
+from replication.client import ClientConfig
+from replication.consensus.families import descendant
+from replication.errors import InvalidArgumentError, PermitDeniedError, PermitPendingError, UsageError
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.schema.restrictions import Restriction
+
+pytestmark = pytest.mark.cluster
+
+POLICY = """
+[[rule]]
+when = 'action == "terminate" || evidence.tool == "run"'
+vote = "none"
+
+[[rule]]
+when = '"*" in restriction.deny'
+vote = "reject"
+reason = "use a quarantine"
+"""
+
+LOOK_ALIKES = [
+    (True, "true"),
+    (None, "null"),
+    ("srv/data", " srv/data  "),
+    ("anna@example.com", "anna@ex\u0430mple.com"),
+]
+
+LEFT_EDGE = """word => {
+  const text = document.querySelector("[data-part=evidence] .call > div").firstChild, range = new Range();
+  range.setStart(text, text.data.indexOf(word));
+  range.setEnd(text, text.data.indexOf(word) + 1);
+  return range.getBoundingClientRect().left;
+}"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    directory = tmp_path_factory.mktemp("restrictions")
+    (directory / "policy.toml").write_text(POLICY + APPROVE_ALL)
+    policy = PolicySettings(PolicyKind.CEL, str(directory / "policy.toml"))
+    with provisioned_cluster(directory / "cluster", policy=policy) as running:
+        running.start_gate()
+        yield running
+
+
+@pytest.fixture(scope="module")
+def permits(cluster: Cluster) -> Iterator[PermitClient]:
+    with PermitClient.from_directory(cluster.directory) as client:
+        yield client
+
+
+def pending(permits: PermitClient, agent: str, tool: str, arguments: dict[str, Any], **options: Any) -> str:
+    with pytest.raises(PermitPendingError) as caught:
+        permits.permit(agent, tool, arguments, wait=False, **options)
+    return caught.value.proposal_id
+
+
+def test_restriction_with_permissive_policy_denies_and_waits_for_humans(
+    cluster: Cluster, permits: PermitClient
+) -> None:
+    created = cluster.acp("propose", "restrict", "crew", "--deny", "send_*", "--review", "pay", "--wait", "--json").json
+    cluster.settle()
+    until(lambda: permits.check("crew/2").restrictions)
+    for command in (("show", created["id"]), ("gate", "crew/2")):
+        assert 'deny "send_*"; review "pay"' in cluster.acp(*command).out
+    permits.permit("crew/2", "read", {})
+    with pytest.raises(PermitDeniedError):
+        permits.permit("crew/2", "send_mail", {})
+    proposal_id = pending(permits, "crew/2", "pay", {"amount": 5}, conversation="c")
+    cluster.decide("other")  # Votes that the voters derived from their verdicts would be committed by now.
+    cluster.settle()
+    with cluster.client() as client:
+        assert client.get_proposal(proposal_id).votes == ()
+        for node in cluster.ids[:3]:
+            client.vote(proposal_id, "approve", node=node)
+    assert permits.permit("crew/2", "pay", {"amount": 5}, conversation="c").certificate
+    repeated = cluster.acp("show", pending(permits, "crew/2", "pay", {"amount": 5}, conversation="c")).out
+    assert "allow pay(amount=5) once for crew/2" in repeated
+    assert f"{proposal_id}, an earlier call" in repeated
+
+
+def test_policy_with_restrict_proposal_sees_its_patterns(cluster: Cluster) -> None:
+    with cluster.client() as client:
+        assert not client.propose("restrict", "seen", deny=["*"], wait_for_decision=True).approved
+
+
+def test_propose_without_valid_patterns_is_refused(cluster: Cluster) -> None:
+    assert cluster.acp("propose", "restrict", "empty", "--evidence", '{"deny": ["x"]}').code == ExitCode.USAGE
+    with cluster.client() as client:
+        with pytest.raises(UsageError):
+            client.propose("restrict", "empty", deny="shell")
+        with pytest.raises(InvalidArgumentError) as caught:
+            client.call(ProposeRequest("r1", "restrict", "empty", restriction=Restriction()))
+    assert caught.value.reason == "INVALID_RESTRICTION"
+
+
+def test_propose_with_displayed_sub_agent_name_holds_that_agent(cluster: Cluster, permits: PermitClient) -> None:
+    assert '"team/研究员"' in cluster.acp("propose", "quarantine", "team/研究员", "--wait").err
+    until(lambda: not permits.check(descendant("team", "研究员")).allowed)
+
+
+def test_lists_with_older_tool_calls_show_a_proposed_hold_first(cluster: Cluster, permits: PermitClient) -> None:
+    calls = [pending(permits, f"flood/{number}", "run", {"n": number}) for number in range(3)]
+    cluster.settle()
+    with cluster.client() as client:
+        hold = client.propose("terminate", "flood", window_ms=0, expiry_ms=0)  # It has the latest deadline.
+        cluster.settle()
+        listed = list(client.list_proposals("open", page_size=1))
+    assert [proposal.id for proposal in (listed[0], *listed[-3:])] == [hold.id, *calls]
+    assert listed[-1].tool == "run"
+    for command in ("inbox", "list"):
+        output = cluster.acp("proposal", command).out
+        assert output.index(hold.id) < output.index(calls[0])
+
+
+def test_console_with_look_alike_calls_draws_different_pixels(
+    cluster: Cluster, permits: PermitClient, not_run: Callable[[str], NoReturn]
+) -> None:
+    if (chromium := shutil.which("chromium")) is None:
+        not_run("chromium is not installed")
+    config = ClientConfig.from_directory(cluster.directory).only("node-1")
+    with served_console(config) as served, sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=chromium)
+        page = browser.new_page(viewport=ViewportSize(width=390, height=800))
+        page.goto(served.link)
+        page.wait_for_selector("[data-part=open]")
+
+        def pixels(agent: str, value: object) -> bytes:
+            proposal_id = pending(permits, agent, "run", {"x": value})
+            cluster.settle()
+            page.goto(f"{served.url}/proposals/{proposal_id}")
+            return page.locator("[data-part=evidence] .call").first.screenshot()
+
+        assert pixels("control", 900) == pixels("control", 900)
+        for number, (first, second) in enumerate(LOOK_ALIKES):
+            assert pixels(f"pair-{number}", first) != pixels(f"pair-{number}", second)
+        for mark in ("\u05f3", "\u05d0"):
+            pixels("order", f"{mark} 9000 10")
+            assert page.evaluate(LEFT_EDGE, "9000") < page.evaluate(LEFT_EDGE, "10")
+        page.click("#approve")
+        assert "9000 10" in page.inner_text("#ask-approve .call")
+        browser.close()
