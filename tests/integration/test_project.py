@@ -122,7 +122,8 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
         if re.search(r"sys\.executable|\"-m\"|= .*get_context\(", line)
     ]
     assert len(started) > 4
-    assert [line for line in started if 'sys.executable, "-P", "-m"' not in line] == [
+    safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"')  # -I implies -P.
+    assert [line for line in started if not any(start in line for start in safe)] == [
         # This pool gets the same protection from its environment.
         'pool = multiprocessing.get_context("spawn").Pool(workers)'
     ]

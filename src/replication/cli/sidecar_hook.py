@@ -1,0 +1,82 @@
+"""The `acp sidecar hook` command, which prints or installs the pre-tool hook of a coding agent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from replication._util.addresses import is_address
+from replication._util.escape import shell_quote
+from replication.cli.options import JsonOption
+from replication.cli.output import CommandResult, print_verbatim
+from replication.errors import CallerError
+
+ClientArgument = Annotated[
+    Literal["claude-code", "codex", "gemini-cli"],
+    typer.Argument(help="Coding agent: claude-code, codex or gemini-cli.", metavar="CLIENT"),
+]
+
+
+def hook(
+    coding_agent: ClientArgument,
+    sidecar: Annotated[str, "Address of the sidecar: unix:PATH or HOST:PORT.", "ADDRESS"],
+    token_file: Annotated[Path | None, "Private file with the agent's token. Default: no token."] = None,
+    install: Annotated[bool, "Merge the hook into the settings of the coding agent instead of printing it."] = False,
+    scope: Annotated[
+        Literal["user", "project"] | None,
+        "Settings that --install changes: the user's, or those of the project in this directory. Default: user.",
+    ] = None,
+    as_json: JsonOption = False,
+) -> CommandResult:
+    """Print or install the hook that requests a permit for each tool call of a coding agent.
+
+    The hook blocks the call unless the sidecar permits it. The installation keeps all other settings, and replaces an
+    earlier installation. It also sets the feature flags and trust entries without which the coding agent would skip
+    the hook, and reports each of them.
+
+    Examples:
+        acp sidecar hook claude-code --sidecar unix:cluster/claude.sock --install
+        acp sidecar hook gemini-cli --sidecar unix:cluster/gemini.sock --install --scope project
+        acp sidecar hook codex --sidecar 127.0.0.1:8090 --token-file codex.token
+    """
+    from replication.sidecar.hook_config import configuration, configuration_lines, hook_command
+    from replication.sidecar.hook_install import install_hook
+
+    if scope is not None and not install:
+        raise CallerError(f"--scope {scope} has no effect without --install. Add --install, or omit --scope.")
+    command = hook_command(coding_agent, _absolute_address(sidecar), token_file and _checked_token_file(token_file))
+    if not install:
+        advice = "A coding agent can skip a hook that you add by hand. Use --install, or managed settings."
+        if not as_json:
+            print_verbatim(configuration_lines(coding_agent, command))  # `show` would escape the backslashes again.
+        return CommandResult(configuration(coding_agent, command), messages=advice)
+    installation = install_hook(coding_agent, command, scope or "user", Path.cwd())
+    summary = "Installed the hook in" if installation.changed else "The hook is already installed in"
+    next_step = f"Restart the coding agent. Its tools now run only while the sidecar listens on {sidecar}."
+    return CommandResult(installation, messages=[f"{summary} {installation.file}.", *installation.notes, next_step])
+
+
+def _absolute_address(address: str) -> str:
+    path = address.removeprefix("unix:")
+    if path == address and is_address(address):
+        return address
+    if path in (address, ""):
+        raise CallerError(f"--sidecar {address!r:.200} is not a valid address. Use unix:PATH or HOST:PORT.")
+    absolute = Path(path).expanduser().absolute()
+    if len(bytes(absolute)) > 103:  # the limit of macOS; Linux allows 107 bytes
+        raise CallerError(f"The socket path {absolute} is longer than 103 bytes. Use a shorter path for the sidecar.")
+    return f"unix:{absolute}"
+
+
+def _checked_token_file(path: Path) -> Path:
+    from replication._util.files import MAX_PEM_BYTES, KeyFileError, read_file
+    from replication.sidecar.tokens import TOKEN_PREFIX
+
+    token = read_file(path, MAX_PEM_BYTES, KeyFileError).strip()
+    if path.stat().st_mode & 0o077:
+        raise KeyFileError(f"Other users can access the token in {path}. Run: chmod 600 {shell_quote(path)}")
+    if not token.startswith(TOKEN_PREFIX.encode()) or not token.removeprefix(TOKEN_PREFIX.encode()).isalnum():
+        raise KeyFileError(f"{path} does not contain a token. Write the output of `acp sidecar token AGENT` to it.")
+    return path.absolute()

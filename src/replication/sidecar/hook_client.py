@@ -1,0 +1,125 @@
+"""The program that a coding agent runs before each tool call: `hook_client.py CLIENT ADDRESS [TOKEN_FILE]`.
+
+It sends the hook event on stdin to the sidecar, together with the resolved paths of the call. It exits with
+`PERMITTED_EXIT_CODE` if the sidecar permits the call, and otherwise writes the reason to stderr.
+
+The program starts once for every tool call, so it runs with `python -I -S` and imports only modules that are built
+into the interpreter. The `json`, `socket` and `signal` modules would more than double its start-up time.
+"""
+
+import _json
+import _signal  # type: ignore[import-not-found]  # has no stubs
+import _socket
+import os
+import sys
+
+PERMITTED_EXIT_CODE = 42
+"""The only exit code that lets the tool run. It is not 0, which an empty or truncated program would also return."""
+
+PERMITTED_BODY = b'{"permitted":true}'
+DEADLINE_SECONDS = 20
+PATH_ARGUMENTS = ("file_path", "notebook_path", "dir_path", "path")
+MAX_RESPONSE_BYTES = 65536
+
+
+class _JsonOptions:
+    """The options that the C scanner of the `json` module reads."""
+
+    strict = True
+    object_hook = None
+    object_pairs_hook = None
+    parse_float = str
+    parse_int = str
+    parse_constant = str
+
+
+def _parse_object(text: str) -> dict[str, object]:
+    try:
+        value, end = _json.make_scanner(_JsonOptions)(text, 0)  # type: ignore[arg-type]  # duck-typed
+    except (StopIteration, SystemError, ValueError):
+        raise ValueError("expected a JSON object") from None
+    if end != len(text) or not isinstance(value, dict):
+        raise ValueError("expected a JSON object")
+    return value
+
+
+def _request_body(client: str, event_text: str) -> bytes:
+    """Return the unchanged event with its paths, which only this process can resolve as the agent would."""
+    event = _parse_object(event_text)
+    cwd = event.get("cwd")
+    if not isinstance(cwd, str):
+        raise ValueError("the hook event has no cwd")
+    # Claude Code starts hooks in a directory that the model can change. The others start them in the project.
+    project = os.environ["CLAUDE_PROJECT_DIR"] if client == "claude-code" else "."
+    arguments = event.get("tool_input")
+    values = [arguments.get(name) for name in PATH_ARGUMENTS] if isinstance(arguments, dict) else []
+    paths = [os.path.join(cwd, value) for value in values if isinstance(value, str)]  # noqa: PTH118
+    project_json, *paths_json = (
+        _json.encode_basestring_ascii(os.path.realpath(path)) for path in (project, cwd, *paths)
+    )
+    return f'{{"project":{project_json},"paths":[{",".join(paths_json)}],"event":{event_text}}}'.encode()
+
+
+def _connect(address: str) -> _socket.socket:
+    if address.startswith("unix:"):
+        connection = _socket.socket(_socket.AF_UNIX)
+        connection.connect(address.removeprefix("unix:"))
+        return connection
+    host, _, port = address.rpartition(":")
+    connection = _socket.socket(_socket.AF_INET6 if host.startswith("[") else _socket.AF_INET)
+    connection.connect((host.strip("[]"), int(port)))
+    return connection
+
+
+def _post(client: str, address: str, token: str, body: bytes) -> tuple[bytes, bytes]:
+    """Return the start of the status line and the body of the sidecar's response."""
+    headers = [f"POST /v1/hooks/{client} HTTP/1.0", "Host: localhost", "Content-Type: application/json"]
+    headers += [f"Content-Length: {len(body)}", *([f"Authorization: Bearer {token}"] if token else [])]
+    connection = _connect(address)
+    response = b""
+    try:
+        connection.sendall("\r\n".join([*headers, "", ""]).encode() + body)
+    except (BrokenPipeError, ConnectionResetError):
+        response = connection.recv(MAX_RESPONSE_BYTES)  # The sidecar refuses some requests before it reads the body.
+    else:
+        while len(response) < MAX_RESPONSE_BYTES and (data := connection.recv(MAX_RESPONSE_BYTES)):
+            response += data
+    head, _, content = response.partition(b"\r\n\r\n")
+    return head[:13], content
+
+
+def _refusal(client: str, address: str, token_file: str = "") -> str | None:
+    """Return why the tool must not run, or None if the sidecar permits the call."""
+    token = ""
+    if token_file:
+        with open(token_file, encoding="ascii") as file:  # noqa: PTH123
+            token = file.read().strip()
+    status, content = _post(client, address, token, _request_body(client, sys.stdin.buffer.read().decode().strip()))
+    if status in (b"HTTP/1.0 200 ", b"HTTP/1.1 200 ") and content == PERMITTED_BODY:
+        return None
+    return str(_parse_object(content.decode().strip())["message"])
+
+
+def _time_out(*_arguments: object) -> None:
+    raise TimeoutError(f"no response within {DEADLINE_SECONDS} s")
+
+
+def main() -> int:
+    """Request a permit for the hook event on stdin, and return the exit code."""
+    _signal.signal(_signal.SIGALRM, _time_out)
+    _signal.alarm(DEADLINE_SECONDS)
+    try:
+        refusal = _refusal(*sys.argv[1:])
+    except (OSError, ValueError, LookupError, RecursionError) as error:
+        refusal = (
+            f"No decision is available from the sidecar at {sys.argv[2]} ({type(error).__name__}: {error}). "
+            "This is not a denial. Ask the user to check that `acp sidecar` is running."
+        )
+    if refusal is None:
+        return PERMITTED_EXIT_CODE
+    sys.stderr.write(f"{refusal}\n")
+    return 1
+
+
+if __name__ == "__main__":
+    os._exit(main())  # Skips the interpreter's cleanup. stderr is line-buffered.
